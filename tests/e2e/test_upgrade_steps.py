@@ -1,4 +1,4 @@
-"""Sets up a server, a site and a sink with the last release, and upgrades them by the manual's three steps, with pip.
+"""Sets up a server, a site, a sink and alarms with a release, and upgrades them by the manual's steps, with pip.
 
 tests/machines/test_from_release.py does the same with the Debian packages.
 """
@@ -10,13 +10,15 @@ from importlib.metadata import version
 import pytest
 from paho.mqtt.publish import multiple
 
-from tests.support.commits import V0_3_0, every_release
+from tests.alarms.receivers import webhook
+from tests.support.commits import V0_3_0, V0_4_0, every_release
 from tests.support.postgres import Postgres, query, row_count
 from tests.support.processes import wait_until
 from tests.support.server import PATIENCE_S, Machine
 from tidegate_admin.machine.installation import shipped
 
 VALUES = "SELECT field, value FROM readings_fields WHERE topic = 'tags' ORDER BY value"
+RULE = '[[alarm]]\nname = "hot oven"\ntopic = "tags"\nfield = "values.oven"\nabove = 4\n'
 
 
 def eventually(machine, *words, printing=""):
@@ -30,14 +32,19 @@ def eventually(machine, *words, printing=""):
 @pytest.mark.peer("postgres")
 @pytest.mark.timeout(900)
 @every_release(since=V0_3_0)
-def test_three_steps_leave_nothing_that_needs_attention(tmp_path, release):
+def test_the_manuals_steps_leave_nothing_that_needs_attention(tmp_path, release):
     def publish(*numbers):
         messages = [("tags", json.dumps({"values": [{"id": "oven", "v": one}]}), 1) for one in numbers]
         login = {"username": "pump", "password": password}
         multiple(messages, "127.0.0.1", plant.ports["devices"], "pump", auth=login)
         wait_until(lambda: len(query(dsn, VALUES)) == numbers[-1], PATIENCE_S, "the sink has the values")
 
-    with Postgres() as postgres, Machine(tmp_path / "server") as server, Machine(tmp_path / "plant") as plant:
+    with (
+        Postgres() as postgres,
+        webhook() as hook,
+        Machine(tmp_path / "server") as server,
+        Machine(tmp_path / "plant") as plant,
+    ):
         dsn = postgres.new_database()
         server.env["PYTHONPATH"] = plant.env["PYTHONPATH"] = release.python_path()
         server.must(*server.server_install())
@@ -49,18 +56,24 @@ def test_three_steps_leave_nothing_that_needs_attention(tmp_path, release):
         server.must("reader", "add", "audit", "--stream=*", "--stream=tidegate.sites")
         server.must("acl", "add", "other-bridge", "--role=bridge")
         server.must("monitoring", server.root / "etc/prometheus")
+        components = ["core", "bridge", "sink postgres"]
+        if release >= V0_4_0:
+            (server.home / "alarms.toml").write_text(f'{RULE}[[notify]]\nurl = "{hook.url}"\n')
+            server.must("alarms", "install", "alarms.toml")
+            components.append("alarms")
         wait_until(lambda: row_count(dsn), PATIENCE_S, "the sink has made its tables")
         publish(1, 2)
         server.must("server", "backup", tmp_path / "backup")
 
         del server.env["PYTHONPATH"]  # step 1
-        for component in ("core", "bridge", "sink postgres"):
+        for component in components:
             assert "warning" not in server.must(*component.split(), "install").stderr
         publish(3)
         del plant.env["PYTHONPATH"]  # step 2
         plant.must("edge", "install")
         publish(4)
-        server.must("sink", "postgres", "remap", "--config", server.etc / "sink-postgres.toml")  # step 3
+        if release < V0_4_0:
+            server.must("sink", "postgres", "remap", "--config", server.etc / "sink-postgres.toml")
 
         assert query(dsn, VALUES) == [("values.oven", number) for number in (1, 2, 3, 4)]
         assert (server.root / "etc/prometheus/alerts.yml").read_text() == (
@@ -75,3 +88,8 @@ def test_three_steps_leave_nothing_that_needs_attention(tmp_path, release):
             findings = json.loads(machine.must("doctor", *component, "--json").stdout)["findings"]
             problems = [one for one in findings if one["verdict"] not in ("ok", "skipped")]
             assert [one for one in problems if one["check"] != "clock"] == []  # the test's machine may have no NTP
+        assert query(dsn, "SELECT relname FROM pg_class WHERE relkind = 'p'") == []
+        if "alarms" in components:
+            publish(5)
+            wait_until(hook.records, PATIENCE_S, "a notification")
+            assert [one["rule"] for one in hook.records()] == ["hot oven"]

@@ -1,4 +1,4 @@
-"""A gateway that was set up with a release's packages and manual is upgraded by today's three steps."""
+"""A gateway that was set up with a release's packages and manual is upgraded by the steps of today's manual."""
 
 import pytest
 
@@ -12,15 +12,18 @@ from tests.support.commits import V0_3_0, V0_4_0, every_release
 from tests.support.processes import wait_until
 
 PAGE = "operate/upgrade"
+RULE = '[[alarm]]\nname = "pump runs backwards"\ntopic = "sensors/pump"\nbelow = -1\n'
 
 pytestmark = [pytest.mark.long, pytest.mark.slow, pytest.mark.peer("systemd-nspawn"), pytest.mark.timeout(2400)]
 
 
-@every_release(since=V0_3_0, before=V0_4_0)  # the manual describes the upgrade to 0.4.0
+@every_release(since=V0_3_0)
 def test_no_reading_is_lost_and_nothing_needs_attention(tmp_path, release):
     run("cp", "-r", release.tree(), tree := tmp_path / "source")  # a build writes into its tree
     (step,) = commands_of(PAGE, "2. Upgrade the sites")
     version = step.command.partition("upgrade ")[2].split()[0]
+    if version == release.version:
+        pytest.skip("the manual describes the upgrade to this release")
     with Packages(tmp_path / "dist") as packages:
         packages.build("edge", "server", version=release.version, tree=tree)
         with three_machines(tmp_path, packages) as lab:
@@ -31,6 +34,9 @@ def test_no_reading_is_lost_and_nothing_needs_attention(tmp_path, release):
                 follow(lab, "install/software", heading, on=machine.name, tree=tree, replacing=package)
             with secure_gateway(lab, tree=tree) as pump:
                 install_sink(lab, tree)
+                if release >= V0_4_0:
+                    server.path("alarms.toml").write_text(RULE)
+                    server.run("sudo tidegate alarms install alarms.toml")
                 server.run("sudo tidegate reader add audit --stream '*' --stream tidegate.sites")
                 server.run("sudo tidegate monitoring /etc/prometheus")
                 server.run("sudo tidegate server backup /mnt/backup")
@@ -39,9 +45,10 @@ def test_no_reading_is_lost_and_nothing_needs_attention(tmp_path, release):
 
                 printed = follow(lab, PAGE, "1. Upgrade the servers", on="server")
                 assert "alerts.yml now has this version's alert rules" in printed
-                assert "the wildcards of audit now leave out" in printed
                 follow(lab, PAGE, "2. Upgrade the sites", on="server")
-                follow(lab, PAGE, "3. Repair the values in PostgreSQL", on="server")
+                if release < V0_4_0:
+                    assert "the wildcards of audit now leave out" in printed
+                    follow(lab, PAGE, "Repair the values in PostgreSQL", on="server")
 
                 assert_table_is_complete(lab, pump)
                 check = f"sudo tidegate version --all | grep 'all run {version}' && sudo tidegate status --check"
