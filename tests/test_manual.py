@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from tests.cli.commands.tidegate import in_process
-from tests.support.markdown import manual
+from tests.support.commits import RELEASES
+from tests.support.markdown import manual, prose_of
 from tidegate_admin.manual import pages, read_page
 
 ROOT = Path(__file__).parents[1]
@@ -82,3 +83,12 @@ def test_the_wheel_has_every_page_and_the_files_for_prometheus_and_grafana(tmp_p
     for folder in ("*.data/data/share/tidegate", "tidegate_admin/shipped"):
         for name in ("prometheus/alerts.yml", "grafana/tidegate.json", "grafana/readings.json"):
             assert list(tmp_path.glob(f"{folder}/{name}"))
+
+
+def test_a_users_page_links_to_no_decision_record_and_discusses_no_old_version():
+    about_versions = ("CHANGELOG", "operate/upgrade", "reference/compatibility", "reference/measurements")
+    old = "|".join(re.escape(release.name) for release in RELEASES)
+    for name in pages():
+        if not name.startswith("development/"):
+            assert "adr/" not in read_page(name), name
+            assert name in about_versions or not re.findall(rf"(?<![\d.])({old})\b", prose_of(read_page(name))), name

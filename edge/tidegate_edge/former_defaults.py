@@ -40,7 +40,7 @@ def kept_defaults(settings: EdgeSettings, connection: sqlite3.Connection) -> dic
 
 def read_kept_defaults(settings: EdgeSettings) -> dict[str, int] | None:
     """As `kept_defaults`, from the data directory of a running or stopped edge. None if the log can't be read."""
-    return _read(settings, partial(kept_defaults, settings), without_log={})
+    return _read(settings, partial(kept_defaults, settings), without_log=dict[str, int]())
 
 
 def keeps_long_pauses(settings: EdgeSettings, disk: Disk, connection: sqlite3.Connection) -> bool:
