@@ -1,5 +1,6 @@
 """An edge runs with its image's variables and a folder as its volume, and joins a real gateway."""
 
+import shlex
 import socket
 import subprocess
 import sys
@@ -8,6 +9,7 @@ from contextlib import contextmanager
 import pytest
 from paho.mqtt import MQTTException, publish
 
+from tests.support.markdown import manual, programs_of
 from tests.support.processes import wait_until
 from tests.support.server import PATIENCE_S, Machine
 
@@ -137,3 +139,23 @@ def test_a_site_whose_device_was_added_first_is_never_open_and_sends_its_first_e
             send(plant, "anonymous")
         server.must("device", "sync", "plant-1")
         send(plant, "logged in", username="pump", password=password)
+
+
+def test_a_customers_reader_gets_only_their_own_sites_as_the_manual_shows(server, tmp_path):
+    def tail(stream):
+        return server.run("tail", stream, "--client-properties=acme.properties", "--from=earliest", "--count=1")
+
+    page = manual("data/customers", "For a Kafka client")
+    (server.home / "fleet.toml").write_text(programs_of(page, "toml")[0].replace(', "plant-8"', ""))
+    apply, *grants = (shlex.split(line)[2:] for line in programs_of(page, "sh")[0].splitlines())
+    with Machine(tmp_path / "own") as own, Machine(tmp_path / "other") as other:
+        own.must(*own.edge_join(server.token("plant-7")))
+        other.must(*other.edge_join(server.token("dairy")), "--set=default_stream=acme-foods.events")
+        for command in ([*apply, "--hold=1s"], *grants, ["mapping", "set", "dairy/#", "--source=id"]):
+            server.must(*command)
+        send(own, "freezers/1")
+        wait_until(lambda: "freezers/1" in tail("acme.events").stdout, PATIENCE_S, "the customer has the reading")
+    server.follow(page)
+    for stream in ("acme-foods.events", "tidegate.edges", "tidegate.mappings"):
+        refused = tail(stream)
+        assert (refused.stdout, "does not allow" in refused.stderr) == ("", True), stream

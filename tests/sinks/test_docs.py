@@ -58,7 +58,8 @@ def test_the_postgres_page(server, postgres):
     text = page("data/postgres", {"@127.0.0.1/": f"@127.0.0.1:{postgres.port}/", "/etc/tidegate": str(server.etc)})
     text = text.replace("-iu postgres psql sensors", f"psql {postgres.dsn('sensors')}")
     _, install, psql, remap, retention, schema = programs_of(text, "sh")  # tests/machines runs --create-database
-    dsn, (report, gaps, problems) = postgres.dsn("sensors"), programs_of(text, "sql")
+    dsn = postgres.dsn("sensors")
+    report, gaps, problems, _ = programs_of(text, "sql")  # test_queries.py deletes readings
     shell(server, f"{install.strip()} --set metrics_listen=127.0.0.1:0")
     wait_until(lambda: row_count(dsn, "readings_fields"), DEADLINE_S, "the reading is in the database")
     printed = [shell(server, psql), shell(server, remap)]

@@ -1,17 +1,25 @@
-"""Runs the SQL of the manual's page of queries as printed, and checks the numbers."""
+"""Runs the SQL of the manual's pages on queries, customers and exports as printed, and checks the numbers."""
 
 import asyncio
 import json
+import os
+import subprocess
+import sys
 import time
+from dataclasses import replace
 from datetime import date, datetime, timedelta
+from pathlib import Path
 
+import psycopg
 import pytest
 
+from tests.sinks.dashboard import QUERIES, ask, choose
 from tests.sinks.postgres_rig import keep_up, opened
 from tests.sinks.readings import add_gap
 from tests.sinks.rig import batch_of, event
+from tests.support.machines import is_quoted, steps_of
 from tests.support.markdown import manual, programs_of
-from tests.support.postgres import query
+from tests.support.postgres import PASSWORD, query
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres")]
 
@@ -91,3 +99,89 @@ async def test_a_valve_is_not_called_open_during_a_gap(dsn):
     finally:
         query(dsn, "DELETE FROM readings_losses")
         await keep_up(dsn)
+
+
+async def database_with(postgres, rows):
+    """Each row is a site, a device, a topic, a time and a payload. The sites have delivered everything."""
+    dsn, events = postgres.new_database(), []
+    for offset, (site, device, topic, at, payload) in enumerate(rows):
+        time_ms = round(1000 * at.timestamp())
+        one = event(offset, json.dumps(payload).encode(), device=device, topic=topic, time_ms=time_ms)
+        events.append(replace(one, headers=[("edge", site.encode()), *one.headers[1:3], ("received", b"%d" % time_ms)]))
+    async with opened(dsn) as target:
+        await target.write(batch_of(events))
+    query(
+        dsn, "INSERT INTO readings_complete SELECT DISTINCT edge, '{events}'::text[], date '2027-01-01' FROM readings"
+    )
+    return dsn
+
+
+def follow(text, postgres, dsn, folder):
+    """Type the commands with `dsn` as the database `sensors`, and compare what they print."""
+    path = f"{Path(sys.executable).parent}:{postgres.programs}:{os.environ['PATH']}"
+    login = {"PGHOST": "127.0.0.1", "PGPORT": str(postgres.port), "PGUSER": "tidegate", "PGPASSWORD": PASSWORD}
+    options = {"cwd": folder, "env": os.environ | login | {"PATH": path}, "capture_output": True, "text": True}
+    for step in (step for block in programs_of(text, "console") for step in steps_of(block)):
+        command = step.command.removeprefix("sudo -iu postgres ").replace(" sensors ", f" {dsn.rpartition('/')[2]} ")
+        done = subprocess.run(["bash", "-c", command], check=False, **options)
+        assert is_quoted(step.quoted, done.stdout + done.stderr), done
+        assert bool(done.returncode) == any(line.startswith("ERROR") for line in step.quoted), done
+
+
+async def test_each_customer_reads_only_their_own_sites_also_in_the_dashboard(postgres, tmp_path):
+    at, sites = datetime.fromisoformat("2023-11-15T00:00Z"), {"acme": {"plant-7", "plant-8"}, "rival": {"mill-7"}}
+    all_sites = sorted(set.union(*sites.values()))
+    dsn = await database_with(postgres, [(site, "hub", "t", at, {"celsius": 4}) for site in all_sites])
+    query(dsn, "INSERT INTO readings_times SELECT event_time, event_time, receive_time, id, '[{}]' FROM readings")
+    for site in all_sites:
+        add_gap(dsn, at.timestamp() + 60, at.timestamp() + 120, site)
+    text = manual("data/customers", "In SQL and Grafana")
+    views, add = programs_of(text, "sql")
+    query(dsn, views + add + add.replace("acme", "rival").replace("plant", "mill"))
+    relations = "SELECT oid::regclass::text FROM pg_class WHERE relnamespace = %s::regnamespace AND relkind ~ %s"
+    closed = ["customer.sites", *(f"public.{name}" for (name,) in query(dsn, relations, "public", "[rpv]"))]
+    for login, own in sites.items():
+        query(dsn, f"ALTER ROLE {login} PASSWORD '{PASSWORD}'")
+        with psycopg.connect(dsn, user=login, autocommit=True) as session:
+            for (view,) in query(dsn, relations, "customer", "v"):
+                assert {edge for (edge,) in session.execute(f"SELECT edge FROM {view}")} == own, view
+            for statement in ("DELETE FROM readings", *(f"TABLE {name}" for name in closed)):
+                with pytest.raises(psycopg.errors.InsufficientPrivilege):
+                    session.execute(statement)
+    follow(text, postgres, dsn, tmp_path)
+
+    acme, rival = (dsn.replace("tidegate:", f"{login}:") for login in sites)
+    assert set(dict(ask(acme, "site"))) == sites["acme"]
+    chosen = choose(acme, "hub")
+    for name in QUERIES.keys() - {"datasource", "table", "silence", "site"}:
+        assert ask(acme, name, **chosen) == ask(dsn, name, **chosen), name
+        assert not any(map(any, ask(rival, name, **chosen))), name
+    add_gap(dsn, 0, 1, None, "rival.events")
+    assert query(acme, "SELECT stream, cause FROM readings_gaps WHERE edge IS NULL") == [(None, "dropped")]
+
+
+async def test_the_export_has_one_local_month_of_one_site(postgres, tmp_path):
+    start, count = datetime.fromisoformat("2026-10-01T00:00+02:00"), 2 * (31 * 24 + 1)  # the clocks go back
+    times = (start + timedelta(minutes=30 * number) for number in range(-1, count + 1))
+    rows = [("shop-7", "hub", "freezers/1", at, {"celsius": -18.5}) for at in times]
+    rows += [("shop-7", "hub", "fridges/1", start, {"temperature": 4.5})]
+    rows += [("shop-8", "hub", "freezers/1", start, {"celsius": -3})]
+    follow(manual("data/export"), postgres, await database_with(postgres, rows), tmp_path)
+    assert len((tmp_path / "shop-7.csv").read_text().splitlines()) == 1 + count
+
+
+async def test_deleted_readings_leave_the_views_as_if_they_had_never_arrived(postgres):
+    rows = [
+        (site, device, device, datetime.fromisoformat(f"2026-03-02T{hour:02}:10Z"), {"celsius": hour})
+        for site, device in (("plant-7", "probe"), ("plant-7", "boiler"), ("plant-8", "probe"))
+        for hour in (7, 8, 9, 10)
+    ]
+    dsn, expected = await database_with(postgres, rows), await database_with(postgres, rows[:1] + rows[3:])
+    await keep_up(dsn)
+    (delete,) = programs_of(manual("data/postgres", "Delete a device's bad or test readings"), "sql")
+    query(dsn, delete)
+    for view in ("fields", "hourly", "current", "periods"):
+        assert set(query(dsn, f"TABLE readings_{view}")) == set(query(expected, f"TABLE readings_{view}")), view
+    query(dsn, delete.replace("2026-03-02 08:00Z", "-infinity").replace("2026-03-02 10:00Z", "infinity"))
+    for name in ("readings", "readings_last", "readings_current", "readings_hourly"):
+        assert set(query(dsn, f"SELECT edge, device FROM {name}")) == {("plant-7", "boiler"), ("plant-8", "probe")}
