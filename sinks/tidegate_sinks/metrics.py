@@ -17,6 +17,9 @@ FILTERED: Final = counter("tidegate_sink_filtered_events_total", "Events that ma
 OUTDATED: Final = counter(
     "tidegate_sink_outdated_events_total", "Events that the MQTT sink left out because their message expiry had passed."
 )
+LOOPED: Final = counter(
+    "tidegate_sink_looped_events_total", "Events that the MQTT sink left out because they are its own messages."
+)
 UNREADABLE: Final = counter("tidegate_sink_unreadable_events_total", "Events in record batches that were skipped.")
 EXPIRED: Final = counter("tidegate_sink_expired_events_total", "Events that retention deleted before they were read.")
 WRITE_SECONDS: Final = histogram("tidegate_sink_write_seconds", "The time to write one batch, including retries.")
@@ -43,6 +46,7 @@ METRICS: Final = (
     REJECTED,
     FILTERED,
     OUTDATED,
+    LOOPED,
     UNREADABLE,
     EXPIRED,
     WRITE_SECONDS,

@@ -149,7 +149,11 @@ class Runner:
                 await self.selection.aclose()
                 counts = self._target.counts
                 _log.info(
-                    "sink_stopped", written=counts.written, duplicates=counts.duplicates, rejected=counts.rejected
+                    "sink_stopped",
+                    written=counts.written,
+                    duplicates=counts.duplicates,
+                    rejected=counts.rejected,
+                    looped=counts.looped,
                 )
 
     async def _stop(self, copying: asyncio.Task[None]) -> None:
@@ -473,6 +477,7 @@ class Runner:
             metrics.REJECTED.of(counts.rejected),
             metrics.FILTERED.of(self._filtered),
             metrics.OUTDATED.of(counts.outdated),
+            metrics.LOOPED.of(counts.looped),
             metrics.UNREADABLE.of(self._earlier_unreadable + (consumer.skipped_events if consumer else 0)),
             metrics.EXPIRED.of(self._earlier_expired + (consumer.expired_events if consumer else 0)),
             metrics.WRITE_SECONDS.of(self._write_seconds.distribution()),

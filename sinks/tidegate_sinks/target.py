@@ -67,6 +67,8 @@ class Counts:
     rejected: int = 0
     outdated: int = 0
     """Not published, because their Message Expiry Interval had passed."""
+    looped: int = 0
+    """Not published, because they are the sink's own messages, which came back through an edge."""
 
 
 class Target(Protocol):

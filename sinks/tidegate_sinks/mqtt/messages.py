@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 from urllib.parse import quote
 
 from tidegate import Event
+from tidegate_sinks.mqtt.loops import MARK_PROPERTY, mark_of
 from tidegate_sinks.values import sparkplug_json
 
 _NONCHARACTERS: Final = "".join(chr(plane << 16 | last) for plane in range(17) for last in (0xFFFE, 0xFFFF))
@@ -42,8 +43,13 @@ class Message(NamedTuple):
         return max(sizes) <= _STRING_BYTES_MAX and packet_bytes <= packet_bytes_max
 
 
-def message_of(event: Event, prefix: str | None, *, decodes_sparkplug: bool = False, retain: bool = False) -> Message:
-    """The message for EDGE/TOPIC. A record that did not come from an edge goes to STREAM/KEY."""
+def message_of(
+    event: Event, prefix: str | None, *, decodes_sparkplug: bool = False, retain: bool = False, sink: str = ""
+) -> Message:
+    """The message for EDGE/TOPIC. A record that did not come from an edge goes to STREAM/KEY.
+
+    `sink` identifies the sink in the mark by which it recognizes the message if that comes back.
+    """
     topic = _escape(_FORBIDDEN_IN_TOPIC, f"{event.edge or event.stream}/{event.topic or event.device}")
     properties = [
         ("tidegate-id", event.id),
@@ -52,10 +58,12 @@ def message_of(event: Event, prefix: str | None, *, decodes_sparkplug: bool = Fa
         *event.user_properties,
     ]
     decoded = sparkplug_json(event, with_transient=True) if decodes_sparkplug and not event.deleted else None
+    payload = decoded or event.payload
+    properties.append((MARK_PROPERTY, mark_of(sink, payload)))
     left_s = _time_left_s(event)
     return Message(
         topic=f"{prefix}/{topic}" if prefix else topic,
-        payload=decoded or event.payload,
+        payload=payload,
         content_type="application/json" if decoded else _escape(_FORBIDDEN_IN_TEXT, event.content_type or ""),
         user_properties=[
             (_escape(_FORBIDDEN_IN_TEXT, name), _escape(_FORBIDDEN_IN_TEXT, value)) for name, value in properties

@@ -58,6 +58,11 @@ class MqttSettings(SinkSettings):
     start: Literal["earliest", "latest"] = Field(
         default="earliest", description="Whether the first run publishes the stream's history, or only new events."
     )
+    skip_looped: bool = Field(
+        default=True,
+        description="Log, count and skip the sink's own messages when they come back as events. "
+        "False: publish them again, which is safe only if the broker forwards nothing to an edge.",
+    )
     batch_events_max: int = Field(
         default=1_000,
         ge=1,

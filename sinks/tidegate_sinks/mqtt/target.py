@@ -31,6 +31,7 @@ from tidegate.errors import RefusedError
 from tidegate.sink_report import SinkNotice
 from tidegate_runtime.address import MqttUrl
 from tidegate_sinks.mqtt.connection import BROKER_TROUBLE, Connection, ConnectionLostError, ProtocolRefusedError
+from tidegate_sinks.mqtt.loops import loop_evidence
 from tidegate_sinks.mqtt.messages import Message, message_of, without_expired
 from tidegate_sinks.mqtt.settings import MqttSettings
 from tidegate_sinks.target import (
@@ -42,6 +43,7 @@ from tidegate_sinks.target import (
     TargetUnavailableError,
     global_host,
 )
+from tidegate_wire.uplink.topics import EDGE_ID_MAX_LENGTH
 
 ACKNOWLEDGEMENT_TIMEOUT_S: Final = 60.0
 """A broker that throttles a client may drop its messages, and still answer its pings."""
@@ -57,6 +59,12 @@ WINDOW_BYTES: Final = 8 * 1024 * 1024
 
 DENIED_TOPICS_MAX: Final = 100_000
 """How many denied topics the sink remembers. It tests a forgotten one again."""
+
+LOOPED_TOPICS_MAX: Final = 100_000
+"""How many looping topics the sink remembers. It logs a forgotten one again."""
+
+EDGES_MAX: Final = 100_000
+"""How many ids of edges the sink remembers, to find them in the topics of a loop."""
 
 _NOT_AUTHORIZED: Final = 0x87
 
@@ -102,6 +110,9 @@ class MqttTarget:
         self._trials = 0  # how many of the last of those showed that it accepts the control
         self._denials: _Denials | None = None
         self._denied_topics: set[int] = set()  # hashes, because a topic can be long
+        self._edges: set[str] = set()
+        self._looped_topics: set[int] = set()
+        self._sink_id = ""  # with the cluster's id, because two gateways may have the same name for their brokers
         self._closing = threading.Event()
         self._busy = threading.Lock()  # a cancelled call leaves its thread running
 
@@ -133,7 +144,9 @@ class MqttTarget:
     async def write(self, batch: Batch) -> None:
         """Publish the batch. A repeated call continues where the last one failed."""
         if batch is not self._batch:
-            self._batch, self._unacknowledged = batch, deque(batch.events)
+            cluster_id = next((source.cluster_id for source in batch.sources.values()), "")
+            self._sink_id = f"{cluster_id}\0{self.identity}\0"
+            self._batch, self._unacknowledged = batch, deque(self._without_looped(batch.events))
             self._trials, self._denials = 0, None
         current, expired = without_expired(self._unacknowledged, self._retains)
         if expired:
@@ -150,6 +163,29 @@ class MqttTarget:
         """See `Target`."""
         self._closing.set()
         await asyncio.to_thread(self._flush)
+
+    def _without_looped(self, events: Sequence[Event]) -> Iterator[Event]:
+        """Leave out the sink's own messages. Count each of them, and log the first on each topic."""
+        for event in events:
+            if len(self._edges) < EDGES_MAX:
+                self._edges.add(event.edge[:EDGE_ID_MAX_LENGTH])
+            if not self._settings.skip_looped or (reason := loop_evidence(event, self._sink_id, self._edges)) is None:
+                yield event
+                continue
+            self.counts.looped += 1
+            if (topic := _topic_of(event)) not in self._looped_topics:
+                if len(self._looped_topics) >= LOOPED_TOPICS_MAX:
+                    self._looped_topics.clear()
+                self._looped_topics.add(topic)
+                _log.warning(
+                    "sink_loop_stopped",
+                    id=event.id,
+                    edge=event.edge,
+                    client=event.client_id[:200],
+                    topic=event.topic[:200],
+                    reason=f"the event is not republished, because {reason}",
+                    hint="keep the sink's messages from reaching this edge; see `tidegate manual data/sinks`",
+                )
 
     def _flush(self) -> None:
         """Connect if necessary, and publish until no event is left. Once the target is closing, only disconnect."""
@@ -287,7 +323,7 @@ class MqttTarget:
 
     def _message(self, event: Event) -> Message:
         prefix, decodes = self._settings.topic_prefix, self._settings.sparkplug == "json"
-        return message_of(event, prefix, decodes_sparkplug=decodes, retain=self._retains(event))
+        return message_of(event, prefix, decodes_sparkplug=decodes, retain=self._retains(event), sink=self._sink_id)
 
     def _retains(self, event: Event) -> bool:
         return self._settings.retain or (self._settings.retain_as_published and event.retained)
