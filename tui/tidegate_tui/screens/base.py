@@ -8,7 +8,7 @@ has.
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import ClassVar, Final, cast
@@ -27,6 +27,7 @@ from tidegate_admin.units import number_of
 from tidegate_tui.context import MonitorContext
 from tidegate_tui.dialogs import ExportDialog, HelpDialog
 from tidegate_tui.export import Export
+from tidegate_tui.loading import unread_of
 from tidegate_tui.navigation import SCREENS, open_screen
 from tidegate_tui.text import safe_text
 from tidegate_tui.widgets.bars import FreshnessLine, KeyBar, MonitorHeader, link_banner
@@ -56,6 +57,8 @@ class MonitorScreen(Screen[None]):
     """Its name in the header and the help."""
     sources: ClassVar[tuple[Source, ...]] = ()
     """What its numbers come from; the age of each is shown."""
+    table_sources: ClassVar[Mapping[str, Source]] = {}
+    """The source of each table's rows, by the id of its pane. Until that has been read, the table says so."""
     needs: ClassVar[tuple[str, ...]] = ()
     """Streams without which it has nothing to show."""
     help_text: ClassVar[str] = ""
@@ -158,6 +161,8 @@ class MonitorScreen(Screen[None]):
             return
         self.shown = snapshot
         self.draw_frame(newest or snapshot)
+        for pane, source in self.table_sources.items():
+            self.query_one(f"#{pane}", TablePane).set_unread(unread_of(snapshot, source))
         self.show(snapshot)
 
     def draw_frame(self, newest: Snapshot) -> None:

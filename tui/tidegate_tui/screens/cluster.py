@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import ClassVar, Final
 
 from textual.app import ComposeResult
@@ -53,6 +54,11 @@ class ClusterScreen(DetailScreen):
 
     title_word: ClassVar[str] = "Cluster"
     sources: ClassVar[tuple[Source, ...]] = (Source.CLUSTER, Source.DISKS, Source.BRIDGES)
+    table_sources: ClassVar[Mapping[str, Source]] = {
+        "nodes": Source.CLUSTER,
+        "bridges": Source.BRIDGES,
+        "elections": Source.CLUSTER,
+    }
     help_text: ClassVar[str] = (
         "The first table lists the core's nodes. Leads is the number of partitions that a node leads, and Lagging is "
         "the number of its replicas that are not in sync. The second table lists the bridges. The third lists every "

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import ClassVar, Final, NamedTuple
 
 from textual.binding import BindingType
@@ -37,6 +37,7 @@ class CommandsScreen(TableScreen):
 
     title_word: ClassVar[str] = "Commands"
     sources: ClassVar[tuple[Source, ...]] = (Source.COMMANDS,)
+    table_sources: ClassVar[Mapping[str, Source]] = {"rows": Source.COMMANDS}
     help_text: ClassVar[str] = (
         "Pending commands come first, the oldest at the top. The most recently finished ones follow. A command 'in "
         "the core' has not been sent to its edge yet. A command 'on the link' was sent, but the edge has not "

@@ -47,6 +47,7 @@ class EdgesScreen(TableScreen):
     title_word: ClassVar[str] = "Edges"
     sources: ClassVar[tuple[Source, ...]] = (Source.EDGES, Source.LOSSES)
     needs: ClassVar[tuple[str, ...]] = (EDGES_STREAM,)
+    table_sources: ClassVar[Mapping[str, Source]] = {"rows": Source.EDGES}
     help_text: ClassVar[str] = (
         "Each row shows an edge's last status report, the worst edges first. Only the edges on the screen are asked "
         "for a report every 5 s. State shows the edge's worst problem, and 'silent' means that a report is overdue. "

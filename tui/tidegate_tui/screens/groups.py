@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import ClassVar, Final
 
 from textual.app import ComposeResult
@@ -55,6 +56,7 @@ class GroupsScreen(TableScreen):
 
     title_word: ClassVar[str] = "Groups"
     sources: ClassVar[tuple[Source, ...]] = (Source.GROUPS, Source.STREAMS)
+    table_sources: ClassVar[Mapping[str, Source]] = {"rows": Source.GROUPS}
     help_text: ClassVar[str] = (
         "The members of a consumer group share the partitions of its streams. Lag is the number of events between the "
         "group's committed offsets and the end. Lag in time is the age of the oldest event that the group has not "

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, Final, cast
 
@@ -16,6 +16,7 @@ from tidegate_admin.state.model import SEVERITY, Alert, Freshness, Health, Integ
 from tidegate_tui.context import MonitorContext
 from tidegate_tui.events.filter import quoted
 from tidegate_tui.export import Export, losses_command
+from tidegate_tui.loading import unread_of
 from tidegate_tui.screens.base import MonitorScreen
 from tidegate_tui.symbols import Symbols, Tone, health_tone, tone_style
 from tidegate_tui.text import safe_text
@@ -169,6 +170,7 @@ class IntegrityScreen(MonitorScreen):
     title_word: ClassVar[str] = "Integrity"
     sources: ClassVar[tuple[Source, ...]] = (Source.EDGES, Source.AUDIT, Source.LOSSES)
     needs: ClassVar[tuple[str, ...]] = (EDGES_STREAM,)
+    table_sources: ClassVar[Mapping[str, Source]] = {"integrity": Source.EDGES, "losses": Source.LOSSES}
     help_text: ClassVar[str] = (
         "An edge gives each acknowledged event a sequence number, from 1 in each stream. The counts in a row describe "
         "the moment of the edge's last status report. Acked is the last sequence number. Committed events are in the "
@@ -267,6 +269,8 @@ class IntegrityScreen(MonitorScreen):
         stale = any(freshness.is_stale(now_ms) for freshness in heard)
         damage = [damaged for node in snapshot.nodes for damaged in node.damage]
         found = verdict(snapshot.integrity, snapshot.losses, stale=stale, damage=damage, alerts=snapshot.alerts)
+        if found.health is Health.UNKNOWN and not snapshot.integrity and (unread := unread_of(snapshot, Source.EDGES)):
+            found = IntegritySummary(health=found.health, text=unread.title("status reports"), details=(unread.reason,))
         sign = self.context.symbols.healths[found.health]
         said = Content.assemble(
             (f"{sign} {found.text}", tone_style(health_tone(found.health)) + " bold"),

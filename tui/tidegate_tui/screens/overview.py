@@ -15,6 +15,7 @@ from tidegate_admin import units
 from tidegate_admin.state.causes import NEEDED
 from tidegate_admin.state.model import SEVERITY, Alert, EdgeView, Health, LinkState, Snapshot, Source
 from tidegate_tui.export import Export, edge_list_command
+from tidegate_tui.loading import unread_of_present
 from tidegate_tui.screens.base import MonitorScreen
 from tidegate_tui.symbols import Tone, health_tone, tone_style
 from tidegate_tui.text import safe_text
@@ -94,6 +95,7 @@ class OverviewScreen(MonitorScreen):
         self.query_one(WorstEdgesPanel).show(snapshot)
         pane = self.query_one("#alerts", TablePane)
         pane.table.empty = _all_is_well(snapshot, self.query_one(WorstEdgesPanel).edges)
+        pane.set_unread(unread_of_present(snapshot, *NEEDED))
         pane.set_rows([self._row(alert, snapshot.now_ms) for alert in snapshot.alerts], self._summary(snapshot))
         self._show_whole_alert()
 

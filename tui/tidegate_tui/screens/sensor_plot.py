@@ -157,7 +157,9 @@ class SensorPlotScreen(MonitorScreen):
 
     def _legend(self, line: int) -> Line:
         sensor, points = self._sensors[line], self._points[line]
-        figures = "no values in this range"
+        read_to_ms = self._range.read_to_ms
+        is_due = sensor.time_ms > self._end_ms - self._range.range_ms and (read_to_ms or 0) < sensor.time_ms
+        figures = "values unknown" if self._error else "loading ..." if is_due else "no values in this range"
         if points:
             low, high = min(point.lowest for point in points), max(point.highest for point in points)
             last = f"{value_text(points[-1].last)} {safe_text(sensor.unit)}".rstrip()

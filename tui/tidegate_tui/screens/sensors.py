@@ -3,27 +3,30 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import ClassVar, Final, NamedTuple
 
 from textual.binding import Binding, BindingType
 from textual.content import Content
 from textual.timer import Timer
 
+from tidegate.event import Event
 from tidegate_admin import units
-from tidegate_admin.state.model import Freshness, Snapshot, Source
+from tidegate_admin.state.model import LinkState, Snapshot, Source, StreamView
 from tidegate_tui.context import MonitorContext
 from tidegate_tui.dialogs import HelpDialog
 from tidegate_tui.events.fields import number, value_text
 from tidegate_tui.events.plot import LINE_ROLES
 from tidegate_tui.events.sensors import WITHHELD_FIELD, Sensor, SensorIndex, SensorKey
 from tidegate_tui.export import device_command, mapping_command
+from tidegate_tui.loading import NO_ANSWER, StreamProgress, Unread, unread_of
 from tidegate_tui.screens.base import TableScreen
 from tidegate_tui.screens.reading import UNSEEN_S_MAX, read_in_turns
 from tidegate_tui.screens.sensor_plot import SensorPlotScreen
 from tidegate_tui.symbols import Symbols, Tone, tone_style
 from tidegate_tui.text import safe_text
 from tidegate_tui.widgets.rows import Cell, Column, LazyCells, Row
+from tidegate_tui.widgets.table import TablePane
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.uplink.latest import latest_stream
 
@@ -82,6 +85,7 @@ class SensorsScreen(TableScreen):
         self._reading: set[str] = set()
         self._reading_latest: set[str] = set()
         """The side streams with copies of latest values."""
+        self._progress: dict[str, StreamProgress] = {}
         self._unread_streams = 0
         self._error = ""
         self._unseen: Timer | None = None
@@ -101,35 +105,59 @@ class SensorsScreen(TableScreen):
             self._unseen = None
 
     def show(self, snapshot: Snapshot) -> None:
-        """Start to read the streams that are new."""
-        if snapshot.freshness.get(Source.STREAMS, Freshness()).read_at_ms is None:
-            return  # the offsets to start from are not known yet
+        """Start to read the streams that are new. Only `redraw` ends the loading, because it has the rows."""
+        if unread_of(snapshot, Source.STREAMS) is None:  # else the offsets to start from are not known yet
+            self._read_new_streams(snapshot)
+        if not self.frozen and (unread := self._unread()):
+            self.query_one(TablePane).set_unread(unread)
+
+    def _unread(self) -> Unread | None:
+        if unread := unread_of(self.shown, Source.STREAMS):
+            return unread
+        if any(progress.is_loading for progress in self._progress.values()):
+            return Unread(NO_ANSWER if self.shown.link.state is LinkState.LOST else "")
+        return Unread(self._error) if self._error else None
+
+    def _read_new_streams(self, snapshot: Snapshot) -> None:
         streams = sorted((one for one in snapshot.streams if not one.internal), key=lambda one: -one.rate_per_s)
         unread = [stream.name for stream in streams if stream.events and stream.name not in self._reading]
         room = STREAMS_MAX - len(self._reading)
-        filled = {stream.name for stream in snapshot.streams if stream.events}
+        filled = {stream.name: stream for stream in snapshot.streams if stream.events}
         self._unread_streams = len(unread[room:])
         for stream in unread[:room]:
             self._reading.add(stream)
-            self.run_worker(self._read(stream), name=f"sensors of {stream}", group="sensors")
-        for stream in (set(map(latest_stream, self._reading)) & filled) - self._reading_latest:
+            self._start_reading(filled[stream])
+        for stream in (set(map(latest_stream, self._reading)) & filled.keys()) - self._reading_latest:
             self._reading_latest.add(stream)
-            self.run_worker(self._read(stream), name=f"sensors of {stream}", group="sensors")
+            self._start_reading(filled[stream])
 
-    async def _read(self, stream: str) -> None:
+    def _start_reading(self, stream: StreamView) -> None:
+        progress = self._progress[stream.name] = StreamProgress(stream)
+        self.run_worker(self._read(stream.name, progress), name=f"sensors of {stream.name}", group="sensors")
+
+    async def _read(self, stream: str, progress: StreamProgress) -> None:
+        def take(events: Sequence[Event]) -> None:
+            self.index.add(events)
+            progress.add(events)
+
         try:
-            await read_in_turns(self.context.feed.history(stream, None), self.index.add)
+            await read_in_turns(self.context.feed.history(stream, None), take)
         except TidegateError as error:
             self._error = f"Can't read {stream}: {error}"
+            self._progress.pop(stream, None)
 
     def _stop_reading(self) -> None:
         """Stop reading. The next read starts in the past again, so it needs an empty index."""
         self.workers.cancel_group(self, "sensors")
         self._reading.clear()
         self._reading_latest.clear()
+        self._progress.clear()
         self.index, self._error = SensorIndex(), ""
 
     def _tick(self) -> None:
+        if self.context.feed.snapshot.link.state is LinkState.CONNECTED:
+            for progress in self._progress.values():
+                progress.tick()
         pause_ms = 1000 * REDRAW_S * (len(self._listed) / SENSORS_A_REDRAW - 0.5)
         if self.is_current and not self.frozen and abs(self.context.now_ms() - self._listed_ms) >= pause_ms:
             self.redraw()
@@ -139,6 +167,7 @@ class SensorsScreen(TableScreen):
         self._listed = {"\0".join(sensor.key): sensor for sensor in self.index.sensors()}
         self._listed_ms = self.context.now_ms()
         super().show(self.shown)
+        self.query_one(TablePane).set_unread(self._unread())
 
     def rows(self, snapshot: Snapshot) -> list[Row]:  # noqa: ARG002 # readings come from events
         """Return a row for each sensor. Only the visible cells are ever formatted."""

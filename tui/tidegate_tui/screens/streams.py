@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import ClassVar, Final
 
 from textual.app import ComposeResult
@@ -50,6 +51,7 @@ class StreamsScreen(TableScreen):
 
     title_word: ClassVar[str] = "Streams"
     sources: ClassVar[tuple[Source, ...]] = (Source.CLUSTER, Source.STREAMS, Source.DISKS)
+    table_sources: ClassVar[Mapping[str, Source]] = {"rows": Source.STREAMS}
     help_text: ClassVar[str] = (
         "A stream is a Kafka topic. Lagging counts the replicas that are not in sync with their leader. Events counts "
         "the records that the stream holds now. Size is the disk space of one replica of each partition. The "

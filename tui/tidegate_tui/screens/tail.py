@@ -25,6 +25,7 @@ from tidegate_tui.events.sensors import SensorKey
 from tidegate_tui.events.series import SensorSeries
 from tidegate_tui.events.tail_state import COLUMNS, TailState, export_rows
 from tidegate_tui.export import Export, event_command, tail_command
+from tidegate_tui.loading import unread_of
 from tidegate_tui.screens.base import MonitorScreen
 from tidegate_tui.screens.reading import UNSEEN_S_MAX, read_in_turns
 from tidegate_tui.symbols import Symbols, Tone, health_tone, tone_style
@@ -247,6 +248,8 @@ class TailScreen(MonitorScreen):
         refusal = str(self._refusal) if self._refusal else ""
         hint = self._refusal.hint if self._refusal else ""
         said = nothing_text(self.stream, known, safe_text(refusal, 300), safe_text(hint, 300))
+        if not self.stream and (unread := unread_of(self.context.feed.snapshot, Source.STREAMS)):
+            said = Content(f"{unread.title('streams')}\n\n{unread.reason}")
         self.query_one("#tail-said", Static).update(said)
 
     def _rate(self) -> float | None:

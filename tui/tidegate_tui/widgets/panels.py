@@ -12,8 +12,9 @@ from textual.content import Content
 from textual.widgets import Static
 
 from tidegate_admin import units
-from tidegate_admin.state.model import EdgeView, Snapshot, worst_edges
+from tidegate_admin.state.model import EdgeView, Snapshot, Source, worst_edges
 from tidegate_tui.events.plot import curve
+from tidegate_tui.loading import unread_of_present
 from tidegate_tui.symbols import Symbols, Tone, health_tone, tone_style
 from tidegate_tui.text import fitted, safe_text
 from tidegate_tui.widgets.rows import GAP, Column, PlacedColumn, place_columns
@@ -128,13 +129,16 @@ class WaitingPanel(Static):
         super().__init__(classes="panel")
         self._symbols = symbols
         self._waiting: list[Waiting] | None = None
+        self._empty = ""
         self.border_title = "Backlog and lag"
 
     def show(self, snapshot: Snapshot) -> None:
         """Draw the places."""
         waiting = _backlogs(snapshot)
-        if waiting != self._waiting:
-            self._waiting = waiting
+        unread = unread_of_present(snapshot, Source.EDGES, Source.GROUPS)
+        empty = unread.title("backlog and lag") if unread else "No backlog and no consumer lag."
+        if (waiting, empty) != (self._waiting, self._empty):
+            self._waiting, self._empty = waiting, empty
             self._draw()
 
     def on_resize(self) -> None:
@@ -146,7 +150,7 @@ class WaitingPanel(Static):
         if width < 20 or height < 1 or self._waiting is None:
             return
         if not self._waiting:
-            self.update(Content.styled("No backlog and no consumer lag.", "$foreground-muted"), layout=False)
+            self.update(Content.styled(self._empty, "$foreground-muted"), layout=False)
             return
         shown = self._waiting[: height if len(self._waiting) <= height else height - 1]
         most = max(_FULL_BAR_EVENTS_MIN, *(backlog.events for backlog in self._waiting))

@@ -13,7 +13,8 @@ from textual.message import Message
 from textual.widgets import Static
 
 from tidegate_admin import units
-from tidegate_admin.state.model import Health, Hop, Snapshot
+from tidegate_admin.state.model import Health, Hop, Snapshot, Source
+from tidegate_tui.loading import Unread, unread_of_present
 from tidegate_tui.symbols import Symbols, health_tone, tone_style
 from tidegate_tui.text import fitted, safe_text
 from tidegate_tui.widgets.panels import stretched
@@ -27,6 +28,13 @@ PULSE_MS: Final = 250
 """How long the pulse on an arrow stays in a cell."""
 _COUNTED: Final = {"devices": "connected", "edges": "online", "bridges": "up", "core": "nodes", "groups": "healthy"}
 _WAITING: Final = {"edges": "buffered", "groups": "behind", "bridges": "in flight"}
+_SOURCES: Final = {
+    "devices": Source.EDGES,
+    "edges": Source.EDGES,
+    "bridges": Source.BRIDGES,
+    "core": Source.CLUSTER,
+    "groups": Source.GROUPS,
+}
 
 
 class HopBox(Static, can_focus=True):
@@ -50,12 +58,13 @@ class HopBox(Static, can_focus=True):
         self._station = station
         self._symbols = symbols
         self._hop: Hop | None = None
+        self._unread: Unread | None = None
         self.border_title = station.capitalize()
 
-    def show(self, hop: Hop) -> None:
+    def show(self, hop: Hop, unread: Unread | None = None) -> None:
         """Draw it."""
-        if hop != self._hop:
-            self._hop = hop
+        if (hop, unread) != (self._hop, self._unread):
+            self._hop, self._unread = hop, unread
             for health in Health:
                 self.set_class(health is hop.health, f"-{health.value}")
             self._draw()
@@ -69,8 +78,9 @@ class HopBox(Static, can_focus=True):
         if hop is None or width <= 0:
             return
         if hop.count == 0:
+            word = self._unread.word if self._unread else "none seen"
             self.update(
-                Content.styled(f"{self._symbols.healths[Health.UNKNOWN]} none seen", "$foreground-muted"), layout=False
+                Content.styled(f"{self._symbols.healths[Health.UNKNOWN]} {word}", "$foreground-muted"), layout=False
             )
             return
         tone = tone_style(health_tone(hop.health))
@@ -185,7 +195,7 @@ class PipelineDiagram(Horizontal):
             for name in STATIONS
         ]
         for box, hop in zip(self.query(HopBox), hops, strict=True):
-            box.show(hop)
+            box.show(hop, unread_of_present(snapshot, _SOURCES[hop.name]))
         for number, arrow in enumerate(self.query(HopArrow)):
             arrow.show(hops[number], hops[number + 1], snapshot.now_ms)
 

@@ -25,6 +25,7 @@ from textual.widgets import Input, Static
 
 from tidegate_admin import units
 from tidegate_tui.export import Export
+from tidegate_tui.loading import Unread
 from tidegate_tui.symbols import Symbols, Tone
 from tidegate_tui.text import fitted
 from tidegate_tui.widgets.rows import Column, PlacedColumn, Row, RowFilter, place_columns, sorted_rows
@@ -103,6 +104,8 @@ class LiveTable(ScrollView, can_focus=True):
         self.columns = tuple(columns)
         self.symbols = symbols
         self.empty = empty
+        self.unread: Unread | None = None
+        """Set while rows may be missing because they have not been read."""
         self.descending = sort.startswith("-")
         self.sort_index = next(i for i, column in enumerate(self.columns) if column.name == sort.lstrip("-"))
         self.filter_text = ""
@@ -283,6 +286,8 @@ class LiveTable(ScrollView, can_focus=True):
         text = ""
         if y == HEADER_LINES + 1 and not self._shown:
             text = f"Nothing matches {self.filter_text!r} (Esc clears the filter)." if self.filter_text else self.empty
+            if self.unread is not None and not self._rows:
+                text = self.unread.reason
         return Strip([Segment(fitted(f"  {text}", width), ink)])
 
     def _ink(self, name: str) -> Style:
@@ -497,6 +502,14 @@ class TablePane(Vertical):
         if about is not None:
             self._about = about
         self.table.set_rows(rows)
+        self._draw_title()  # at once, so that no frame has the old count above the new rows
+
+    def set_unread(self, unread: Unread | None) -> None:
+        """Say that the rows are loading or can't be read. None means that they have been read."""
+        if unread != self.table.unread:
+            self.table.unread = unread
+            self.table.refresh()
+            self._draw_title()
 
     def on_live_table_view_changed(self, message: LiveTable.ViewChanged) -> None:
         """The title says how many rows there are and how they are sorted."""
@@ -531,13 +544,18 @@ class TablePane(Vertical):
         number = units.number_of(all_rows, self._noun)
         if shown != all_rows:
             number = f"{units.count(shown)} of {number}"
+        about = self._about
+        if table.unread is not None and all_rows:
+            number += ", incomplete" if table.unread.error else ", loading"
+        elif table.unread is not None:
+            number, about = table.unread.title(self._noun), Content("")
         column = table.columns[table.sort_index]
         arrow = self._symbols.falling if table.descending else self._symbols.rising
         title = Content.assemble(
             (number, "bold"),
             (f"  by {column.title[:1].lower()}{column.title[1:]} {arrow}", "$foreground-muted"),
-            "  " if self._about else "",
-            self._about,
+            "  " if about else "",
+            about,
         )
         if not title.is_same(self._title_drawn):
             self._title_drawn = title
