@@ -183,3 +183,10 @@ def test_the_commands_know_the_services_sensors_and_zone_also_while_it_is_down(g
     assert "18:00:00 JST" in alarms("mute edge-1 freezers/cold --until 18:00")
     alarms("unmute edge-1")
     assert alarms("mutes").startswith("freezers/warm at edge-1 was retired at")
+
+
+def test_a_long_mute_of_one_sensor_does_not_extend_the_mute_of_its_site():
+    table = MuteTable()
+    store(table, table.mute(Mute(site="a", from_ms=1, until_ms=50)))
+    store(table, table.mute(Mute(site="a", sensor="x", from_ms=5, until_ms=900)))
+    assert {one.sensor: one.until_ms for one in table.mutes.values()} == {"": 50, "x": 900}

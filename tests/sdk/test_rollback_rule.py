@@ -1,6 +1,7 @@
 """What counts as a rollback, and where a consumer continues. No cluster is needed."""
 
 import random
+from unittest.mock import Mock
 
 import pytest
 
@@ -9,6 +10,7 @@ from tidegate import Rewind
 from tidegate.checkpoint import FINGERPRINTS_MAX, Checkpoint, Fingerprint
 from tidegate.errors import ConfigError
 from tidegate.latest import Arrival
+from tidegate.reading.group_offsets import GroupOffsets
 from tidegate.rollback.commit_record import CommitRecord
 from tidegate.rollback.delivery_notes import DeliveryNotes
 from tidegate.rollback.jump_lookup import used_ranges
@@ -151,3 +153,15 @@ def test_a_resent_event_does_not_replace_a_newer_one_but_that_of_a_new_disk_does
     known = Arrival("north", 500, 90_000, is_copy=False)
     assert not Arrival("north", 100, 40_000, is_copy=False).replaces(known)
     assert Arrival("north", 1, 95_000, is_copy=False).replaces(known)
+
+
+def test_a_program_that_crashes_after_a_rewind_and_keeps_its_old_offset_is_rewound_again():
+    client, watch = Mock(**{"commit.return_value": []}), Mock(call=lambda commit: commit())
+    group = GroupOffsets(client, options=Mock(), offsets=Mock(), watch=watch)
+    group.stored[PARTITION] = CommitRecord(300, READ.fingerprints, delivered=300)
+    group.rewind(PARTITION, 100)
+    group.note_delivered({PARTITION: Checkpoint(100)}, are_kept=True)
+    (committed,) = client.commit.call_args.kwargs["offsets"]
+    record = CommitRecord.decode(committed.offset, committed.metadata)
+    kept = Claim(Checkpoint(300), "on_assign", is_plain=True)
+    assert agreed([*OLD[:100], *["new"] * 250], kept, record=record) == 100

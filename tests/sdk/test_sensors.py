@@ -7,10 +7,12 @@ from dataclasses import replace
 
 import pytest
 
-from tests.sdk.sensor_events import Site, mappings_of
+from tests.sdk.sensor_events import START_MS, Site, mappings_of
+from tidegate import Event
 from tidegate.frames import to_arrow
 from tidegate.sensors import Sensors
 from tidegate.sensors.history import FOR_CLIENTS
+from tidegate.sensors.sender import Sender
 from tidegate.sensors.turns import Turns
 from tidegate.values import read_values
 
@@ -162,3 +164,22 @@ def test_three_unrelated_names_are_a_fleet_at_once(names, count):
 def test_a_state_that_returns_is_no_doubt():
     site = Site()
     assert read(site.send(input=state, c=1) for state in ["open", "closed"] * 4) == ([""] * 8, [])
+
+
+def test_clients_of_two_sites_on_one_topic_do_not_rename_each_others_sensor():
+    events = [
+        Event.of({"c": 1}, edge=site, device=f"hub-{site}", sequence=number, received=START_MS + 1000 * number)
+        for number, site in enumerate(["north", "south"] * 5, 1)
+    ]
+    assert read(events) == ([""] * 10, [])
+
+
+def test_a_reader_that_skips_settled_senders_still_separates_the_sensors_of_a_declared_device():
+    """The PostgreSQL sink is such a reader."""
+    site, sensors, senders = Site(per_client=True), Sensors(), []
+    for event in (site.send(c=1, sensor=name) for name in ["left", "right"] * 3):
+        found = read_values(event)
+        senders.append(sender := Sender.of(event, found).under(site.mappings))
+        if not sensors.history_of(sender).is_settled(sender):
+            sensors.identify(event, found)
+    assert [sensors.sensor_of(one).label for one in senders] == ["hub/left", "hub/right"] * 3

@@ -49,3 +49,12 @@ def test_the_changes_since_the_restore_reach_the_backup_at_the_takeover(server, 
     third = Machine(tmp_path / "third", systemd=False)
     assert "no site has connected" in third.must("server", "restore", folder).stderr
     assert Inventory(third.etc / "pki").sites()["plant-1"] == {"region": "south"}
+
+
+def test_a_spare_machine_without_a_daily_timer_stays_on_standby_after_its_own_backup(server, folder, new, tmp_path):
+    server.must("server", "backup", folder)
+    before = file_stamps(folder)
+    new.must("server", "restore", folder)
+    new.must("server", "backup", tmp_path / "own")
+    assert new.run("server", "backup", folder, "--keep=1").returncode == 4
+    assert file_stamps(folder) == before
