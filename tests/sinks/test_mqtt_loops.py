@@ -13,7 +13,7 @@ from tests.support.processes import TidegatePart, wait_until
 from tests.support.waiting import until
 from tidegate import Event
 from tidegate_devtools.local import topology
-from tidegate_sinks.mqtt.loops import loop_evidence
+from tidegate_sinks.mqtt.loops import LoopGuard
 from tidegate_sinks.mqtt.messages import message_of
 from tidegate_sinks.target import Source
 
@@ -41,9 +41,9 @@ def stored(message, edge="plant-7", *, mqtt5=True):
     ],
 )
 def test_a_loop_ends_with_a_sink_for_each_of_these_edges(edges, mqtt5, copies, prefix):
-    stream = [READING]
+    stream, guards = [READING], {edge: LoopGuard(edges) for edge in edges}
     for event in stream:
-        publishing = [edge for edge in edges if loop_evidence(event, edge, {"plant-7", *edges}) is None]
+        publishing = [edge for edge in edges if guards[edge].evidence(event, edge) is None]
         stream += [stored(message_of(event, prefix, sink=edge), edge, mqtt5=mqtt5) for edge in publishing]
         assert len(stream) <= 1 + copies
     assert len(stream) == 1 + copies
@@ -51,16 +51,30 @@ def test_a_loop_ends_with_a_sink_for_each_of_these_edges(edges, mqtt5, copies, p
 
 def test_a_mark_survives_a_new_topic_and_does_not_apply_to_a_derived_payload():
     message = message_of(READING, None, sink="a")
-    assert loop_evidence(stored(message._replace(topic="t")), "a")
-    assert not loop_evidence(stored(message._replace(payload=b"too warm")), "a")
+    assert LoopGuard().evidence(stored(message._replace(topic="t")), "a")
+    assert not LoopGuard().evidence(stored(message._replace(payload=b"too warm")), "a")
 
 
 @pytest.mark.parametrize(
     ("edge", "topic"),
-    [("plant-7", "plant-7/hosts/plant-7"), ("home", "home1/home2/home3"), ("1", "knx/1/1/1"), ("", "////////")],
+    [
+        ("plant-7", "plant-7/hosts/plant-7"),
+        ("mill", "spBv1.0/mill/DDATA/mill/mill"),
+        ("home", "home1/home2/home3"),
+        ("1", "knx/1/1/1"),
+        ("", "////////"),
+    ],
 )
 def test_a_device_may_name_its_site_in_its_topic(edge, topic):
-    assert not loop_evidence(Event.of(edge=edge, topic=topic), "a", {edge})
+    guard = LoopGuard()
+    assert [guard.evidence(Event.of(edge=edge, topic=topic), "a") for _ in range(3)] == [None] * 3
+
+
+def test_a_loop_ends_although_the_sink_restarts_in_each_round():
+    stream = [READING]
+    while len(stream) < 20 and not LoopGuard().evidence(stream[-1], "a"):
+        stream.append(stored(message_of(stream[-1], None, sink="a"), mqtt5=False))
+    assert len(stream) == 9
 
 
 @pytest.mark.peer("mosquitto")

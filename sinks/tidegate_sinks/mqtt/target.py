@@ -31,7 +31,7 @@ from tidegate.errors import RefusedError
 from tidegate.sink_report import SinkNotice
 from tidegate_runtime.address import MqttUrl
 from tidegate_sinks.mqtt.connection import BROKER_TROUBLE, Connection, ConnectionLostError, ProtocolRefusedError
-from tidegate_sinks.mqtt.loops import loop_evidence
+from tidegate_sinks.mqtt.loops import LoopGuard
 from tidegate_sinks.mqtt.messages import Message, message_of, without_expired
 from tidegate_sinks.mqtt.settings import MqttSettings
 from tidegate_sinks.target import (
@@ -43,7 +43,6 @@ from tidegate_sinks.target import (
     TargetUnavailableError,
     global_host,
 )
-from tidegate_wire.uplink.topics import EDGE_ID_MAX_LENGTH
 
 ACKNOWLEDGEMENT_TIMEOUT_S: Final = 60.0
 """A broker that throttles a client may drop its messages, and still answer its pings."""
@@ -63,8 +62,6 @@ DENIED_TOPICS_MAX: Final = 100_000
 LOOPED_TOPICS_MAX: Final = 100_000
 """How many looping topics the sink remembers. It logs a forgotten one again."""
 
-EDGES_MAX: Final = 100_000
-"""How many ids of edges the sink remembers, to find them in the topics of a loop."""
 
 _NOT_AUTHORIZED: Final = 0x87
 
@@ -110,7 +107,7 @@ class MqttTarget:
         self._trials = 0  # how many of the last of those showed that it accepts the control
         self._denials: _Denials | None = None
         self._denied_topics: set[int] = set()  # hashes, because a topic can be long
-        self._edges: set[str] = set()
+        self._loop_guard = LoopGuard()
         self._looped_topics: set[int] = set()
         self._sink_id = ""  # with the cluster's id, because two gateways may have the same name for their brokers
         self._closing = threading.Event()
@@ -167,9 +164,7 @@ class MqttTarget:
     def _without_looped(self, events: Sequence[Event]) -> Iterator[Event]:
         """Leave out the sink's own messages. Count each of them, and log the first on each topic."""
         for event in events:
-            if len(self._edges) < EDGES_MAX:
-                self._edges.add(event.edge[:EDGE_ID_MAX_LENGTH])
-            if not self._settings.skip_looped or (reason := loop_evidence(event, self._sink_id, self._edges)) is None:
+            if not self._settings.skip_looped or (reason := self._loop_guard.evidence(event, self._sink_id)) is None:
                 yield event
                 continue
             self.counts.looped += 1
