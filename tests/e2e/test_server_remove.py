@@ -77,3 +77,9 @@ def test_a_running_node_is_removed_only_once_another_can_take_its_replicas(gatew
     assert SiteRegistry(gateway.pki).states()["core-3"] == "revoked"
     context = server.must("context", "show").stdout
     assert [f":{nodes[number].ports['core']}" in context for number in (3, 4)] == [False, True]
+
+    server.must("stream", "create", "single", "--replicas=1", "--partitions=1")
+    server.must("stream", "move", "single", "0=4")
+    nodes[4].kill()
+    reason = "has the only replica of partitions of single"
+    wait_until(lambda: reason in server.run("server", "remove", "core-4").stderr, PATIENCE_S, "the removal is refused")

@@ -40,12 +40,17 @@ async def drain_node(admin: KafkaAdmin, node: int, *, only_plan: bool) -> AsyncI
     """Move everything off a node, and remove it from the cluster."""
     await _require_built_in_core(admin, "server remove NODE", kafka_tool=_REASSIGN)
     found = await check_health(admin)
-    _find(found, node)
+    is_dead = not _find(found, node).answers
     others = [one.node for one in found.nodes if one.answers and one.node != node]
     for problem in found.problems:
         yield f"note: {problem}"
     while True:  # repeat for streams that were created in the meantime
         placement = await nodes.read_placement(admin)
+        if is_dead and (stranded := sorted({one.stream for one, ids in placement.items() if set(ids) == {node}})):
+            raise RefusedError(
+                f"node {node} does not answer, and has the only replica of partitions of {', '.join(stranded[:10])}",
+                hint="start or restore it, or give these streams up with `tidegate stream delete`; nothing was moved",
+            )
         moves = nodes.plan_drain(placement, node, others)
         for line in _describe_plan(placement, moves):
             yield line

@@ -24,6 +24,7 @@ from tidegate_admin.notices import Notice
 from tidegate_admin.sites.registry import SiteRegistry
 from tidegate_admin.state.forget import forget_bridges, read_bridges
 from tidegate_admin.state.poller import wall_ms
+from tidegate_runtime.enrolment.site_list import StoredSiteList
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_wire.errors import ConfigError, RefusedError
 
@@ -34,7 +35,9 @@ _LOCK_OUT_S: Final = 45.0
 _UNCHANGED: Final = "nothing was changed"
 
 
-def choose_servers(asked: str, present: Collection[str], hosts: Mapping[str, str]) -> list[str]:
+def choose_servers(
+    asked: str, present: Collection[str], hosts: Mapping[str, str], revoked: Collection[str] = ()
+) -> list[str]:
     """Return the servers that a name, a node's id or a host stands for. A node comes first, since its drain may refuse.
 
     `present` are the servers that the cluster knows, and `hosts` has the host of each that `server add` has named.
@@ -47,7 +50,11 @@ def choose_servers(asked: str, present: Collection[str], hosts: Mapping[str, str
             return [name]
     on_host = sorted((name for name in hosts if hosts[name] == asked.lower().removesuffix(".")), reverse=True)
     if not on_host:
-        raise ConfigError(f"the gateway has no server {asked}", hint=f"it has {', '.join(sorted(present))}")
+        raise ConfigError(
+            f"the gateway has no server named {asked}, and none was added with that host",
+            hint=f"it has {', '.join(sorted(present))}",
+        )
+    on_host = [name for name in on_host if name in present or name not in revoked] or on_host[:1]
     kinds = [name.partition("-")[0] for name in on_host]
     if len(set(kinds)) < len(kinds):
         raise ConfigError(f"{asked} is the host of {', '.join(sorted(on_host))}", hint="give the name of one")
@@ -67,7 +74,8 @@ class ServerRemoval:
         nodes = {f"core-{one.node}": one for one in (await check_health(admin)).nodes}
         is_node = asked in nodes or f"core-{asked}" in nodes
         bridges = {} if is_node else await self._bridges()
-        names = choose_servers(asked, [*nodes, *bridges], self._hosts)
+        revoked = StoredSiteList(CaFolder(self._directory).site_list).revoked.until_s if self._directory else {}
+        names = choose_servers(asked, [*nodes, *bridges], self._hosts, revoked)
         for name in names:
             self._check(name, bridges)
         is_revoking = not only_plan and not self._hosts.keys().isdisjoint(names)

@@ -53,7 +53,7 @@ _BY_SUFFIX: Final = {
     "_s": _SECONDS,
     "_seconds": _SECONDS,
     "_minutes": Quantity("duration", "minutes", "12h or 7d", exact_duration_ms, 60_000),
-    "_days": Quantity("duration", "days", "12h, 180d or 2y", _long_duration_ms, 86_400_000),
+    "_days": Quantity("duration", "days", "12h, 2y, or 180d for six months", _long_duration_ms, 86_400_000),
     "_bytes": _BYTES,
     "_bytes_total": _BYTES,
 }

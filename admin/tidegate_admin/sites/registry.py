@@ -452,6 +452,10 @@ class SiteRegistry:
             issued[path] = renew or not path.exists()
             if issued[path]:
                 issue_for_device(self._signer, self._directory, site, device, days=days, revoked=revoked)
+            elif (name := f"{site}/{device}") in revoked.until_s and revoked.has(
+                name, int(read_certificate(path).starts.timestamp())
+            ):
+                self._warn(f"the certificate of {name} is revoked; --renew issues new ones")
         return issued
 
     def _save_list_order(self) -> None:

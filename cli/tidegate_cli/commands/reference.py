@@ -78,6 +78,9 @@ _COMMANDS = """\
 This page lists every `tidegate` command. Run `tidegate COMMAND -h` for its examples and options. The options of a
 component, such as `tidegate edge`, are [its settings](configuration.md).
 
+    sudo tidegate status    # what needs attention
+    tidegate site add -h    # examples and options
+
 A duration takes [a unit](configuration.md#durations-and-sizes), as in `--wait 10m`, and a bare number is seconds.
 `--expires 30d` gives the lifetime of any token, certificate or command. Lifetimes and retentions always need a unit.
 

@@ -66,8 +66,14 @@ def revoke_device(name: DeviceName, *, force: Force = False, directory: Path, br
 @with_ca_dir
 def revoke_server(name: _Name, *, force: Force = False, directory: Path, bridges: Bridges = None) -> None:
     """Revoke a core node or a bridge."""
-    if CaFolder(directory).has_site(name):
-        raise ConfigError(f"{name} is a site, and not a server", hint=f"tidegate site revoke {name}")
+    folder = CaFolder(directory)
+    if kind := "device" if "/" in name else "site" if folder.has_site(name) else "":
+        raise ConfigError(f"{name} is a {kind}, and not a server", hint=f"tidegate {kind} revoke {name}")
+    if not (force or folder.has_record_of(name)):
+        raise ConfigError(
+            f"the CA in {directory} has no record of {name}",
+            hint="a server has a name such as core-2 or bridge-2; --force accepts any name",
+        )
     _revoke(name, directory, bridges, force=force)
 
 

@@ -20,3 +20,7 @@ def test_a_server_that_has_left_the_cluster_can_still_be_named():
 def test_the_host_of_a_node_and_its_replacement_is_not_guessed_at(present):
     with pytest.raises(ConfigError, match="the host of core-3, core-4"):
         choose_servers("new.example", present, HOSTS)
+
+
+def test_a_server_that_is_completely_removed_no_longer_counts_for_its_host():
+    assert choose_servers("new.example", ["core-4"], HOSTS, revoked=["core-3"]) == ["core-4"]

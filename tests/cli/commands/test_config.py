@@ -182,7 +182,10 @@ def test_mistakes_come_with_file_and_line_beside_what_is_right(tmp_path: Path) -
             "TIDEGATE_EDGE_DATA_DIR,"
             " or data_dir in a --config file"
         ),
-        "edge.toml:6: keepalive_s: 'often' is not an integer of at least 1 and of at most 240",
+        (
+            "edge.toml:6: keepalive_s: 'often' is not a duration; "
+            "give a number of seconds, or one with a unit, such as 30s, 10m or 7d"
+        ),
     ]
     assert sorted(result.stderr.splitlines()) == sorted(f"error: {line}" for line in lines)
     answer = json.loads(result.stdout)

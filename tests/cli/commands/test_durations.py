@@ -11,6 +11,7 @@ from tidegate_admin.sites.registry import SiteRegistry
 from tidegate_cli.commands.reference import commands
 from tidegate_runtime.enrolment.signing import Statement
 from tidegate_runtime.tls.identity import read_certificate
+from tidegate_wire.errors import UnreachableError
 
 
 @pytest.fixture(scope="module")
@@ -81,9 +82,20 @@ def test_a_certificate_expires_as_asked(pki, line, file):
         ("pki issue app --expires 6m", "at least 1d"),
         ("device revoke mill", "names no device"),
         ("server revoke mill", "mill is a site"),
+        ("server revoke mill/pump", "mill/pump is a device"),
+        ("server revoke core-1x", "such as core-2"),
     ],
 )
 def test_a_mistake_changes_nothing(pki, line, reason):
     before = sorted(pki.rglob("*"))
     done = in_process(*line.split(), f"--dir={pki}")
     assert (done.exit_code, reason in done.stderr, sorted(pki.rglob("*"))) == (2, True, before), done.stderr
+
+
+def test_a_listed_device_whose_certificate_is_revoked_is_named(pki):
+    (devices := pki.parent / "devices.csv").write_text("site,device\nmill,pump\n")
+    issue = ("device", "issue", str(devices), f"--dir={pki}")
+    assert "revoked" not in in_process(*issue).stderr
+    with pytest.raises(UnreachableError, match="not locked out yet"):
+        SiteRegistry(pki, pauses_s=()).revoke("mill/pump", remove=False, force=False)
+    assert "the certificate of mill/pump is revoked" in in_process(*issue).stderr
