@@ -110,3 +110,8 @@ def test_macos_refuses_only_what_needs_linux(python):
 @pytest.mark.parametrize("words", [[], ["bridge", "forget"]])
 def test_the_help_is_shown(python, words):
     assert "Examples:" in python("win32", "-m", "tidegate", *words, "--help")
+
+
+def test_server_remove_asks_the_gateway_from_windows(gateway, python):
+    output = python("win32", "-m", "tidegate", "server", "remove", "9", "--core", gateway.address("core"), code=2)
+    assert "no server named 9" in output

@@ -49,7 +49,7 @@ class Plan:
         """Return what the operator should know once the changes are saved."""
         versions = [[version_of(one) if one else 1 for one in (each.before, each.after)] for each in self.changes()]
         if any(before < after for before, after in versions):
-            return [*self._notices, Notice("note", "programs of Tidegate 0.4.0 skip a mapping with these settings")]
+            return [*self._notices, Notice("note", "sinks and SDK programs need 0.5.0 or later for this mapping")]
         return self._notices
 
     def replace(self, given: Sequence[TopicMapping]) -> None:

@@ -12,7 +12,7 @@ PORTABLE: Final = (
     *("acl", "command", "completion", "context", "group", "mapping", "node", "quorum", "status", "stream"),
     *("tail", "tui", "user", "verify", "version", "bridge forget", "cluster health", "cluster restart"),
     *("manual", "site desired", "site doctor", "site logs"),
-    *("site resend", "site restart", "site upgrade", "server quorum", "server rebalance"),
+    *("site resend", "site restart", "site upgrade", "server quorum", "server rebalance", "server remove"),
 )
 """The first words of the commands that only talk to a gateway."""
 
