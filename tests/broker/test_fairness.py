@@ -277,6 +277,19 @@ def test_deadlines_that_an_earlier_version_stored_as_unix_times_are_read():
     assert site.stats.sessions_now == 0
 
 
+def test_a_session_whose_unix_time_passed_while_an_earlier_version_was_off_gets_its_interval_once_more():
+    site = Site()
+    site.disk.database.execute("INSERT INTO sessions VALUES (1, 'old', NULL, '', 60, ?, -1)", (DAY_MS,))
+    site.restart(boot=Boot("other", 5_000, 9 * DAY_MS))
+    site.commit()
+    site.wait(30)
+    site.restart(boot=Boot("other", 35_000, 9 * DAY_MS + 30_000))
+    site.wait(29)
+    assert site.stats.sessions_now == 1
+    site.wait(2)
+    assert site.stats.sessions_now == 0
+
+
 @pytest.mark.parametrize("seed", range(10))
 def test_arbitrary_and_oversized_input_leaks_nothing_and_the_next_client_is_served(seed):
     rng = random.Random(seed)

@@ -67,6 +67,7 @@ class Broker:
         self.wills.restore(kept["wills"], now_s)
         sessions: dict[int, Session] = {}
         last_sent: dict[int, int | None] = {}
+        renewed: set[int] = set()
         absences: list[tuple[float, int, float]] = []
         for number, client_id, username, name, interval_s, ends_ms, sent in kept["sessions"]:
             rules = name if name in self._rules else ""
@@ -77,6 +78,10 @@ class Broker:
             session.expiry_interval_s = min(interval_s, self._limits.session_expiry_max_s)
             ends_at_s = self._journal.clock.from_stored_ms(ends_ms) or math.inf
             left_at_s = ends_at_s - interval_s
+            if ends_at_s <= now_s and not self._journal.clock.was_saved:
+                # An earlier version's Unix time has passed while no client could connect, or the wall clock is wrong.
+                ends_at_s = math.inf
+                renewed.add(number)
             absences.append((left_at_s, number, min(ends_at_s, now_s + session.expiry_interval_s)))
         for number, topic_filter, qos, no_local, as_published, identifier in self._of(sessions, kept, "subscriptions"):
             grant = Grant(qos, bool(no_local), bool(as_published), (identifier,) if identifier else ())
@@ -91,10 +96,10 @@ class Broker:
         for _, number, ends_at_s in sorted(absences):
             session = sessions[number]
             self._restore_shares(session)
-            if (sent := last_sent[number]) is None:
-                session.detach(ends_at_s)  # it was connected, so its expiry counts from this start and not a later one
-            else:
+            if (sent := last_sent[number]) is not None:  # None means that it was connected
                 session.restore_numbering(sent)
+            if sent is None or number in renewed:
+                session.detach(ends_at_s)  # its expiry counts from this start, and not from a later one
             self._put_away(session, ends_at_s)
         self.tick(now_s)
 

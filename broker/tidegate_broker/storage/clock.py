@@ -30,6 +30,8 @@ class StoredClock:
 
     def __init__(self) -> None:
         self.now_s = 0.0
+        self.was_saved = False
+        """Whether an earlier run has saved this clock. Otherwise the stored deadlines are Unix times."""
         self._boot_id = ""
         self._base_ms = 0
         self._offset_s = 0.0
@@ -40,6 +42,7 @@ class StoredClock:
         """Continue from the table `clock`."""
         self._boot_id, self._base_ms = boot.boot_id, boot.wall_ms - boot.uptime_ms
         for _, boot_id, base_ms, saved_ms in rows:
+            self.was_saved = True
             is_same_boot = boot_id == boot.boot_id and boot.uptime_ms + base_ms > saved_ms - _UPTIME_ERROR_MS
             self._base_ms = base_ms if is_same_boot else saved_ms - boot.uptime_ms
         self.now_s, self._offset_s = now_s, (boot.uptime_ms + self._base_ms) / 1000 - now_s
