@@ -66,20 +66,20 @@ def test_a_running_node_is_removed_only_once_another_can_take_its_replicas(gatew
     assert "core-3 would be revoked and removed" in server.must("server", "remove", "3", "--plan").stdout
     assert "core-3" not in SiteRegistry(gateway.pki).states()
 
+    server.must("stream", "create", "single", "--replicas=1", "--partitions=1")
+    server.must("stream", "move", "single", "0=3")
+    nodes[3].must("core", "uninstall")
+    reason = "has the only replica of partitions of single"
+    wait_until(lambda: reason in server.run("server", "remove", "core-3").stderr, PATIENCE_S, "the removal is refused")
+    nodes[3].must("core", "install")
+    wait_until(lambda: gateway.health()["problems"] == [], PATIENCE_S, "the node is back")
+
     for _ in range(2):  # the command can be repeated
         assert "core-3 is removed" in server.must("server", "remove", "core-3").stdout
     wait_until(lambda: gateway.health()["problems"] == [], PATIENCE_S, "the cluster is healthy")
     health = gateway.health()
-    assert ({one["node"]: one["votes"] for one in health["nodes"]}, health["fragile"]) == (
-        {1: True, 2: True, 4: True},
-        0,
-    )
+    assert {one["node"]: one["votes"] for one in health["nodes"]} == {1: True, 2: True, 4: True}
+    assert health["fragile"] == 1, "only the stream single has fewer than three replicas"
     assert SiteRegistry(gateway.pki).states()["core-3"] == "revoked"
     context = server.must("context", "show").stdout
     assert [f":{nodes[number].ports['core']}" in context for number in (3, 4)] == [False, True]
-
-    server.must("stream", "create", "single", "--replicas=1", "--partitions=1")
-    server.must("stream", "move", "single", "0=4")
-    nodes[4].kill()
-    reason = "has the only replica of partitions of single"
-    wait_until(lambda: reason in server.run("server", "remove", "core-4").stderr, PATIENCE_S, "the removal is refused")

@@ -46,12 +46,12 @@ async def drain_node(admin: KafkaAdmin, node: int, *, only_plan: bool) -> AsyncI
         yield f"note: {problem}"
     while True:  # repeat for streams that were created in the meantime
         placement = await nodes.read_placement(admin)
+        moves = nodes.plan_drain(placement, node, others)  # its refusal comes first, since its remedy deletes nothing
         if is_dead and (stranded := sorted({one.stream for one, ids in placement.items() if set(ids) == {node}})):
             raise RefusedError(
                 f"node {node} does not answer, and has the only replica of partitions of {', '.join(stranded[:10])}",
                 hint="start or restore it, or give these streams up with `tidegate stream delete`; nothing was moved",
             )
-        moves = nodes.plan_drain(placement, node, others)
         for line in _describe_plan(placement, moves):
             yield line
         if only_plan:
