@@ -50,6 +50,9 @@ async def test_a_budget_that_delays_a_device_is_logged_once_and_reported(tmp_pat
         async with edge(tmp_path, disk_write_budget_gb_day=1e-6, commit_interval_ms_max=20) as (device, status):
             assert (await status.online("")).budget_delay_ms == 0
             await asyncio.to_thread(device.connect)
+            async with asyncio.timeout(60):  # the writes are counted only from time to time
+                while not (await status.online("")).budget_delay_ms:
+                    await asyncio.to_thread(device.publish_acknowledged, [b"1"])
             for _ in range(3):
                 await asyncio.to_thread(device.publish_acknowledged, [b"1"])
             assert (await status.online("")).budget_delay_ms == 20
