@@ -243,7 +243,7 @@ def test_a_device_enrols_by_est_with_one_key_renews_and_goes_with_its_site(gatew
     for asked, status, words in (
         (("simplereenroll", request, token), 403, b"must present its current certificate"),
         (("simplereenroll", request, None, gateway.admin), 403, b"must present its current certificate"),
-        (("simpleenroll", request), 401, b"site add"),
+        (("simpleenroll", request), 401, b"device enrol"),
         (("simpleenroll", request[:-40], token), 400, b"not a signed certificate request"),
         (("simpleenroll", b"-----", token), 400, b"not a signed certificate request"),
         (("simpleenroll", request_of(new_key()), token), 403, b"another machine"),
