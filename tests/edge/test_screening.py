@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
 import tomllib
 import tracemalloc
@@ -134,6 +135,7 @@ def test_a_reader_who_holds_the_last_value_is_never_off_by_the_deadband():
 def test_endless_device_names_stay_within_the_memory_and_lose_no_held_event(monkeypatch, values, qos):
     monkeypatch.setattr(screening, "MEMORY_BYTES_MAX", 300_000)
     rig, stored = Rig(deadband={"t": 1}, interval_s_min=1e6, device_field="id"), 0
+    gc.collect()  # this empties Python's free lists, whose blocks would count or not by the order of the tests
     tracemalloc.start()
     try:
         for number in range(1_200):
@@ -141,6 +143,7 @@ def test_endless_device_names_stay_within_the_memory_and_lose_no_held_event(monk
             stored += len(rig.screen(*sent).passed)
             rig.screening.changes()
             rig.screening.commit()
+        gc.collect()
         assert tracemalloc.get_traced_memory()[0] < 400_000
     finally:
         tracemalloc.stop()
