@@ -8,14 +8,10 @@ import re
 import shlex
 import subprocess
 import sys
-import tomllib
 from pathlib import Path
 
-_DEPENDENCIES = "pyproject.toml#project"
-"""The table of that file that has the dependencies and the versions of Python."""
-_LIBRARIES = (_DEPENDENCIES, ".ci/constraints.txt")
-_BUILD = (*_LIBRARIES, "pyproject.toml")
-_PACKAGES = (*_BUILD, "packaging/", "tests/machines/")
+_LIBRARIES = ("pyproject.toml", ".ci/constraints.txt")
+_PACKAGES = (*_LIBRARIES, "packaging/", "tests/machines/")
 INPUTS = {
     "packages": (
         *_PACKAGES,
@@ -24,7 +20,7 @@ INPUTS = {
     ),
     "arm64": (*_PACKAGES, "Dockerfile", "tests/containers/images.py"),
     "test-containers": (
-        *_BUILD,
+        *_LIBRARIES,
         *("Dockerfile", ".dockerignore", "compose.yaml", "packaging/container/", "deploy/", "tests/containers/"),
         *("admin/tidegate_admin/machine/", "runtime/tidegate_runtime/container.py"),
         *("docs/install/containers.md", "docs/install/kubernetes.md"),
@@ -36,9 +32,6 @@ INPUTS = {
 
 MARKERS = ("packages", "arm64")
 """These jobs are the tests that have the marker. The others in `INPUTS` are targets of make."""
-
-JOBS_WITHOUT_TURN = 3
-"""If changes have made this many of those jobs due, the rotation adds none."""
 
 LONG_FILES_MAX = 2
 """All `long` tests together take hours, so a change of many files starts only those of the most changed ones."""
@@ -75,12 +68,7 @@ def _changed_files(root, base):
         return None
     rows = [row.split("\t", 2) for row in listing.split("\0") if row]
     rows.sort(key=lambda row: -sum(int(count) for count in row[:2] if count != "-"))
-    names = [name for *_, name in rows]
-    if "pyproject.toml" in names:
-        texts = _git(root, "show", f"{base}:pyproject.toml") or "", (root / "pyproject.toml").read_text("utf-8")
-        before, after = (tomllib.loads(text).get("project") for text in texts)
-        names += [_DEPENDENCIES] if before != after else []
-    return names
+    return [name for *_, name in rows]
 
 
 def choose(root, environment):
@@ -92,14 +80,12 @@ def choose(root, environment):
     long_files = _files_with(root, r"mark\.long\b|every_release\((?!.*is_cheap)")
     changed = _changed_files(root, base)
 
-    due = {}
+    due = {list(INPUTS)[turn % len(INPUTS)]: "it is its turn"}
     for job, inputs in INPUTS.items():
         if changed is None:
             due[job] = "it is not known what has changed"
         elif found := [name for name in changed if name.startswith(inputs)]:
             due[job] = f"{found[0]} has changed"
-    if len(due) < JOBS_WITHOUT_TURN:
-        due.setdefault(list(INPUTS)[turn % len(INPUTS)], "it is its turn")
     changed_long = [name for name in changed or () if name in long_files]
     if len(changed_long) < LONG_FILES_MAX:
         due[long_files[turn % len(long_files)]] = "it is its turn"

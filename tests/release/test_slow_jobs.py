@@ -58,13 +58,6 @@ def test_a_changed_input_starts_its_job_also_from_an_earlier_commit_of_the_chang
     assert due(project) == FIRST_TURN | {"arm64", "test-containers"}
 
 
-def test_only_a_change_of_the_dependencies_starts_the_jobs_about_libraries(project):
-    commit(project, 10, {"pyproject.toml": "[tool.ruff]"})
-    assert due(project, CI_TURN="3") == {"packages", "arm64", "test-containers", LONG_FILES[3]}
-    commit(project, 11, {"pyproject.toml": '[project]\ndependencies = ["typer"]'})
-    assert due(project) == FIRST_TURN | set(INPUTS)
-
-
 @pytest.mark.parametrize("base", ["", "0" * 40])
 def test_an_unknown_base_counts_as_a_change_of_all_inputs(project, base):
     assert due(project, CI_BASE=base) == FIRST_TURN | set(INPUTS)
@@ -88,7 +81,7 @@ def test_make_runs_exactly_the_tests_of_the_jobs(project):
 
 
 def test_the_inputs_exist():
-    assert [name for inputs in INPUTS.values() for name in inputs if not (ROOT / name.partition("#")[0]).exists()] == []
+    assert [name for inputs in INPUTS.values() for name in inputs if not (ROOT / name).exists()] == []
 
 
 @pytest.mark.peer("actionlint")
