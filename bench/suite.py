@@ -54,7 +54,10 @@ Each has `run(directory)`, which returns measurements. The first paragraph of it
 its optional `LIMIT` names the bottleneck. Its optional `RUNS` is the default for `--runs`.
 """
 
-COMPARED: Final = ("puback", "drain", "wear", "kafka", "cluster", "latency", "sdk", "sink", "startup", "memory")
+COMPARED: Final = (
+    *("puback", "drain", "wear", "link-bytes", "kafka", "cluster"),
+    *("latency", "commands", "sdk", "sink", "startup", "memory"),
+)
 """The benchmarks that can also run on the components, the sink and the SDK of an earlier commit."""
 
 RESULTS: Final = Path(__file__).parent / "results"
