@@ -286,9 +286,8 @@ def certificates(snapshot: Snapshot) -> Iterator[Finding]:
     subjects: defaultdict[CertificateExpiry, list[str]] = defaultdict(list)
     for subject, used in users:
         for one in used:
-            if one.expires_ms - snapshot.now_ms < (
-                causes.CA_WARNING_MS if one.is_ca else causes.CERTIFICATE_WARNING_MS
-            ):
+            warning_ms = causes.CA_WARNING_MS if one.is_ca else causes.CERTIFICATE_WARNING_MS
+            if one.expires_ms - snapshot.now_ms < warning_ms and subject not in subjects[one]:
                 subjects[one].append(subject)
     for one, of in subjects.items():
         left_ms, where = one.expires_ms - snapshot.now_ms, some([subject.replace(":", " ", 1) for subject in of])

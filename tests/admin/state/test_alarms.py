@@ -21,6 +21,7 @@ from tidegate_admin.state.alerts import AlertTracker
 from tidegate_admin.state.model import Freshness, Source
 from tidegate_admin.state.once import take_snapshot
 from tidegate_admin.state.poller import wall_ms
+from tidegate_wire.uplink.certificate_expiry import CertificateExpiry
 
 
 def with_service(members=1, time_ms=NOW_MS, **report):
@@ -51,6 +52,14 @@ def test_a_working_service_is_no_alert():
     snapshot = with_service(time_ms=NOW_MS - 60_000)
     assert not AlertTracker().look(snapshot)
     assert not why_alarms_are_unknown(snapshot)
+
+
+def test_an_expiring_certificate_names_a_group_once_for_all_its_partitions():
+    snapshot = with_service(certificates=(CertificateExpiry("alarms", NOW_MS + 60_000, is_ca=False),))
+    (service,) = snapshot.groups
+    service = replace(service, sink_reports=service.sink_reports * 4)
+    (alert,) = AlertTracker().look(replace(snapshot, groups=(service,)))
+    assert alert.text.endswith(f"(group {ALARMS_GROUP}).")
 
 
 def test_the_service_does_not_hide_that_a_sink_leaves_a_stream_out():
