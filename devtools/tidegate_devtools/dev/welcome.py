@@ -46,7 +46,8 @@ asyncio.run(main())"""
 
 def command(words: str) -> str:
     """`tidegate WORDS` as it has to be typed in this folder."""
-    return f"tidegate {words}" if shutil.which("tidegate") else f"{Path(python_name()).parent / 'tidegate'} {words}"
+    program = "tidegate" if shutil.which("tidegate") else str(Path(python_name()).parent / "tidegate")
+    return f"{shlex.quote(program)} {words}"
 
 
 def dev_command(words: str, data_dir: Path) -> str:

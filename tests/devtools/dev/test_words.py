@@ -67,8 +67,9 @@ def test_where_the_command_is_not_on_the_path_its_file_is_named(
     welcome: Welcome, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PATH", "/nonexistent")
+    monkeypatch.setattr("sys.executable", "/opt/my venv/bin/python")
     (line,) = (line for line in welcome.text().plain.splitlines() if "kill-leader" in line)
-    assert shlex.split(line)[0].endswith("bin/tidegate")
+    assert shlex.split(line)[0] == "/opt/my venv/bin/tidegate"
 
 
 def test_the_endpoints_as_json(welcome: Welcome) -> None:
