@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import importlib
 import json
 import math
 import os
@@ -221,6 +222,7 @@ def dev(
         via_broker=via_broker,
     )
     external = _external_core(context, core, login, excludes="kafka_ports")
+    _require_components(starts_core=external is None)
     if reset and not yes:
         _confirm_reset(options.data_dir)
     run_until_stopped(environment.run(options, external))
@@ -346,6 +348,13 @@ def _external_core(
     )
 
 
+def _require_components(*, starts_core: bool) -> None:
+    """Import a package of the edge's extra and one of the core's, so that a missing extra is reported at once."""
+    importlib.import_module("aiosqlite")
+    if starts_core:
+        importlib.import_module("re2")
+
+
 def _kafka_ports(text: str | None) -> tuple[int, ...]:
     if not text:
         return ()
@@ -426,5 +435,6 @@ def demo(
         kafka_jars=apache_kafka,
         via_broker=via_broker,
     )
+    _require_components(starts_core=options.external_core is None and apache_kafka is None)
     exit_code = run_until_stopped(demonstration.run(options))
     raise typer.Exit(EXIT_INTERRUPTED if exit_code is None else exit_code)
