@@ -5,8 +5,10 @@ The exit codes are 0 success, 1 bug, 2 usage, 3 unreachable, 4 refused, 5 integr
 
 from __future__ import annotations
 
+import codecs
 import errno
 import io
+import json
 import os
 import sys
 import traceback
@@ -65,7 +67,7 @@ def stop_when_reader_leaves() -> None:
 
 
 def prepare_stdout() -> None:
-    """Make sure that neither a closed pipe nor a signal spoils a write to stdout.
+    """Make sure that no closed pipe, signal or unencodable character spoils a write to stdout.
 
     If PYTHONUNBUFFERED is set, as in many containers, Python drops the rest of a write that a signal interrupts, so
     Ctrl-Z on a full pipe would lose lines. A line-buffered stream writes just as promptly, and writes everything.
@@ -80,7 +82,25 @@ def prepare_stdout() -> None:
                 encoding = "utf-8"
         is_prompt = bool(stdout.line_buffering) or isinstance(stdout.buffer, io.RawIOBase)
         whole = io.BufferedWriter(_Stdout(stdout.fileno(), "w", closefd=False))
-        sys.stdout = io.TextIOWrapper(whole, encoding, stdout.errors, newline="\n", line_buffering=is_prompt)
+        errors = _escaping_after(stdout.errors or "strict")
+        sys.stdout = io.TextIOWrapper(whole, encoding, errors, newline="\n", line_buffering=is_prompt)
+
+
+def _escaping_after(errors: str) -> str:
+    """Register an error handler that escapes the characters on which `errors` fails, and return its name.
+
+    It uses JSON's escapes, so that the output of `--json` stays valid.
+    """
+
+    def escape(error: UnicodeError) -> tuple[str | bytes, int]:
+        assert isinstance(error, UnicodeEncodeError)
+        try:
+            return codecs.lookup_error(errors)(error)
+        except UnicodeEncodeError:
+            return json.dumps(error.object[error.start : error.end])[1:-1], error.end
+
+    codecs.register_error(name := f"{errors}-then-escape", escape)
+    return name
 
 
 @contextmanager

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.metadata
+import os
 import re
 import subprocess
 import sys
@@ -145,6 +146,35 @@ def test_a_missing_package_is_one_line_that_says_what_to_install(command: str) -
     assert result.returncode == 2, result.stderr
     assert result.stderr.count("\n") == 1
     assert f"pip install 'tidegate[{command}]'" in result.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["dev", "demo"])
+@pytest.mark.parametrize("package", ["aiosqlite", "re2"])
+def test_a_local_gateway_names_a_components_missing_package_before_it_starts(tmp_path, command, package):
+    (tmp_path / f"{package}.py").write_text(f"raise ModuleNotFoundError(name={package!r})")
+    words = [sys.executable, "-c", "import tidegate.cli; tidegate.cli.main()", command]
+    env = os.environ | {"PYTHONPATH": str(tmp_path), "XDG_STATE_HOME": str(tmp_path)}
+    result = subprocess.run(words, env=env, capture_output=True, text=True, check=False)
+    assert (result.returncode, result.stderr.count("\n")) == (2, 1), result.stderr
+    assert "pip install 'tidegate[all]'" in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("encoding", "printed"),
+    [
+        ("ascii", rb"\u00b0\u20ac\ud83d\ude00 \udcff"),
+        ("ascii:surrogateescape", rb"\u00b0\u20ac\ud83d\ude00" + b" \xff"),
+        ("latin-1", b"\xb0" + rb"\u20ac\ud83d\ude00 \udcff"),
+        ("ascii:replace", b"??? ?"),
+        ("utf-8:surrogateescape", "°€😀".encode() + b" \xff"),
+    ],
+)
+def test_characters_that_stdout_cannot_encode_are_escaped_as_in_json(encoding, printed):
+    text = "°€😀 \udcff"
+    script = f"from tidegate_cli.commands.failures import prepare_stdout; prepare_stdout(); print({text!a}, end='')"
+    env = os.environ | {"PYTHONIOENCODING": encoding}
+    assert subprocess.check_output([sys.executable, "-c", script], env=env) == printed
 
 
 def test_a_missing_kafka_client_is_said_by_the_command_and_by_the_import() -> None:
