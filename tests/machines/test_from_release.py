@@ -8,7 +8,7 @@ from tests.machines.manual import commands_of, follow
 from tests.machines.packages import Packages
 from tests.machines.readings import assert_table_is_complete
 from tests.machines.roots import run
-from tests.support.commits import V0_3_0, V0_4_0, every_release
+from tests.support.commits import CHECKOUT, V0_3_0, V0_4_0, every_release
 from tests.support.processes import wait_until
 
 PAGE = "operate/upgrade"
@@ -21,9 +21,8 @@ pytestmark = [pytest.mark.long, pytest.mark.slow, pytest.mark.peer("systemd-nspa
 def test_no_reading_is_lost_and_nothing_needs_attention(tmp_path, release):
     run("cp", "-r", release.tree(), tree := tmp_path / "source")  # a build writes into its tree
     (step,) = commands_of(PAGE, "2. Upgrade the sites")
-    version = step.command.partition("upgrade ")[2].split()[0]
-    if version == release.version:
-        pytest.skip("the manual describes the upgrade to this release")
+    described = step.command.partition("upgrade ")[2].split()[0]
+    version = f"{described}.1" if described == release.version else described  # the manual names no later version yet
     with Packages(tmp_path / "dist") as packages:
         packages.build("edge", "server", version=release.version, tree=tree)
         with three_machines(tmp_path, packages) as lab:
@@ -44,8 +43,9 @@ def test_no_reading_is_lost_and_nothing_needs_attention(tmp_path, release):
                 packages.build("edge", "server", version=version)
 
                 printed = follow(lab, PAGE, "1. Upgrade the servers", on="server")
-                assert "alerts.yml now has this version's alert rules" in printed
-                follow(lab, PAGE, "2. Upgrade the sites", on="server")
+                rules_differ = len({(root / "docs/prometheus/alerts.yml").read_text() for root in (tree, CHECKOUT)}) > 1
+                assert ("alerts.yml now has this version's alert rules" in printed) == rules_differ
+                follow(lab, PAGE, "2. Upgrade the sites", on="server", replacing={described: version})
                 if release < V0_4_0:
                     assert "the wildcards of audit now leave out" in printed
                     follow(lab, PAGE, "Repair the values in PostgreSQL", on="server")
