@@ -30,7 +30,8 @@ def test_the_arm64_edge_forwards_events_to_a_bridge(packages, tmp_path):
     if not (root / "lib").exists():  # a package that is not installed here merges /lib into /usr
         (root / "lib").symlink_to("usr/lib")
     shutil.copy(qemu, root / "qemu")
-    python = ["chroot", str(root), "/qemu", "/usr/lib/tidegate/bin/python"]
+    # This is a Raspberry Pi 3's CPU. Debian 13's Python is five times slower on qemu's default CPU.
+    python = ["chroot", str(root), "/qemu", "-cpu", "cortex-a53", "/usr/lib/tidegate/bin/python"]
     assert run(*python, "-c", "import os; print(os.uname().machine)") == "aarch64"
 
     payloads = [b"reading %d" % number for number in range(200)]
