@@ -424,13 +424,16 @@ async def test_a_nodes_settings_can_only_be_taken_back(client: RawClient) -> Non
         assert ("recovery_bytes_per_s" in (response.responses[0].error_message or "")) is (operation == SET)
 
 
-async def test_a_changed_setting_holds_for_the_next_batch(client: RawClient) -> None:
+async def test_a_changed_setting_holds_without_a_restart(client: RawClient) -> None:
     await client.create_topic("t")
     assert (await client.produce("t", batch_of(b"x" * 500))).error_code is ErrorCode.none
     configs = [{"name": "max.message.bytes", "config_operation": SET, "value": "100"}]
     resource = {"resource_type": TOPIC, "resource_name": "t", "configs": configs}
     await client.ask(Api.INCREMENTAL_ALTER_CONFIGS, 1, resources=[resource])
-    assert (await client.produce("t", batch_of(b"x" * 500))).error_code is ErrorCode.message_too_large
+    async with asyncio.timeout(30):  # the answer means that the setting is committed; each replica then applies it
+        while (error := (await client.produce("t", batch_of(b"x" * 500))).error_code) is ErrorCode.none:
+            pass
+    assert error is ErrorCode.message_too_large
 
 
 async def test_a_topic_with_log_append_time_tells_its_producers(client: RawClient) -> None:
