@@ -430,10 +430,9 @@ async def test_a_changed_setting_holds_without_a_restart(client: RawClient) -> N
     configs = [{"name": "max.message.bytes", "config_operation": SET, "value": "100"}]
     resource = {"resource_type": TOPIC, "resource_name": "t", "configs": configs}
     await client.ask(Api.INCREMENTAL_ALTER_CONFIGS, 1, resources=[resource])
-    async with asyncio.timeout(30):  # the answer means that the setting is committed; each replica then applies it
-        while (error := (await client.produce("t", batch_of(b"x" * 500))).error_code) is ErrorCode.none:
-            pass
-    assert error is ErrorCode.message_too_large
+    await client.create_topic("u")  # a node that serves this later topic has also applied the setting
+    assert (await client.produce("u", batch_of(b"x" * 500))).error_code is ErrorCode.none
+    assert (await client.produce("t", batch_of(b"x" * 500))).error_code is ErrorCode.message_too_large
 
 
 async def test_a_topic_with_log_append_time_tells_its_producers(client: RawClient) -> None:
