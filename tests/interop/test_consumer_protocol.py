@@ -117,6 +117,9 @@ def test_members_keep_their_partitions_when_the_coordinator_is_killed(cluster: C
     cluster.start(killed)
     group.close(first)
     group.check_reading(3, 3)
+    # The node takes its groups back after some seconds. In a later test, librdkafka's admin client would not follow.
+    cluster.wait_preferred("__consumer_offsets")
+    group.check_reading(3, 3)
 
 
 @pytest.mark.parametrize("assignor", ["range", "cooperative-sticky"])
@@ -198,3 +201,4 @@ def test_javas_consumer_shares_a_group_with_a_classic_member_and_outlives_the_co
     group.wait_for_shares(6)
     group.wait(lambda: len(group.values + read) >= 90, "all records are read")
     assert sorted(group.values + read) == list(range(90))
+    cluster.wait_preferred("__consumer_offsets")
