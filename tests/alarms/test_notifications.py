@@ -122,10 +122,13 @@ def test_a_problem_must_last_and_is_cleared_only_when_it_is_seen_to_be_gone():
 
 def test_each_copy_of_a_mail_goes_once_and_an_invalid_address_is_reported():
     with mail_server() as box:
-        found = notifiers(f"{box.url},oops,Al B <al@example.com>&cc=cc@example.com&bcc=bcc@example.com&reply=bad")
-        assert ["invalid" in one.failure for one in found] == [False, False, True, False, False]
-        for one in found[:2] + found[3:]:
-            one.send_test()
+        url = f"{box.url},oops,Al B <al@example.com>&cc=cc@example.com&bcc=bcc@example.com&reply=bad"
+        # The invalid address's place in the list depends on Apprise's version.
+        found = [(recipient.address, one) for recipient, one in zip(recipients_of(url), notifiers(url), strict=True)]
+        assert [address for address, one in found if "invalid" in one.failure] == ["oops"]
+        for address, one in found:
+            if address != "oops":
+                one.send_test()
     assert [(mail["To"].addresses[0].username, mail["Cc"]) for mail in box.mails] == [
         (name, None) for name in ("ops", "al", "cc", "bcc")
     ]
