@@ -26,6 +26,8 @@ RULES = 'status_after = "1s"\n' + "".join(
     f'[[alarm]]\nname = "{region}"\ntopic = "freezers/+"\nabove = -15\nlabels = {{region = "{region}"}}\n'
     for region in ("north", "south")
 )
+TOO_WARM = "freezers/1: value is above -15"
+"""The topic alone would also match the alarm about an offline site, which lists the site's sensors."""
 
 
 @contextmanager
@@ -41,7 +43,7 @@ def gateway_with_an_alarm(directory):
         (plant.root / "etc/hostname").write_text("plant-1\n")
         plant.must(*plant.edge_join(token))
         measure(plant, -3)
-        wait_until(lambda: logged(server, "alarm_raised", "freezers/1"), PATIENCE_S, "an alarm is raised")
+        wait_until(lambda: logged(server, "alarm_raised", TOO_WARM), PATIENCE_S, "an alarm is raised")
         yield server, plant
 
 
@@ -69,7 +71,7 @@ def may(server, login, operation, streams):
 
 def test_the_installed_service_raises_alarms_by_label_with_just_the_rights_that_it_needs(tmp_path):
     with gateway_with_an_alarm(tmp_path) as (server, _):
-        (raised,) = logged(server, "alarm_raised", "freezers/1")
+        (raised,) = logged(server, "alarm_raised", TOO_WARM)
         assert "north" in raised
         LastBackup(failure="the disk is full").write(server.etc)
         wait_until(lambda: logged(server, "alarm_raised", "the disk is full"), PATIENCE_S, "the backup is reported")
@@ -109,7 +111,7 @@ def test_the_installed_service_raises_alarms_by_label_with_just_the_rights_that_
 @pytest.mark.long
 def test_an_open_alarm_survives_a_restore_and_a_move_to_another_cluster(tmp_path):
     with gateway_with_an_alarm(tmp_path) as (server, plant), Gateway(tmp_path) as new:
-        (raised,) = logged(server, "alarm_raised", "freezers/1")
+        (raised,) = logged(server, "alarm_raised", TOO_WARM)
         server.must("alarms", "mute", "plant-1", "--until=2h")
         server.must("alarms", "retire", "plant-1", "freezers/2", "--force")
         (backups := server.root / "mnt/backup").mkdir(parents=True)
@@ -126,8 +128,8 @@ def test_an_open_alarm_survives_a_restore_and_a_move_to_another_cluster(tmp_path
         kept = server.must("alarms", "mutes", "--json").stdout.splitlines()
         assert [json.loads(line)["kind"] for line in kept] == ["mute", "retirement"]
         measure(plant, -20)
-        wait_until(lambda: logged(server, "alarm_cleared", "freezers/1"), PATIENCE_S, "the alarm is cleared")
-        records = [json.loads(line) for line in logged(server, '"alarm_', "freezers/1")]
+        wait_until(lambda: logged(server, "alarm_cleared", TOO_WARM), PATIENCE_S, "the alarm is cleared")
+        records = [json.loads(line) for line in logged(server, '"alarm_', TOO_WARM)]
         assert [one["id"] for one in records] == [json.loads(raised)["id"]] * 2
         assert records[-1]["text"].startswith("Cleared")
 
