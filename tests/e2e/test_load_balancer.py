@@ -28,8 +28,9 @@ def local_page(first, second, uplink, join):
     for host, ports in (("gw.example.com", first.ports), ("bridge-2.example.com", second.ports)):
         places[f"{host}:8883 check port 9102"] = f"127.0.0.1:{ports['uplink']} check port {ports['metrics']}"
         places[f"{host}:8884"] = f"127.0.0.1:{ports['join']}"
+        places[host] = "localhost"
     page = manual("operate/load-balancer")
-    for name, local in {**places, "lb.example.com": BALANCER, "gw.example.com": "localhost"}.items():
+    for name, local in {**places, "lb.example.com": BALANCER}.items():
         page = page.replace(name, local)
     assert "example.com" not in page
     return page
