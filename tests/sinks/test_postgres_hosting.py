@@ -6,10 +6,12 @@ import subprocess
 import psycopg
 import pytest
 
+from tests.sinks import proxies
 from tests.sinks.postgres_rig import create_earlier_tables, keep_up, opened, replay, sequences
 from tests.sinks.rig import DEADLINE_S, batch_of, event, tidegate
 from tests.support.postgres import PASSWORD, Postgres, pgbouncer, query, row_count
 from tests.support.processes import wait_until
+from tidegate_sinks.postgres.database import TimedOutError
 from tidegate_sinks.postgres.tables.definitions import PRIVILEGES
 from tidegate_sinks.postgres.tables.schema import Schema
 
@@ -37,6 +39,25 @@ async def test_the_sink_works_through_pgbouncer_and_leaves_nothing_in_the_sessio
         assert query(pooled, session) == before
     assert (sequences(dsn), row_count(dsn, "readings_values")) == (list(range(1, 10)), 0)
     assert query(dsn, "SELECT count FROM readings_hourly") == [(9,)]
+
+
+async def test_a_proxy_that_falls_silent_while_a_new_table_is_partitioned_times_out(postgres, dsn, monkeypatch):
+    class SilentAtConversion(proxies.Postgres):
+        def serve(self, request):
+            return super().serve(request) if b'"readings_convert"(oid)' in request else self.pass_on(request, "")
+
+    with proxies.proxy(SilentAtConversion, postgres.port) as server:
+        server.plan, batch = proxies.Plan("silence", {1}), batch_of([event(0)])
+        proxied = dsn.replace(f":{postgres.port}/", f":{server.port}/") + "?sslmode=disable&gssencmode=disable"
+        async with opened(proxied) as target:
+            with monkeypatch.context() as patch:
+                patch.setattr("tidegate_sinks.postgres.database.TRANSACTION_TIMEOUT_S", 5)
+                with pytest.raises(TimedOutError):
+                    await asyncio.wait_for(target.write(batch), 30)
+            assert server.plan.hits == 1
+            await target.write(batch)
+    assert sequences(dsn) == [1]
+    assert query(dsn, "SELECT relkind FROM pg_class WHERE relname = 'readings'") == [("p",)]
 
 
 async def test_a_logical_replica_follows_inserts_updates_and_deletes():

@@ -60,6 +60,11 @@ class Table(NamedTuple):
     is_new: bool = False
     """Whether a plain table was created in order to be partitioned."""
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether no partition takes any space."""
+        return not any(one.size_bytes for one in self.partitions)
+
 
 async def read_table(connection: Connection, schema: Schema, relation: str) -> Table:
     """Describe a relation, such as `events`."""

@@ -87,8 +87,8 @@ class Partitioner:
         days = {one.event_time_ms // _DAY_MS for one in events if received_ms(one) - one.event_time_ms < 31 * _DAY_MS}
         try:
             for relation in self._retention_days:
-                if not any(one.size_bytes for one in (await self._read(connection, relation)).partitions):
-                    await self._convert(connection, relation)
+                if (table := await self._read(connection, relation)).is_empty:
+                    await self._convert(connection, relation, table)
                 await self._cut(connection, relation, days)
         except psycopg.Error as error:
             if not can_continue(connection):
@@ -105,8 +105,8 @@ class Partitioner:
         """Convert the table. If it gets rows, cut tomorrow's partition now, because a dump may prevent it then."""
         if self._schema.version < 5:
             return
-        await self._convert(connection, relation)
-        table, statement = await self._read(connection, relation), self._schema.statement
+        table = await self._convert(connection, relation, await self._read(connection, relation))
+        statement = self._schema.statement
         if table.kind == "partitioned":
             async with turn(connection, self._schema):
                 await connection.execute(statement(_SHARE_RIGHTS), [table.oid])
@@ -127,17 +127,22 @@ class Partitioner:
         await connection.execute(_LOCK, [self._schema.quoted(relation)])
         return await read_table(connection, self._schema, relation)
 
-    async def _convert(self, connection: Connection, relation: str) -> None:
+    def _needs_conversion(self, table: Table) -> bool:
         """A conversion that has begun is finished under any settings, because it holds later times back."""
+        is_wanted = table.is_new if self._converts is None else self._converts
+        begins = table.kind == "plain" and is_wanted and table.oid not in self._staying_plain
+        return begins or table.kind == "converting"
+
+    async def _convert(self, connection: Connection, relation: str, table: Table) -> Table:
+        """Convert the table if it needs that, and return its new state."""
         name = self._schema.quoted(relation)
-        while True:
-            async with transaction(connection, is_long=True):
+        while self._needs_conversion(table):
+            # The writer waits for an empty table's conversion, so that keeps the usual time limits.
+            async with transaction(connection, is_long=not table.is_empty):
                 table = await self._lock_and_read(connection, relation)
-                is_wanted = table.is_new if self._converts is None else self._converts
-                begins = table.kind == "plain" and is_wanted and table.oid not in self._staying_plain
-                if not begins and table.kind != "converting":
-                    self.unfinished.discard(relation)
-                    return
+                if not self._needs_conversion(table):
+                    break  # another connection was faster
+                begins = table.kind == "plain"
                 if not begins:
                     self.unfinished.add(relation)
                 is_large = table.partitions[0].size_bytes > SMALL_BYTES
@@ -146,8 +151,11 @@ class Partitioner:
             if obstacle:
                 self._staying_plain.add(table.oid)
                 _log.info("sink_table_stays_plain", table=name, reason=obstacle)
-            elif (await self._read(connection, relation)).kind == "partitioned":
+            table = await self._read(connection, relation)
+            if table.kind == "partitioned":
                 _log.info("sink_table_partitioned", table=name)
+        self.unfinished.discard(relation)
+        return table
 
     async def _cut(self, connection: Connection, relation: str, days: Collection[int]) -> None:
         if (await self._read(connection, relation)).kind != "partitioned":
