@@ -13,6 +13,7 @@ from tidegate_runtime.container_volume import lasting_host_name
 from tidegate_runtime.kafka_client.login import Login, with_core_from_properties
 from tidegate_runtime.tls.identity import ClientTls, TlsIdentity, TlsTrust, client_tls
 from tidegate_wire.uplink import commands
+from tidegate_wire.uplink.bridge_list import BridgeAddresses
 from tidegate_wire.uplink.bridge_report import SITE_KEY_STREAMS_MAX
 
 
@@ -271,6 +272,11 @@ class BridgeSettings(BaseModel):
             return self.bridge_id
         host = lasting_host_name("bridge", is_exclusive=True)
         return f"{host}-{self.listen or MqttUrl.parse(self.broker or '').address}"
+
+    @property
+    def advertised(self) -> BridgeAddresses:
+        """The addresses that edges learn for this bridge. Without `advertise`, the uplink's is empty."""
+        return BridgeAddresses(uplink=self.advertise or "", join=self.advertised_join, shared=self.advertised_shared)
 
     @property
     def advertised_join(self) -> str:

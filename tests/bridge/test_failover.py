@@ -16,7 +16,9 @@ from tidegate_bridge.status.bridge_directory import FORGOTTEN_MS, Advertisement,
 from tidegate_bridge.status.edge_roster import EdgeRoster
 from tidegate_bridge.uplink import service
 from tidegate_edge.uplink import failover, window
-from tidegate_wire.uplink.bridge_list import BridgeAddresses
+from tidegate_edge.uplink.known_bridges import KnownBridges
+from tidegate_runtime.address import Address
+from tidegate_wire.uplink.bridge_list import BridgeAddresses, BridgeList
 from tidegate_wire.uplink.status_report import StatusReport
 
 
@@ -26,9 +28,9 @@ async def bridges(site, monkeypatch):  # noqa: F811
     monkeypatch.setattr(own_reports, "REPORT_INTERVAL_S", 0.2)
     monkeypatch.setattr(bridge_directory, "POLL_S", 0.1)
 
-    async def start(port):
+    async def start(port, **settings):
         address = f"127.0.0.1:{port}"
-        return await site.bridge(listen=address, advertise=address, metrics_listen=None), address
+        return await site.bridge(listen=address, advertise=address, metrics_listen=None, **settings), address
 
     return start
 
@@ -64,7 +66,7 @@ async def test_an_edge_leaves_a_bridge_that_is_connected_but_does_not_answer(sit
     receive = service.UplinkService.receive
 
     def receive_unless_configured(self, edge, kind, payload, done=lambda: None, **more):
-        is_configured = self.own_reports._advertised[0] == configured
+        is_configured = self.own_reports._advertised.uplink == configured
         return done() if is_configured else receive(self, edge, kind, payload, done, **more)
 
     async with site.edge() as edge:
@@ -76,10 +78,33 @@ async def test_an_edge_leaves_a_bridge_that_is_connected_but_does_not_answer(sit
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("earlier_id", ["bridge-2", "bridge-1"], ids=["another address", "no report"])
+async def test_an_edge_keeps_a_bridge_that_a_restored_core_does_not_know(site, bridges, monkeypatch, earlier_id):  # noqa: F811
+    earlier, configured = await bridges(site.port, bridge_id=earlier_id)
+    async with site.edge():
+        await until(lambda: has_learned(site, configured))
+    await stop(earlier)
+    # After the core's backup, the edge has learned another address.
+    port, known = free_port(), KnownBridges(site.stage.directory / "card", Address.parse(configured))
+    known.replace(BridgeList((BridgeAddresses(uplink=f"127.0.0.1:{port}"), BridgeAddresses(uplink="127.0.0.1:1"))))
+    await known.save()
+
+    monkeypatch.setattr(own_reports, "REPORT_INTERVAL_S", 3600)
+    _, address = await bridges(port, bridge_id="bridge-2")
+    async with site.edge():
+        await until(lambda: len(site.said("uplink.bridges_learned")) == 3)
+    expected = [address] if earlier_id == "bridge-2" else [configured, address]
+    assert site.said("uplink.bridges_learned")[-1]["bridges"] == expected
+    async with site.edge() as edge:
+        await site.publish(edge, 20)
+        await site.all_arrive(edge)
+
+
+@pytest.mark.slow
 async def test_an_edge_that_does_not_offer_the_feature_gets_no_list(site, bridges, monkeypatch):  # noqa: F811
     sent, init = [], BridgeDirectory.__init__
     monkeypatch.setattr(
-        BridgeDirectory, "__init__", lambda self, client, _: init(self, client, lambda *a: sent.append(a))
+        BridgeDirectory, "__init__", lambda self, client, _, own: init(self, client, lambda *a: sent.append(a), own)
     )
     await bridges(site.port)
     async with FakeEdge("old", site.port) as old, site.edge():

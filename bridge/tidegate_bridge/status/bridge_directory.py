@@ -11,6 +11,7 @@ import structlog
 from tidegate_bridge.errors import CoreRefused
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.kafka.internal_streams import StreamReader
+from tidegate_bridge.settings import BridgeSettings
 from tidegate_bridge.status.edge_roster import EDGES_MAX
 from tidegate_runtime.tls.certificates import REVOKED
 from tidegate_wire.errors import TidegateError
@@ -53,8 +54,9 @@ def current_bridges(advertised: Mapping[str, Advertisement], revoked: Container[
 class BridgeDirectory:
     """Follows the bridges' reports. `send(edge, payload)` publishes the list to an edge."""
 
-    def __init__(self, client: KafkaClient, send: Callable[[str, bytes], None]) -> None:
+    def __init__(self, client: KafkaClient, send: Callable[[str, bytes], None], settings: BridgeSettings) -> None:
         self._reader = StreamReader(client, BRIDGES_STREAM)
+        self._name, self._addresses = settings.name, settings.advertised
         self._send = send
         self.rotation_step: Callable[[], int] = lambda: 0
         self._advertised: dict[str, Advertisement] = {}
@@ -92,12 +94,23 @@ class BridgeDirectory:
                     self._take(record)
                 except UplinkMessageError as error:
                     self._reader.skips.record(record, str(error))
-        listed = BridgeList(current_bridges(self._advertised, REVOKED.until_s).bridges, self.rotation_step())
+        listed = BridgeList(current_bridges(self._with_own_addresses(), REVOKED.until_s).bridges, self.rotation_step())
         if listed.bridges and listed != self._listed:
             self._listed, payload = listed, listed.encode()
             _log.info("bridges_listed", bridges=[bridge.uplink for bridge in listed.bridges])
             for edge in self._edges:
                 self._send(edge, payload)
+
+    def _with_own_addresses(self) -> Mapping[str, Advertisement]:
+        """Return the advertisements, and take this bridge's own from its settings.
+
+        Until the bridge has reported, a restored core may have an old address for it, or none. An edge that took such a
+        list would forget the address that works.
+        """
+        if not self._advertised or not self._addresses.uplink:
+            return self._advertised
+        newest_ms = max(one.time_ms for one in self._advertised.values())
+        return self._advertised | {self._name: Advertisement(self._addresses, newest_ms)}
 
     def _take(self, record: Record) -> None:
         name, fields = (record.key or b"").decode(errors="replace"), from_json(record.value or b"{}", "bridge report")

@@ -45,7 +45,7 @@ class OwnReports:
         self.writer = writer
         self._name = settings.name
         self._is_behind_broker = settings.broker is not None
-        self._advertised = settings.advertise or "", settings.advertised_join, settings.advertised_shared
+        self._advertised = settings.advertised
         self._started_ms = started_ms
         self._stats = stats
         self._sites = sites
@@ -96,9 +96,9 @@ class OwnReports:
             batches_in_flight=self._batches.in_flight[0],
             produce_p50_ms=quantile_ms(before, now, 0.5),
             produce_p99_ms=quantile_ms(before, now, 0.99),
-            uplink_address=self._advertised[0],
-            join_address=self._advertised[1],
-            shared_address=self._advertised[2],
+            uplink_address=self._advertised.uplink,
+            join_address=self._advertised.join,
+            shared_address=self._advertised.shared,
             site_key_streams=self._site_keys.patterns,
             warnings=self._streams.warnings + self._retention.warnings + self.further_warnings(),
             closed_because=self._sites.closed_because(),

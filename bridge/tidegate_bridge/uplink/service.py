@@ -120,7 +120,7 @@ class UplinkService:
         self._duplicates = Duplicates(self.client, self._producers, search)
         is_behind_broker = settings.broker is not None
         self.directory = BridgeDirectory(
-            self.client, lambda edge, payload: publish(topic(edge, UplinkKind.WELCOME), payload)
+            self.client, lambda edge, payload: publish(topic(edge, UplinkKind.WELCOME), payload), settings
         )
         started_ms = time.time_ns() // 1_000_000
         process = None if is_behind_broker else BridgeProcess(settings.name, started_ms)
