@@ -243,12 +243,13 @@ class UplinkService:
         return self
 
     async def __aexit__(self, *_: object) -> None:
+        await self._hellos.close()  # handshakes wait for requests that end with the tasks
         await cancel_and_wait(self._tasks)
         self._verifier.close()
         async with contextlib.AsyncExitStack() as closing:  # it closes the client last, whatever fails before
             for one in (self.client, self._lookup, self._dispatcher, self._producers):
                 closing.push_async_callback(one.close)
-            for intake in (self._latest, self._authorizer, self._hellos):
+            for intake in (self._latest, self._authorizer):
                 closing.push_async_callback(intake.close)
             await self._say_goodbye()
 
