@@ -26,6 +26,7 @@ def test_an_edge_whose_sync_fails_says_so_and_goes_on_by_itself_when_the_disk_wo
         wait_until(lambda: gateway.acknowledged() > 100, 20, "the edge takes events")
         edge = gateway.part("edge")
         with failing_syncs(edge.pid, tmp_path / "strace.log", first=chance.randrange(1, 60)):
+            wait_until(lambda: "EIO" in (tmp_path / "strace.log").read_text(), 90, "a sync fails")  # on a busy disk
             wait_until(lambda: "event_log.disk_failed" in edge.output(), 20, "the edge notices")
             gateway.assert_holds(20)
         assert "the event log in" in edge.output()
