@@ -77,13 +77,9 @@ class _acting(subprocess.Popen[bytes]):  # noqa: N801  # used as a context
     """`tidegate dev ARGUMENTS` while something else is looked at."""
 
     def __init__(self, dev: Dev, *arguments: str) -> None:
-        super().__init__(
-            [*TIDEGATE, "dev", *arguments],
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.DEVNULL,
-            stderr=subprocess.DEVNULL,
-            env=dev.environment,
-        )
+        command = [*TIDEGATE, "dev", *arguments]
+        with (dev.directory / f"{arguments[0]}.log").open("wb") as log:
+            super().__init__(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=dev.environment)
 
     def __exit__(self, *error: object) -> None:
         if self.poll() is None:
