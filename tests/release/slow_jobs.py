@@ -4,7 +4,6 @@
 """
 
 import os
-import random
 import re
 import shlex
 import subprocess
@@ -36,9 +35,6 @@ MARKERS = ("packages", "arm64")
 
 LONG_FILES_MAX = 2
 """All `long` tests together take hours, so a change of many files starts only those of the most changed ones."""
-
-LONG_TESTS_MAX = 20
-"""One file has two hundred `long` tests, which take hours. Each turn runs another sample of such a file."""
 
 RECENT_S = 3 * 3600
 """Without CI_BASE, the change is what was not pushed, and what was committed this long before the last commit."""
@@ -75,29 +71,12 @@ def _changed_files(root, base):
     return [name for *_, name in rows]
 
 
-def _committed_s(root):
-    return int(_git(root, "log", "-1", "--format=%ct") or 0)
-
-
-def turn_of(root, environment):
-    return int(environment.get("CI_TURN") or _committed_s(root) // TURN_S)
-
-
-def tests_of(jobs, tests, turn):
-    """Return the pytest items that the jobs run in this turn."""
-    chosen = set()
-    for job in jobs:
-        found = [test for test in tests if job_of(test) == job]
-        random.Random(turn).shuffle(found)
-        chosen.update(found if job in MARKERS else found[:LONG_TESTS_MAX])
-    return chosen
-
-
 def choose(root, environment):
     """Return the reason for each job that is due, and the changed files whose `long` tests exceed the limit."""
-    committed_s, turn = _committed_s(root), turn_of(root, environment)
+    committed_s = int(_git(root, "log", "-1", "--format=%ct") or 0)
     pushed = _git(root, "merge-base", "HEAD", "origin/HEAD") or "HEAD"
     base = environment.get("CI_BASE") or _git(root, "rev-list", "-1", f"--min-age={committed_s - RECENT_S}", pushed)
+    turn = int(environment.get("CI_TURN") or committed_s // TURN_S)
     long_files = _files_with(root, r"mark\.long\b|every_release\((?!.*is_cheap)")
     changed = _changed_files(root, base)
 

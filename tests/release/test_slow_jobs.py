@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.release.slow_jobs import INPUTS, LONG_FILES_MAX, LONG_TESTS_MAX, MARKERS, choose, make_arguments
+from tests.release.slow_jobs import INPUTS, LONG_FILES_MAX, MARKERS, choose, make_arguments
 from tests.support.peers import require_peer
 
 ROOT = Path(__file__).parents[2]
@@ -70,26 +70,14 @@ def test_the_most_changed_long_files_run_and_the_others_are_named(project):
     assert sorted(left) == LONG_FILES[1:-LONG_FILES_MAX]
 
 
-def passed(project, jobs, **variables):
+def test_make_runs_exactly_the_tests_of_the_jobs(project):
+    commit(project, 1, {"tests/test_mixed.py": source_of_tests("long", *MARKERS), "pytest.ini": ""})
     command = f"PYTEST={sys.executable} -m pytest -v -p tests.conftest"
     make = ["make", "-f", ROOT / "Makefile", "VENV=none", "--old-file=none/installed", command]
     environment = os.environ | {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "MAKEFLAGS": ""}
-    arguments = make_arguments(project, jobs)
-    output = subprocess.check_output([*make, *arguments], cwd=project, env=environment | variables, text=True)
-    return re.findall(r"tests/(\S+) PASSED", output)
-
-
-def test_make_runs_exactly_the_tests_of_the_jobs(project):
-    commit(project, 1, {"tests/test_mixed.py": source_of_tests("long", *MARKERS), "pytest.ini": ""})
-    assert passed(project, ["arm64", LONG_FILES[1]]) == ["test_mixed.py::test_arm64", "test_1.py::test_long"]
-
-
-def test_each_turn_runs_another_sample_of_many_long_tests_and_all_of_a_named_job(project):
-    source = source_of_tests("long", "arm64") + "@pytest.fixture(autouse=True, params=range(50))\ndef case(): pass\n"
-    commit(project, 1, {"tests/test_many.py": source, "pytest.ini": ""})
-    first, again, second = (passed(project, ["arm64", "tests/test_many.py"], CI_TURN=turn) for turn in "001")
-    assert first == again != second
-    assert [sum(kind in name for name in first) for kind in ("long", "arm64")] == [LONG_TESTS_MAX, 50]
+    arguments = make_arguments(project, ["arm64", LONG_FILES[1]])
+    output = subprocess.check_output([*make, *arguments], cwd=project, env=environment, text=True)
+    assert re.findall(r"tests/(\S+) PASSED", output) == ["test_mixed.py::test_arm64", "test_1.py::test_long"]
 
 
 def test_the_inputs_exist():
