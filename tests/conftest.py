@@ -15,7 +15,7 @@ from paho.mqtt import client as paho
 from xdist.scheduler import LoadFileScheduling
 
 from tests.release.record import Recorder
-from tests.release.slow_jobs import job_of
+from tests.release.slow_jobs import items_of
 from tests.support import peers
 from tests.support.client_sockets import closed_when_freed
 from tests.support.cpu_times import CpuTimes
@@ -146,7 +146,7 @@ def pytest_collection_modifyitems(config, items):
     if config.getoption("quick") or config.getoption("not_quick"):
         left_out |= {item for item in items if _is_quick(item) != config.getoption("quick")}
     if (jobs := config.getoption("jobs")) is not None:
-        left_out |= {item for item in items if job_of(item) not in jobs.split(",")}
+        left_out |= set(items) - {item for job in jobs.split(",") for item in items_of(job, items)}
     config.hook.pytest_deselected(items=list(left_out))
     items[:] = [item for item in items if item not in left_out]
     if config.getoption("reverse"):

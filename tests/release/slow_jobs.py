@@ -36,6 +36,9 @@ MARKERS = ("packages", "arm64")
 LONG_FILES_MAX = 2
 """All `long` tests together take hours, so a change of many files starts only those of the most changed ones."""
 
+PARTS = {"tests/sinks/test_faults.py": 11}
+"""These files' `long` tests take too long for one turn. The rotation has a job `FILE:NUMBER` for each part."""
+
 RECENT_S = 3 * 3600
 """Without CI_BASE, the change is what was not pushed, and what was committed this long before the last commit."""
 
@@ -48,6 +51,18 @@ def job_of(test):
     if test.get_closest_marker("long"):
         return test.nodeid.partition("::")[0]
     return next(filter(test.get_closest_marker, MARKERS), None)
+
+
+def items_of(job, items):
+    """Return the pytest items that a job runs."""
+    name, _, part = job.partition(":")
+    whole = [item for item in items if job_of(item) == name]
+    return whole[int(part) - 1 :: PARTS[name]] if part else whole
+
+
+def jobs_in_rotation(file):
+    """Return the jobs that together run each of a file's `long` tests once."""
+    return [f"{file}:{part + 1}" for part in range(PARTS[file])] if file in PARTS else [file]
 
 
 def _git(root, *arguments):
@@ -88,7 +103,8 @@ def choose(root, environment):
             due[job] = f"{found[0]} has changed"
     changed_long = [name for name in changed or () if name in long_files]
     if len(changed_long) < LONG_FILES_MAX:
-        due[long_files[turn % len(long_files)]] = "it is its turn"
+        rotation = [job for file in long_files for job in jobs_in_rotation(file)]
+        due[rotation[turn % len(rotation)]] = "it is its turn"
     return due | dict.fromkeys(changed_long[:LONG_FILES_MAX], "it has changed"), changed_long[LONG_FILES_MAX:]
 
 
@@ -96,7 +112,8 @@ def make_arguments(root, jobs):
     """All tests share one run of pytest, which collects only their files."""
     targets = [job for job in jobs if job in INPUTS and job not in MARKERS]
     tests = [job for job in jobs if job not in targets]
-    files = [file for job in tests for file in (_files_with(root, rf"mark\.{job}\b") if job in MARKERS else [job])]
+    whole = [job.partition(":")[0] for job in tests]
+    files = [file for job in whole for file in (_files_with(root, rf"mark\.{job}\b") if job in MARKERS else [job])]
     return ["test-jobs", *targets, f"JOBS={','.join(tests)}", f"JOB_FILES={' '.join(dict.fromkeys(files))}"]
 
 

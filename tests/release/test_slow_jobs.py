@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.release.slow_jobs import INPUTS, LONG_FILES_MAX, MARKERS, choose, make_arguments
+from tests.release.slow_jobs import INPUTS, LONG_FILES_MAX, MARKERS, PARTS, choose, make_arguments
 from tests.support.peers import require_peer
 
 ROOT = Path(__file__).parents[2]
@@ -70,18 +70,34 @@ def test_the_most_changed_long_files_run_and_the_others_are_named(project):
     assert sorted(left) == LONG_FILES[1:-LONG_FILES_MAX]
 
 
-def test_make_runs_exactly_the_tests_of_the_jobs(project):
-    commit(project, 1, {"tests/test_mixed.py": source_of_tests("long", *MARKERS), "pytest.ini": ""})
+def passed_under_make(project, jobs):
     command = f"PYTEST={sys.executable} -m pytest -v -p tests.conftest"
     make = ["make", "-f", ROOT / "Makefile", "VENV=none", "--old-file=none/installed", command]
     environment = os.environ | {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "MAKEFLAGS": ""}
-    arguments = make_arguments(project, ["arm64", LONG_FILES[1]])
+    arguments = make_arguments(project, jobs)
     output = subprocess.check_output([*make, *arguments], cwd=project, env=environment, text=True)
-    assert re.findall(r"tests/(\S+) PASSED", output) == ["test_mixed.py::test_arm64", "test_1.py::test_long"]
+    return re.findall(r"tests/(\S+) PASSED", output)
+
+
+def test_make_runs_exactly_the_tests_of_the_jobs(project):
+    commit(project, 1, {"tests/test_mixed.py": source_of_tests("long", *MARKERS), "pytest.ini": ""})
+    passed = passed_under_make(project, ["arm64", LONG_FILES[1]])
+    assert passed == ["test_mixed.py::test_arm64", "test_1.py::test_long"]
+
+
+@pytest.mark.parametrize(("file", "parts"), PARTS.items())
+def test_one_rotation_runs_all_parts_of_a_file_and_so_does_a_change(project, file, parts):
+    source = "".join(source_of_tests("long").replace("test_long", f"test_{number}") for number in range(2 * parts))
+    commit(project, 10, {file: source, "pytest.ini": ""})
+    assert file in due(project)
+    turns = [due(project, CI_BASE="HEAD", CI_TURN=str(turn)) for turn in range(len(LONG_FILES) + parts)]
+    jobs = [job for turn in turns for job in turn if job.startswith(file)]
+    assert len(passed_under_make(project, jobs[:1])) == 2
+    assert len(passed_under_make(project, jobs)) == len(passed_under_make(project, [file])) == 2 * parts
 
 
 def test_the_inputs_exist():
-    assert [name for inputs in INPUTS.values() for name in inputs if not (ROOT / name).exists()] == []
+    assert [name for inputs in (*INPUTS.values(), PARTS) for name in inputs if not (ROOT / name).exists()] == []
 
 
 @pytest.mark.peer("actionlint")
