@@ -1,5 +1,7 @@
 """The upgrade of tables 2 while the sink runs. `tables_of_0_3_0.sql` has what that sink made of `STORED`."""
 
+import asyncio
+import subprocess
 import time
 from dataclasses import replace
 from pathlib import Path
@@ -20,7 +22,7 @@ from tests.sinks.postgres_rig import (
     write_each,
 )
 from tests.sinks.rig import PARTITION, batch_of
-from tests.support.commits import V0_3_0
+from tests.support.commits import V0_3_0, V0_4_0
 from tests.support.postgres import PASSWORD, query, row_count
 from tidegate.gap import Gap
 from tidegate_sinks.postgres.database import transaction
@@ -141,6 +143,30 @@ async def test_readers_keep_their_grants_and_get_no_more_data(released, by_scrip
     ]
     options = "SELECT reloptions FROM pg_class WHERE relname = 'readings_fields'"
     assert query(released, options) == [(["security_barrier=true"],)]
+
+
+@pytest.mark.parametrize("by_script", [False, True])
+@pytest.mark.parametrize("release", [V0_3_0, V0_4_0], ids=lambda one: one.name)
+async def test_a_role_that_could_dump_the_database_still_can(postgres, dsn, release, by_script):
+    write_as_released(release.python_path(), dsn, STORED[:2])
+    dumper, other = (f"{name}_{release.commit}_{by_script:d}" for name in ("dumper", "other"))
+    dumping = as_role(dsn, dumper, "SELECT ON ALL TABLES IN SCHEMA public")
+    as_role(dsn, other, "SELECT ON ALL TABLES IN SCHEMA public")
+    query(dsn, f"REVOKE SELECT ON readings_offsets FROM {other}")
+    if by_script:
+        query(dsn, Schema("readings").script(writer=None, readers=(), deletes_events=False))
+    async with opened(dsn):
+        pass
+    dump = await asyncio.to_thread(subprocess.check_output, [postgres.programs / "pg_dump", dumping])
+    assert b"COPY public.readings_histories" in dump
+    assert "histories" not in readable(dsn, other)
+
+
+async def test_a_role_that_saw_only_some_rows_of_a_table_gets_no_new_table(released):
+    as_role(released, "customer", "SELECT ON ALL TABLES IN SCHEMA public")
+    query(released, "ALTER TABLE readings ENABLE ROW LEVEL SECURITY")
+    async with opened(released):
+        assert readable(released, "tidegate") - readable(released, "customer") >= {"histories", "mappings"}
 
 
 async def test_a_reader_of_tables_1_can_use_the_dashboard_unless_it_saw_only_some_rows(postgres):

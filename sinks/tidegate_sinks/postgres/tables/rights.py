@@ -4,6 +4,8 @@ Replacing a view keeps its grants, but drops its options, such as `security_invo
 
 A relation that did not exist before is granted to the roles that could read its content in another one. Nothing is
 inherited from a relation that shows each role only some rows, because the new views would show them all.
+
+A role that could read every table can also read each new table. Otherwise its `pg_dump` would fail after an upgrade.
 """
 
 from __future__ import annotations
@@ -42,6 +44,9 @@ KEEP_RIGHTS: Final = "\nDO {keep_rights}"
 KEEP_RIGHTS_BODY: Final = """
 DECLARE
     existed jsonb := current_setting('tidegate.relations');
+    earlier_tables oid[] := ARRAY(
+        SELECT oid FROM jsonb_object_keys(existed) AS name JOIN pg_class ON oid = to_regclass(name) WHERE relkind <> 'v'
+    );
     command text;
 BEGIN
     FOR command IN
@@ -59,6 +64,14 @@ BEGIN
         AND privilege_type = held
         AND (held = 'SELECT' OR grantee <> 0 AND has_table_privilege(grantee, oid, 'SELECT'))
         AND NOT relrowsecurity AND coalesce(existed->>earlier, '') NOT LIKE '%security_invoker%'
+        UNION
+        SELECT format('GRANT SELECT ON %s TO ', name) || coalesce(nullif(grantee, 0)::regrole::text, 'PUBLIC')
+        FROM unnest({relation_names}) AS name JOIN pg_class ON oid = to_regclass(name), (
+            SELECT grantee FROM pg_class, aclexplode(relacl)
+            WHERE oid = ANY(earlier_tables) AND privilege_type = 'SELECT' AND NOT relrowsecurity
+            GROUP BY grantee HAVING count(DISTINCT oid) = cardinality(earlier_tables)
+        ) AS readers_of_all
+        WHERE relkind <> 'v' AND NOT existed ? name
     LOOP
         EXECUTE command;
     END LOOP;
