@@ -18,7 +18,7 @@ RESTART_HANDLER: Final = "restart"
 
 VERSION: Final = re.compile(r"[0-9][0-9a-z.+]{0,63}")
 REASON_LENGTH_MAX: Final = 600
-NOT_SET_UP: Final = "it was not set up with the package tidegate-edge and an apt repository"
+NOT_SET_UP: Final = "it was not set up with the package tidegate-edge and an apt repository; upgrade it at the site"
 METERED: Final = "its link is metered; add --metered to upgrade it"
 
 _PREFIX: Final = re.compile(r"^(tidegate(-[a-z]+)?([ _:-]|==?))?v?")
