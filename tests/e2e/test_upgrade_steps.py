@@ -11,7 +11,7 @@ import pytest
 from paho.mqtt.publish import multiple
 
 from tests.alarms.receivers import webhook
-from tests.support.commits import V0_3_0, V0_4_0, every_release
+from tests.support.commits import V0_3_0, V0_4_0, V0_5_0, every_release
 from tests.support.postgres import Postgres, query, row_count
 from tests.support.processes import wait_until
 from tests.support.server import PATIENCE_S, Machine
@@ -88,7 +88,7 @@ def test_the_manuals_steps_leave_nothing_that_needs_attention(tmp_path, release)
             findings = json.loads(machine.must("doctor", *component, "--json").stdout)["findings"]
             problems = [one for one in findings if one["verdict"] not in ("ok", "skipped")]
             assert [one for one in problems if one["check"] != "clock"] == []  # the test's machine may have no NTP
-        assert query(dsn, "SELECT relname FROM pg_class WHERE relkind = 'p'") == []
+        assert bool(query(dsn, "SELECT relname FROM pg_class WHERE relkind = 'p'")) == (release >= V0_5_0)
         if "alarms" in components:
             publish(5)
             wait_until(hook.records, PATIENCE_S, "a notification")

@@ -64,6 +64,7 @@ RELEASES = (
     V0_2_0 := Release("2026-12-26", "0.2.0", "8fcca39", "0.2.0.dev0"),
     V0_3_0 := Release("2026-12-27", "0.3.0", "518f5a8", "0.3.0"),
     V0_4_0 := Release("2026-12-30", "0.4.0", "b1dce1e", "0.4.0"),
+    V0_5_0 := Release("2027-01-03", "0.5.0", "886c345", "0.5.0"),
 )
 """Oldest first. After a release, add it here, and the upgrade tests start from it too."""
 
