@@ -1,5 +1,6 @@
 """A pytest plugin for a release's tests. It fails the run unless the code under test is this checkout's."""
 
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -9,6 +10,11 @@ import pytest
 _CHECKOUT = Path(__file__).resolve().parents[2]
 _PACKAGES = {file.parent.name: file.parent for file in _CHECKOUT.glob("*/tidegate*/__init__.py")}
 _LOCATE = "import sys, importlib.util\nfor name in sys.argv[1:]: print(importlib.util.find_spec(name).origin)"
+
+
+def pytest_sessionstart():
+    """Start each process anew, because a release's fork server imports the packages beside it, which are deleted."""
+    os.environ.pop("FORK_SERVER", None)
 
 
 @pytest.fixture(scope="session", autouse=True)

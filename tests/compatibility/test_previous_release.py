@@ -1,9 +1,12 @@
 """The run of a release's tests chooses the public ones, and can't pass on the release's own code."""
 
+import shutil
+
 import pytest
 
 from tests.compatibility.previous_release import run_on_new_code
 from tests.compatibility.public_tests import public_tests
+from tests.support.commits import CHECKOUT
 
 SDK_TESTS = """
 from tidegate import Consumer, recovery
@@ -21,6 +24,11 @@ def test_python(): run(PROGRAM)
 def test_sql(): run(programs_of(PAGE, "sql"))
 def test_file(): run(example("tutorial/plot.py"))
 def test_output(): programs_of(PAGE, "text")
+"""
+COMMAND_TEST = """
+import subprocess
+from tests.support.forking.client import COMMAND
+def test_command(): assert subprocess.check_output([*COMMAND, "--version"]).startswith(b"tidegate ")
 """
 
 
@@ -44,3 +52,12 @@ def test_old_code_is_removed_or_fails_the_run(tmp_path, monkeypatch, capfd, fold
     write(tmp_path / "test_old.py", f"import sys\nsys.path.insert(0, {folder!r})\ndef test_old(): import tidegate\n")
     assert (run_on_new_code(tmp_path, ["test_old.py"]) == 0) == is_new
     assert ("this is not the code of" not in capfd.readouterr().out) == is_new
+
+
+@pytest.mark.slow
+def test_todays_tests_start_commands_without_the_packages_beside_them(tmp_path):
+    """This shows a fault before a release, after which its tests can no longer be changed."""
+    shutil.copytree(CHECKOUT / "tests", tmp_path / "tests", ignore=shutil.ignore_patterns("__pycache__"))
+    shutil.copy(CHECKOUT / "pyproject.toml", tmp_path)
+    write(tmp_path / "tests/test_old.py", COMMAND_TEST)
+    assert run_on_new_code(tmp_path, ["tests/test_old.py"]) == 0
