@@ -539,7 +539,8 @@ groups:
           summary: "{{ $labels.instance }} leaves values out of its tables"
           description: >-
             The sink has reached a limit on series, can't read some payloads, or lacks the mappings. It still stores
-            the raw events. First: run `tidegate status`, which names the site, the topic and the next step.
+            the raw events. Or its retention in PostgreSQL waits or fails. First: run `tidegate status`, which names the
+            site, the topic and the next step.
 
       - alert: TidegateGroupLosesEvents
         expr: >-

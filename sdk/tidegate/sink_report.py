@@ -26,6 +26,10 @@ PROBLEM_LENGTH_MAX: Final = 200
 MAPPINGS_UNREAD: Final = "mappings"
 """The kind of notice that says why the sink does not have all of the gateway's mappings."""
 
+RETENTION_WAITS: Final = "retention_waits"
+RETENTION_FAILS: Final = "retention_fails"
+"""The kinds of notice about a retention in PostgreSQL. Their topic is the name of a `StoreUsage`, such as `values`."""
+
 METADATA_LENGTH_MAX: Final = 4096
 NOTICES_LENGTH_MAX: Final = 2048
 """Every commit repeats the report for each partition, so the notices get only a part of what Kafka allows."""

@@ -7,7 +7,7 @@ import os
 import pickle
 import subprocess
 import sys
-from contextlib import aclosing, asynccontextmanager, contextmanager
+from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -18,10 +18,13 @@ from tests.machines.roots import run, unpacked_root
 from tests.sinks.rig import DEADLINE_S, PARTITION, SOURCES, batch_of, event
 from tests.support.postgres import Postgres, query, row_count
 from tests.support.processes import wait_until
+from tidegate.errors import RefusedError
 from tidegate.mappings import TopicMapping, TopicMappings
 from tidegate_sinks.postgres import upkeep
 from tidegate_sinks.postgres.database import Database, transaction
 from tidegate_sinks.postgres.repair import rewind
+from tidegate_sinks.postgres.retention.confirmation import store_answers
+from tidegate_sinks.postgres.retention.guard import KINDS, wanted_days
 from tidegate_sinks.postgres.rows import COLUMNS, COPY_HEADER, COPY_TRAILER, RowEncoder
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.schema import Schema
@@ -112,13 +115,30 @@ def reading(offset, number, time_ms, receive_ms=None):
     return replace(one, headers=[*one.headers[:3], ("received", b"%d" % (receive_ms or time_ms))])
 
 
-async def keep_up(dsn, mappings=(), **settings):
+async def keep_up(dsn, mappings=(), *, confirms=True, **settings):
+    """Run one round of upkeep. An operator has confirmed its retention, unless `confirms` is false."""
+
     async def read_mappings():
         return TopicMappings(mappings)
 
     all_settings = PostgresSettings(core=["127.0.0.1:1"], dsn=dsn, **settings)
+    if confirms and any(wanted_days(all_settings).values()):
+        with suppress(RefusedError):  # tables 2 take no confirmation
+            await store_answers(all_settings, list(KINDS), is_confirmed=True)
     async with aclosing(upkeep.Upkeep(all_settings, read_mappings)) as work:
         return await work.run_once()
+
+
+async def expire(dsn, table="readings", **settings):
+    """Run the upkeep while another site delivers, so that a retention counts from now."""
+    last = Schema(table).quoted("last")
+    columns = "edge, stream, device, topic, event_time, receive_time, payload, id, key"
+    query(dsn, f"INSERT INTO {last} ({columns}) VALUES ('other', '', '', '', now(), now(), '', '', '')")
+    try:
+        return await keep_up(dsn, table=table, **settings)
+    finally:
+        with suppress(psycopg.errors.InsufficientPrivilege):
+            query(dsn, f"DELETE FROM {last} WHERE key = ''")
 
 
 async def replay(target, events):

@@ -92,16 +92,20 @@ def test_the_notice_comes_before_the_pause_and_survives_restarts(tmp_path, monke
                 sent += produce(producer, round(300 * (time.monotonic() - began_s)) - sent, age_days=30)
                 time.sleep(0.5)
             assert re.search(r"The disk of node 1 will be full in \d+ minute", notice)
+            sent += produce(producer, 1)  # a retention counts from the newest stored event
             wait_until(lambda: row_count(dsn) == sent, DEADLINE_S, "the sink has caught up")
             leave_free(disk, 45 * MIB)
             produce(producer, 100)
             wait_until(lambda: "sink_paused" in process.output(), DEADLINE_S, "the sink pauses")
             assert process.terminate() == 0
         remedy = [f"--{one.replace('_', '-')}" for one in re.findall(r"--set (\w+=\d+)", notice)]
+        assert "--yes`" in notice
+        confirm = ("sink", "postgres", "retention", "--core", core.address, "--dsn", dsn, *remedy, "--yes")
+        assert tidegate(*confirm).returncode == 0
         with running_core(disk.path, core.address), sink("postgres", core, *options, *remedy, name="again") as process:
             assert asyncio.run(observed_windows(core))
             process.wait_ready()
-            fresh = 100
+            fresh = 101
             while "PostgreSQL grows" not in attention(core):  # a paused sink can't measure that again
                 fresh += produce(producer, 200)
             old = "SELECT 1 FROM readings WHERE event_time < now() - interval '2 days' LIMIT 1"

@@ -7,7 +7,7 @@ import psycopg
 import pytest
 
 from tests.sinks import proxies
-from tests.sinks.postgres_rig import create_earlier_tables, keep_up, opened, replay, sequences
+from tests.sinks.postgres_rig import create_earlier_tables, expire, keep_up, opened, replay, sequences
 from tests.sinks.rig import DEADLINE_S, batch_of, event, tidegate
 from tests.support.postgres import PASSWORD, Postgres, pgbouncer, query, row_count
 from tests.support.processes import wait_until
@@ -35,7 +35,7 @@ async def test_the_sink_works_through_pgbouncer_and_leaves_nothing_in_the_sessio
                 await target.write(batch_of([event(offset)]))
         async with opened(pooled) as target:
             await replay(target, [event(offset) for offset in range(9)])
-        assert await keep_up(pooled, values_retention_days=1)
+        assert await expire(pooled, values_retention_days=1)
         assert query(pooled, session) == before
     assert (sequences(dsn), row_count(dsn, "readings_values")) == (list(range(1, 10)), 0)
     assert query(dsn, "SELECT count FROM readings_hourly") == [(9,)]
@@ -49,7 +49,7 @@ async def test_a_proxy_that_falls_silent_while_a_new_table_is_partitioned_times_
     with proxies.proxy(SilentAtConversion, postgres.port) as server:
         server.plan, batch = proxies.Plan("silence", {1}), batch_of([event(0)])
         proxied = dsn.replace(f":{postgres.port}/", f":{server.port}/") + "?sslmode=disable&gssencmode=disable"
-        async with opened(proxied) as target:
+        async with opened(proxied, partition_tables=True) as target:
             with monkeypatch.context() as patch:
                 patch.setattr("tidegate_sinks.postgres.database.TRANSACTION_TIMEOUT_S", 5)
                 with pytest.raises(TimedOutError):
@@ -85,7 +85,7 @@ async def test_a_logical_replica_follows_inserts_updates_and_deletes():
             await target.retry_rejected()
         wait_until(is_same, DEADLINE_S, "the replica has the rows")
         assert query(replica, "SELECT count FROM readings_hourly ORDER BY 1") == [(1,), (2,)]
-        await keep_up(dsn, **RETENTION)
+        await expire(dsn, **RETENTION)
         wait_until(is_same, DEADLINE_S, "the replica has deleted the rows")
         assert row_count(replica) == row_count(replica, "readings_values") == 0
 
@@ -104,5 +104,5 @@ async def test_the_printed_sql_gives_a_writer_and_a_reader_what_they_need(postgr
     assert query(reader, 'SELECT count FROM "Plant"."$body$_hourly"') == [(2,)]
     with pytest.raises(psycopg.errors.InsufficientPrivilege):
         query(reader, 'DELETE FROM "Plant"."$body$"')
-    await keep_up(writer, table="Plant.$body$", **RETENTION)
+    await expire(writer, table="Plant.$body$", **RETENTION)
     assert row_count(reader, '"Plant"."$body$"') == row_count(reader, '"Plant"."$body$_series"') == 0

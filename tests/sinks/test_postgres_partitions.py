@@ -55,7 +55,7 @@ def history(ages_days, each_day=1):
 
 
 async def store(dsn, events, **settings):
-    async with opened(dsn, **settings) as target:
+    async with opened(dsn, **{"partition_tables": True} | settings) as target:
         await target.write(batch_of(events))
 
 
@@ -89,14 +89,14 @@ def long_query(dsn):
 
 
 async def assert_space_comes_back(dsn, *, was_plain=False, **settings):
-    events = history([age for age in range(100, 0, -1) if age not in (10, 11)], 100)
-    await store(dsn, events, partition_tables=False if was_plain else None)
+    events = history([age for age in range(100, -1, -1) if age not in (10, 11)], 100)
+    await store(dsn, events, partition_tables=not was_plain)
     query(dsn, AUDIT.format("INSERT"))
     before, kept = size_bytes(dsn), contents(dsn, 10)
     await tend(dsn, **TEN_DAYS, **settings)
     assert size_bytes(dsn) < before / 3
     assert (contents(dsn), query(dsn, COUNTED), row_count(dsn, "audit")) == (kept, [(3 * len(events),)], 0)
-    await store(dsn, [reading(len(events), 1, NOW_MS)], **settings)
+    await store(dsn, [reading(len(events), 1, NOW_MS)], partition_tables=False)
     assert (row_count(dsn, "audit"), row_count(dsn, "readings_pending")) == (1, 0)
 
 
@@ -150,6 +150,14 @@ async def test_a_large_partition_with_many_late_rows_is_not_copied(dsn, monkeypa
     assert set(query(dsn, homes)) < before
 
 
+async def test_partitioned_tables_stay_so_without_the_setting(dsn):
+    events = history([9, 5, 0])
+    await store(dsn, events[:1])
+    await store(dsn, events, partition_tables=None)
+    await tend(dsn)
+    assert (query(dsn, KINDS), query(dsn, "SELECT count(DISTINCT tableoid) FROM readings")) == ([("pp",)], [(3,)])
+
+
 async def test_a_delete_trigger_sees_every_expired_row(dsn):
     await store(dsn, history([30, 20, 1]))
     query(dsn, AUDIT.format("DELETE"))
@@ -199,10 +207,12 @@ async def test_the_index_of_a_past_partition_is_packed_once(dsn):
     assert set(query(dsn, "SELECT relfilenode FROM pg_class WHERE relispartition")) == files
 
 
-async def test_tables_of_0_4_0_stay_plain_through_the_script_a_restore_and_a_reload(postgres, dsn):
+@pytest.mark.parametrize("is_new", [False, True])
+async def test_tables_stay_plain_through_the_script_a_restore_and_a_reload(postgres, dsn, is_new):
     events, restored = history([2, 1, 0]), postgres.new_database()
-    write_as_released(V0_4_0.python_path(), dsn, events[:2])
-    await store(dsn, events)
+    if not is_new:
+        write_as_released(V0_4_0.python_path(), dsn, events[:2])
+    await store(dsn, events, partition_tables=None)
     await tend(dsn)
 
     def run(program, *words, given=None):
@@ -226,7 +236,7 @@ async def test_new_tables_are_partitioned_even_if_a_query_lets_their_first_rows_
     with long_query(dsn):
         await store(dsn, history([1]))
     assert query(dsn, KINDS) == [("rr",)]
-    await tend(dsn)
+    await tend(dsn, partition_tables=True)
     assert query(dsn, KINDS) == [("pp",)]
 
 
@@ -411,5 +421,5 @@ async def test_rows_are_deleted_while_a_query_or_a_view_keeps_their_partition(ds
 async def test_only_a_trigger_that_may_set_the_time_keeps_the_table_plain(dsn, action, kinds):
     async with opened(dsn):
         add_trigger(dsn, "new.event_time >= now()", action=action)
-    await tend(dsn)
+    await tend(dsn, partition_tables=True)
     assert query(dsn, KINDS) == [(kinds,)]

@@ -9,7 +9,7 @@ from dataclasses import replace
 import cbor2
 import pytest
 
-from tests.sinks.postgres_rig import keep_up, opened, set_statement_timeout, take_too_long_above, wait_for_rows
+from tests.sinks.postgres_rig import expire, keep_up, opened, set_statement_timeout, take_too_long_above, wait_for_rows
 from tests.sinks.postgres_rig import notices as all_notices
 from tests.sinks.rig import DEADLINE_S, PARTITION, batch_of, create_stream, event, hostile_events, sink, tidegate
 from tests.sinks.sparkplug_events import data
@@ -270,7 +270,7 @@ async def test_a_remap_holds_retention_back_leaves_newer_events_to_the_sink_and_
     async def survey_beside_the_sink(self):
         async def write_and_index(*arguments):
             await write(dsn, [event(1, b'{"tag": "x", "v": 2}')], mapped(device="tag"))
-            await keep_up(dsn, events_retention_days=1, values_retention_days=1)
+            await expire(dsn, events_retention_days=1, values_retention_days=1)
             await index_series(*arguments)
 
         index_series, self._scans.index_series = self._scans.index_series, write_and_index

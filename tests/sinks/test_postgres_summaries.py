@@ -12,7 +12,7 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from tests.sinks.postgres_rig import keep_up, opened, replay
+from tests.sinks.postgres_rig import expire, keep_up, opened, replay
 from tests.sinks.readings import Feed, Reading, add_gap, event_of
 from tests.sinks.rig import DEADLINE_S, SOURCES, batch_of, event
 from tests.support.postgres import query, row_count
@@ -123,7 +123,7 @@ async def test_any_order_of_readings_gaps_and_upkeep_gives_the_figures_of_the_mo
             steps = assert_as_modelled(dsn, readings, gaps, complete_s)
         held = "SELECT sum(value * s), sum(s) FROM readings_periods, date_part('epoch', held_until - event_time) AS s"
         assert query(dsn, held) == [(STEP_S * sum(one.number for one in steps.values()), STEP_S * len(steps))]
-        await keep_up(dsn, values_retention_days=1)
+        await expire(dsn, values_retention_days=1)
         assert (row_count(dsn, "readings_values"), row_count(dsn, "readings_changes")) == (0, 0)
         assert_as_modelled(dsn, readings, gaps, complete_s)
         await replay(target, feed.events)
@@ -137,11 +137,11 @@ async def test_a_late_value_in_an_hour_without_its_values_gives_no_mean_until_a_
         feed = Feed(target)
         await feed.write(Reading(START_S, 1), Reading(START_S + 600, 2), Reading(START_S + 5400, 4))
         set_complete(dsn, START_S + 7200)
-        await keep_up(dsn, values_retention_days=1)
+        await expire(dsn, values_retention_days=1)
         await feed.write(Reading(START_S + 1800, 8, received_s=START_S + DAY_S))
         for _ in ("computed", "stored"):
             assert hours(dsn) == [(1, 8, None, None), (4, 4, 6, 3600)]
-            await keep_up(dsn, values_retention_days=1)
+            await expire(dsn, values_retention_days=1)
         await replay(target, feed.events)
         await keep_up(dsn)
     assert hours(dsn)[0] == (1, 8, pytest.approx((1 + 2 * 2 + 3 * 8) / 6), 3600)
@@ -150,7 +150,7 @@ async def test_a_late_value_in_an_hour_without_its_values_gives_no_mean_until_a_
 async def test_a_gap_that_is_recorded_after_the_values_were_deleted_voids_only_its_own_hours(dsn):
     async with opened(dsn) as target:
         await Feed(target).write(*(Reading(START_S + 900 + 1800 * number, number) for number in range(6)))
-    await keep_up(dsn, values_retention_days=1)
+    await expire(dsn, values_retention_days=1)
     add_gap(dsn, START_S + 1000, START_S + 3000)
     add_gap(dsn, None, None, edge=None)  # the sink may not read the loss records
     await keep_up(dsn)
@@ -209,7 +209,7 @@ async def test_two_sinks_and_the_upkeep_lose_no_change(dsn):
         while not writers.done():
             await keep_up(dsn)
         await writers
-    await keep_up(dsn, values_retention_days=1)
+    await expire(dsn, values_retention_days=1)
     assert_as_modelled(dsn, readings, [], 0)
 
 
@@ -283,10 +283,10 @@ async def test_hours_of_tables_2_are_filled_where_their_values_exist_and_its_sin
     write_as_before((225, 8), (285, "NULL"))
     expected[2:4] = [(4, 8, 6, 1800), (6, 6, 6, 2700)]
     assert hours(dsn) == expected
-    await keep_up(dsn, values_retention_days=1)
+    await expire(dsn, values_retention_days=1)
     assert (hours(dsn), row_count(dsn, "readings_values")) == (expected, 0)
     query(dsn, "UPDATE readings_hours SET last_received = hour")
-    await keep_up(dsn, hourly_retention_days=1)
+    await expire(dsn, hourly_retention_days=1)
     assert row_count(dsn, "readings_spans") == 0
 
 

@@ -10,6 +10,7 @@ from tests.sinks.postgres_rig import (
     DAY_MS,
     HOUR_MS,
     create_earlier_tables,
+    expire,
     insert_raw,
     keep_up,
     opened,
@@ -77,7 +78,7 @@ async def test_a_query_for_a_few_minutes_reads_a_small_part_of_the_history(dsn):
         plan = query(dsn, f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {statement}")[0][0][0]["Plan"]
         assert (plan["Actual Rows"], plan["Shared Hit Blocks"] + plan["Shared Read Blocks"] < 40) == (5, True)
     assert row_count(dsn, "readings_metrics") == 6000
-    await keep_up(dsn, events_retention_days=1, values_retention_days=1)
+    await expire(dsn, events_retention_days=1, values_retention_days=1)
     assert [row_count(dsn, f"readings{name}") for name in ("", "_values", "_times")] == [0, 0, 0]
 
 
@@ -151,7 +152,7 @@ async def test_retention_on_timescaledb():
 async def test_a_retention_that_deletes_everything_is_no_lost_table_and_frees_the_series(dsn):
     async with opened(dsn) as target:
         await target.write(batch_of([event(0)]))
-    await keep_up(dsn, events_retention_days=1, values_retention_days=1, hourly_retention_days=1)
+    await expire(dsn, events_retention_days=1, values_retention_days=1, hourly_retention_days=1)
     async with opened(dsn):
         assert [row_count(dsn, f"readings{name}") for name in ("", "_values", "_hours", "_series")] == [0] * 4
 

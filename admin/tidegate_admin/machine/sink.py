@@ -6,12 +6,14 @@ import asyncio
 import os
 import re
 import tomllib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
+
+from pydantic import BaseModel
 
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate.kafka_admin.user_streams import DEFAULT_STREAM
@@ -46,10 +48,17 @@ _DESTINATIONS: Final = {"sink-postgres": ("dsn", "table"), "sink-parquet": ("to"
 _LOOPBACK: Final = frozenset({"localhost", "127.0.0.1", "::1"})
 
 
-def install_sink(sink: Installation, given: Mapping[str, str], *, create_database: bool = False) -> list[Notice]:
+def install_sink(
+    sink: Installation,
+    given: Mapping[str, str],
+    *,
+    create_database: bool = False,
+    check: Callable[[BaseModel], None] | None = None,
+) -> list[Notice]:
     """As `install_reader`. A sink that has no settings on this machine yet copies all streams.
 
     With `create_database`, a PostgreSQL sink first gets its role and database. They stay if the installation fails.
+    `check` gets the new settings before they are saved, and may raise `TidegateError`.
     """
     notices = []
     if not sink.config.exists() and "stream" not in given:
@@ -58,10 +67,17 @@ def install_sink(sink: Installation, given: Mapping[str, str], *, create_databas
     if create_database:
         given, created = _with_database(sink, given)
         notices += created
+    if check:
+        check(_draft(sink, given))
     notices += install_reader(sink, given)
     if sink.component == "sink-postgres":
         notices += offer_retention(sink, given)
     return notices
+
+
+def _draft(sink: Installation, given: Mapping[str, str]) -> BaseModel:
+    """Return the settings that an installation would save, but for the cluster, which is chosen later."""
+    return sink.parse(sink.settings_with({**given, **_cluster("localhost:9092")}, {}))
 
 
 def _with_database(sink: Installation, given: Mapping[str, str]) -> tuple[dict[str, str], list[Notice]]:
@@ -70,8 +86,7 @@ def _with_database(sink: Installation, given: Mapping[str, str]) -> tuple[dict[s
     values, before = dict(given), read_toml(sink.config).values if sink.config.exists() else {}
     if not values.get("dsn", before.get("dsn")):
         values["dsn"] = sink_database.default_dsn(sink)
-    # Invalid settings must create nothing. The cluster is chosen later.
-    settings = dict(sink.parse(sink.settings_with(values | _cluster("localhost:9092"), {})))
+    settings = dict(_draft(sink, values))  # invalid settings must create nothing
     _check_destination(sink, settings)
     further, notices = sink_database.provide_database(sink, settings)
     return values | further, notices

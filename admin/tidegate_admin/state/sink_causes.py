@@ -137,17 +137,33 @@ def sink_notices(snapshot: Snapshot) -> Iterator[Finding]:
         notices = {(one.kind, one.edge, one.topic): one for report in current[::-1] for one in report.notices}
         for key, notice in notices.items():
             kind = " ".join(filter(None, ("sink notice", *key)))
-            yield Finding(
-                causes.SINK_NOTICE,
-                subject,
-                f"{sink} {_headline(notice)}: {notice.detail}",
-                _next_step(notice, ServiceName("sink-postgres", sink_service(group).instance)),
-                word=kind,
-            )
+            service = ServiceName("sink-postgres", sink_service(group).instance)
+            headline, hint = _of_retention(notice, service) or (_headline(notice), _next_step(notice, service))
+            yield Finding(causes.SINK_NOTICE, subject, f"{sink} {headline}: {notice.detail}", hint, word=kind)
         if more := max(report.more_notices for report in current):
             text = f"{sink} has {number_of(more, 'more notices')}."
             hint = "The view readings_problems, which is named after the sink's table, lists all sites and topics."
             yield Finding(causes.SINK_NOTICE, subject, text, hint if reports[0].sink == "postgres" else "")
+
+
+def failing_retentions(group: GroupView) -> set[str]:
+    """Return the stores of a sink whose retention fails or falls behind."""
+    notices = (notice for report in group.sink_reports[: max(1, len(group.members))] for notice in report.notices)
+    return {notice.topic for notice in notices if notice.kind == sink_report.RETENTION_FAILS}
+
+
+def _of_retention(notice: SinkNotice, service: ServiceName) -> tuple[str, str] | None:
+    """Return the headline and the next step of a notice about a retention."""
+    if notice.kind == sink_report.RETENTION_FAILS:
+        hint = "Until that is repaired, the disk forecast assumes that the sink deletes none of these rows."
+        return f"can't keep {notice.topic}_retention_days", hint
+    if notice.kind == sink_report.RETENTION_WAITS:
+        return "waits before it applies a shorter retention", (
+            "If that is a mistake, correct the setting. "
+            f"To delete the rows now, run `{service.install_command} --yes`. "
+            "If you start the sink by hand, run `tidegate sink postgres retention` with its options instead."
+        )
+    return None
 
 
 def _headline(notice: SinkNotice) -> str:

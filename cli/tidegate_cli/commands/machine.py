@@ -39,6 +39,9 @@ For a further sink of this kind, add --name NAME. It gets its own unit, settings
 INSTALL_POSTGRES_HELP = f"""{INSTALL_SINK_HELP.replace(" install", " install --create-database", 1)}
 --create-database creates the role tidegate and the database sensors (with --name, sensors_NAME), or those that the
 setting dsn names. It saves a generated password in /etc/tidegate, and changes no role or database that you made.
+
+If a shorter retention deletes rows, the command says how many, and asks. Without a terminal it saves the setting, and
+the sink waits a day before it deletes. --yes skips both the question and the wait.
 """
 
 INSTALL_ALARMS_HELP = """\b
@@ -121,13 +124,19 @@ def install_postgres(
     ] = False,
     name: SinkName = None,
     values: Values = None,
+    yes: Annotated[
+        bool, typer.Option("--yes", "-y", help="Apply a shorter retention at once, without a question or a wait.")
+    ] = False,
     root: Root = SYSTEM,
 ) -> None:
     """Install the PostgreSQL sink as a service."""
     installation = installation_of(context, root, name)
     from tidegate_admin.machine import sink
+    from tidegate_cli.commands.sink_retention import RetentionQuestion
 
-    show_notices(sink.install_sink(installation, parse_settings(values), create_database=create_database))
+    question, given = RetentionQuestion(installation, yes=yes), parse_settings(values)
+    show_notices(sink.install_sink(installation, given, create_database=create_database, check=question.ask))
+    question.pass_on()
     start_service(installation)
 
 

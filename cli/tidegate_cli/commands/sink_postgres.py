@@ -10,6 +10,7 @@ import typer
 
 from tidegate_admin.components import Component
 from tidegate_cli.commands.components import add_component_command
+from tidegate_cli.commands.confirmation import Yes
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.notices import show_notices
 from tidegate_cli.commands.terminal import printable, progress_shown
@@ -46,6 +47,14 @@ Use it after you change a mapping, and to repair what an earlier version misread
 may keep running, and you may interrupt and repeat the command. Values whose raw events were deleted stay as they are.
 """
 
+RETENTION_HELP: Final = """\b
+Examples:
+  tidegate sink postgres retention --config sink-postgres.toml
+
+Confirm a shorter retention, so that the sink deletes the expired rows without waiting a day. The command says how many
+rows that is, and asks. Give it the sink's settings. For an installed sink, `install` does the same.
+"""
+
 RETRY_HELP: Final = """\b
 Examples:
   tidegate sink postgres retry --config /etc/tidegate/sink-postgres.toml
@@ -61,6 +70,7 @@ def add_commands(group: typer.Typer, component: Component, *, at_once: bool) -> 
     for name, summary, make in (
         ("reload", "Load the tables again from the streams.", _make_reload),
         ("remap", "Apply today's rules and mappings to the stored events.", _make_remap),
+        ("retention", "Confirm a shorter retention of a sink that you start by hand.", _make_retention),
         ("retry", "Retry the events that were set aside.", _make_retry),
     ):
         prefix, completed = "tidegate sink postgres", [component.name] if at_once else []
@@ -113,6 +123,13 @@ def _make_remap(component: Component) -> Callable[..., None]:
         "--dry-run": component_command.keyword("is_dry_run", Annotated[bool, dry_run], False),
     }
     return component_command.make_function(component, _remap, help_text=REMAP_HELP, own=own)
+
+
+def _make_retention(component: Component) -> Callable[..., None]:
+    from tidegate_cli.commands import component_command  # noqa: PLC0415 # as above
+
+    own = {"--yes": component_command.keyword("yes", Yes, False)}
+    return component_command.make_function(component, _retention, help_text=RETENTION_HELP, own=own)
 
 
 def _make_retry(component: Component) -> Callable[..., None]:
@@ -180,6 +197,12 @@ def _remap(call: ComponentCall, *, topics: list[str] | None, sites: list[str] | 
         )
     if not counts.events and (topics or sites):
         say(f"warning: no event in {settings.table} matches; compare --topic and --site with {settings.table}_last")
+
+
+def _retention(call: ComponentCall, *, yes: bool) -> None:
+    from tidegate_cli.commands.sink_retention import confirm_retention  # noqa: PLC0415 # as above
+
+    confirm_retention(_settings(call), yes=yes)
 
 
 def _retry(call: ComponentCall) -> None:

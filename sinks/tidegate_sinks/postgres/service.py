@@ -128,7 +128,7 @@ async def retry(settings: PostgresSettings) -> Counts:
 
 async def _copy(settings: PostgresSettings, target: PostgresTarget) -> Mapping[str, Source]:
     defaults_to_all = partial(copies_all_streams, settings)
-    storage = PostgresStorage(settings)
+    storage = PostgresStorage(settings, target.retention.days)
     disk = DiskWatch(storage, settings.disk_free_bytes_min)
     runner = Runner(
         "postgres",
@@ -140,7 +140,7 @@ async def _copy(settings: PostgresSettings, target: PostgresTarget) -> Mapping[s
         reloaded_offset=target.reloaded_offset,
     )
     complete_table = CompleteTable(settings, runner.selection, lambda: runner.sources)
-    upkeep = Upkeep(settings, disk=disk)
+    upkeep = Upkeep(settings, disk=disk, retention=target.retention)
     async with aclosing(runner.selection), aclosing(complete_table), aclosing(upkeep), aclosing(storage):
         # The tracker has to see the streams' ends before a consumer that stops at them.
         copying = runner.run(before_reading=complete_table.update if settings.until_end else None)

@@ -58,8 +58,8 @@ class PostgresSettings(StoringSinkSettings):
     partition_tables: bool | None = Field(
         default=None,
         examples=[True],
-        description="Partition the tables of events and values by time. Unset: new tables are partitioned, and "
-        "existing plain tables stay plain. With true, those are converted too. A table that is partitioned stays so.",
+        description="Partition the tables of events and values by time, also existing ones. Unset: tables are plain. "
+        "A table that is partitioned stays so.",
     )
     database_dir: Path | None = Field(
         default=None,

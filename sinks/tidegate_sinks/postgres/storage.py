@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import re
 import socket
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -17,11 +18,14 @@ from tidegate_runtime.disks.rates import DAY_MS
 from tidegate_runtime.disks.room import disk_of
 from tidegate_runtime.disks.usage import UNLIMITED, StoreUsage
 from tidegate_sinks.postgres.database import Connection, Database, fetch, transaction
+from tidegate_sinks.postgres.retention.guard import Days, wanted_days
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.schema import Schema
 
 DEBIAN_CLUSTERS: Final = Path("/etc/postgresql")
 """Every user may read a cluster's settings there, in the folder that its `cluster_name` names."""
+
+_RELATIONS: Final = {"events": ("events", "times"), "values": ("values",), "hourly": ("hours", "spans")}
 
 # pg_settings leaves out what the role may not read.
 _LOCATION: Final = """
@@ -55,8 +59,10 @@ _log = structlog.get_logger()
 class PostgresStorage:
     """A `Storage` with a connection of its own, because it also works while the sink is paused."""
 
-    def __init__(self, settings: PostgresSettings) -> None:
+    def __init__(self, settings: PostgresSettings, retention_days: Callable[[], Days] | None = None) -> None:
+        """`retention_days` returns the retentions in force. By default, they are those of the settings."""
         self._settings = settings
+        self._retention_days = retention_days or partial(wanted_days, settings)
         self._database = Database(settings)
         self._schema = Schema(settings.table)
 
@@ -92,14 +98,11 @@ class PostgresStorage:
 
     async def measure(self) -> Sequence[StoreUsage]:
         """See `Storage`."""
-        settings, schema, stores = self._settings, self._schema, []
+        schema, stores = self._schema, []
         async with self._database.connection() as connection, transaction(connection):
-            for name, relations, days in (
-                ("events", ("events", "times"), settings.events_retention_days),
-                ("values", ("values",), settings.values_retention_days),
-                ("hourly", ("hours", "spans"), settings.hourly_retention_days),
-            ):
-                ((size_bytes,),) = await fetch(connection, schema.statement(_SIZE), [*map(schema.quoted, relations)])
+            for name, days in self._retention_days().items():
+                tables = [*map(schema.quoted, _RELATIONS[name])]
+                ((size_bytes,),) = await fetch(connection, schema.statement(_SIZE), tables)
                 stores.append(StoreUsage(name, size_bytes, UNLIMITED if days is None else round(days * DAY_MS)))
             (wal,) = await fetch(connection, schema.statement(_WAL))
         return [*stores, StoreUsage("wal", *wal)]

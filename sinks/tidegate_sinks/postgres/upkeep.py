@@ -22,8 +22,8 @@ from tidegate_sinks.disk_watch import DiskWatch
 from tidegate_sinks.postgres.database import Connection, Database, fetch, transaction
 from tidegate_sinks.postgres.partitions.partitioner import Partitioner, retention_days_of
 from tidegate_sinks.postgres.retention.compaction import Compaction
-from tidegate_sinks.postgres.retention.expiry import Expiry
-from tidegate_sinks.postgres.retention.rows import IS_BEHIND, delete_summaries
+from tidegate_sinks.postgres.retention.enforcement import Retention
+from tidegate_sinks.postgres.retention.rows import IS_BEHIND
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.stored_event import STORED_COLUMNS, StoredEvent
 from tidegate_sinks.postgres.tables.definitions import TRIGGER, TRIGGER_NAME, VIEWS
@@ -94,6 +94,7 @@ class Upkeep:
         settings: PostgresSettings,
         mappings: Callable[[], Awaitable[TopicMappings]] | None = None,
         disk: DiskWatch | None = None,
+        retention: Retention | None = None,
     ) -> None:
         """`mappings` returns the gateway's mappings. By default, it reads them from the core."""
         self._read_mappings = mappings or (lambda: read_mappings(",".join(settings.core), settings.login()))
@@ -106,7 +107,8 @@ class Upkeep:
         self._values = ValueWriter(self._schema, settings)
         self._partitioner = Partitioner(self._schema, settings)
         days = retention_days_of(settings)
-        self._expiries = {name: Expiry(self._schema, name, limit) for name, limit in days.items() if limit}
+        self._retention = retention or Retention(settings)
+        self._expiring = {name for name, limit in days.items() if limit}
         days |= {"times": days["events"]} | dict.fromkeys(("hours", "spans"), settings.hourly_retention_days)
         self._compactions = {
             name: Compaction(self._schema, name, disk or DiskWatch(), has_retention=bool(days[name])) for name in days
@@ -142,19 +144,11 @@ class Upkeep:
             await self._attempt(step)
         for name in retention_days_of(self._settings):
             await self._attempt(partial(self._partitioner.maintain, relation=name), f"partition_{name}")
-        await self._apply_retention()
+        await self._retention.apply(self._attempt, self._schema)
         for name, compaction in self._compactions.items():
-            if (summarizes or name in self._expiries) and self._schema.version > 2:
+            if (summarizes or name in self._expiring) and self._schema.version > 2:
                 await self._attempt(compaction.compact, f"compact_{name}")
         return True
-
-    async def _apply_retention(self) -> None:
-        """Dropping comes first, because it gives room back at once."""
-        for name, expiry in self._expiries.items():
-            await self._attempt(expiry.drop_partitions, f"drop_{name}")
-        for name, expiry in self._expiries.items():
-            await self._attempt(expiry.delete_rows, f"delete_{name}")
-        await self._attempt(partial(delete_summaries, schema=self._schema, settings=self._settings), "delete_summaries")
 
     async def aclose(self) -> None:
         """Release the connection."""

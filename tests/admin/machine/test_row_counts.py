@@ -2,7 +2,7 @@
 
 import pytest
 
-from tidegate_admin.machine.backup.database.row_counts import lost_rows
+from tidegate_admin.machine.backup.database.row_counts import lost_rows, retention_start_ms
 from tidegate_runtime.disks.rates import DAY_MS
 
 
@@ -37,3 +37,10 @@ ORDINARY = {
 def test_a_loss_is_told_from_ordinary_changes(case):
     old, new = (LOSSES | ORDINARY)[case]
     assert list(lost_rows(new, old)) == (["readings"] if case in LOSSES else [])
+
+
+@pytest.mark.parametrize("today", [30.5, 1000])
+def test_a_fast_clock_does_not_pass_a_loss_off_as_retention(today):
+    new = counted([*range(10), *range(17, 31), 5000])
+    new["readings"]["kept_from_ms"] = retention_start_ms(new["readings"]["days"], 25, int(today * DAY_MS))
+    assert lost_rows(new, MONTH) == {"readings": 700}

@@ -318,6 +318,10 @@ def test_a_backup_from_a_wrong_clock_is_reported_and_does_not_stay_the_newest(se
     assert "south" in (new.etc / "pki/labels.json").read_text()
     server.must("server", "backup", folder, "--keep=2")
     assert (misdated.path.exists(), second.exists()) == (False, True)
+    with monkeypatch.context() as patch:  # however old the clock makes them look, their count stays
+        patch.setattr(time, "time_ns", lambda: next_year_ns)
+        server.must("server", "backup", folder, "--keep=3")
+    assert (len(list(folder.glob("*Z"))), second.exists()) == (3, True)
 
 
 def test_a_damaged_record_of_the_daily_backup_is_reported_as_unknown(server, folder, monkeypatch):

@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from tidegate.sink_report import SinkReport
+from tidegate.sink_report import RETENTION_FAILS, SinkNotice, SinkReport
 from tidegate_admin.state.disks.findings import doubtful_disks, filling_disks, has_countdown, paused_sinks
 from tidegate_admin.state.disks.full import full_disks
 from tidegate_admin.state.disks.outlook import outlooks
@@ -127,7 +127,18 @@ def test_fifty_sites_on_80_gb_are_told_after_a_quarter_of_an_hour():
     notice = server.notice()
     assert "The disk of node 1 will be full in 10 days. Until then, PostgreSQL grows by" in notice
     assert "This retention fits: `sudo tidegate sink postgres install --set events_retention_days=" in notice
+    assert "--yes" not in notice
     assert server.run(12 * DAY_MS).full_ms // DAY_MS == 10
+
+
+def test_the_forecast_does_not_rely_on_a_retention_that_fails():
+    server = Server(events=1, values=3).run(5 * DAY_MS)
+    assert not server.notice()
+    (group,) = server.snapshot().groups
+    failures = tuple(SinkNotice(RETENTION_FAILS, "", name, "Deleting fails.") for name in ("events", "values"))
+    notice = server.notice(groups=(replace(group, sink_reports=(replace(group.sink_reports[0], notices=failures),)),))
+    assert re.search(r"will be full in \d days.* First repair the retention that fails", notice)
+    assert "_retention_days=" not in notice
 
 
 def random_server(seed):
@@ -168,7 +179,7 @@ def test_growth_ends_where_retention_begins_to_delete(options, enough_gb, too_fe
 
 def test_a_disk_that_fills_in_two_minutes_is_announced_after_half_a_minute():
     server = Server(GB // 4, 2000).run(30_000, 10_000)
-    assert re.search(r"full in 1 minute\..*No retention fits.*events_retention_days=1", server.notice())
+    assert re.search(r"full in 1 minute\..*No retention fits.*events_retention_days=1 .*--yes`", server.notice())
     assert "stream alter" not in server.notice()
     assert server.full_ms == math.inf
 

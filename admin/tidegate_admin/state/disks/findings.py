@@ -11,7 +11,7 @@ from tidegate_admin.state.disks.forecast import BACKUPS, DAY_S, STREAMS, Forecas
 from tidegate_admin.state.disks.outlook import OTHER, PARQUET, POSTGRES, outlooks, unread_events, without_room
 from tidegate_admin.state.finding import Finding
 from tidegate_admin.state.model import GroupView, Snapshot
-from tidegate_admin.state.sink_causes import sink_service
+from tidegate_admin.state.sink_causes import failing_retentions, sink_service
 from tidegate_admin.units import format_duration, number_of, size
 from tidegate_runtime import causes
 from tidegate_runtime.disks.rates import DAY_MS
@@ -19,7 +19,10 @@ from tidegate_runtime.disks.usage import SinkUsage
 
 _PAGE: Final = "`tidegate manual operate/disk-space`"
 _BY_HAND: Final = {PARQUET: "Move older Parquet files to another disk.", OTHER: "Find the other files with du."}
+_REPAIR_RETENTION: Final = "First repair the retention that fails in PostgreSQL; the notice about its sink says why."
 _USUAL_EVENTS_DAYS: Final = 7
+_URGENT_DAYS: Final = 2
+"""A disk that is full sooner has no time for the day that a shorter retention in PostgreSQL may wait."""
 _NAMED_SHARE: Final = 0.01
 _CLEARING_RATE_FACTOR: Final = 1.25
 
@@ -39,7 +42,8 @@ def filling_disks(snapshot: Snapshot) -> Iterator[Finding]:
         verbs = {kinds[0]: " grows" if kinds[0] == POSTGRES else " grow"}
         *parts, last = (f"{kind}{verbs.get(kind, '')} by {size(round(growth[kind]))}" for kind in kinds)
         listed = ", ".join([*parts, f"and {last}"]) if parts else last
-        yield Finding(causes.DISK_FILLS, subject, f"The disk of {name} {text} {listed}.", _remedy(forecast, kinds))
+        remedy = _remedy(forecast, kinds, is_urgent=days < _URGENT_DAYS or forecast.room_bytes <= 0)
+        yield Finding(causes.DISK_FILLS, subject, f"The disk of {name} {text} {listed}.", remedy)
 
 
 def doubtful_disks(snapshot: Snapshot) -> set[str]:
@@ -56,7 +60,7 @@ def _rough(days: float) -> str:
     return number_of(max(1, seconds // 60), "minutes")
 
 
-def _remedy(forecast: Forecast, kinds: Collection[str]) -> str:
+def _remedy(forecast: Forecast, kinds: Collection[str], *, is_urgent: bool) -> str:
     """If nothing fits, streams and summaries stay as they are, because sinks will pause and need the streams."""
     plan, fits = forecast.proposal()
     options: defaultdict[str, dict[str, str]] = defaultdict(dict)
@@ -67,7 +71,11 @@ def _remedy(forecast: Forecast, kinds: Collection[str]) -> str:
             options[store.command][store.name] = f"--retention {format_duration(round(days * DAY_MS))}"
         elif store.kind == POSTGRES and (fits or (POSTGRES in kinds and store.name != "hourly")):
             options[store.command][store.name] = f"--set {store.name}_retention_days={days:g}"
+    for command in {store.command for store in plan.stores if store.kind == POSTGRES} & options.keys():
+        options[command] |= {"yes": "--yes"} if is_urgent else {}
     steps = [_BY_HAND[kind] for kind in kinds if kind in _BY_HAND]
+    if any(store.is_retention_failing for store in forecast.stores):
+        steps.insert(0, _REPAIR_RETENTION)
     if not steps and not fits:
         steps.append("No retention fits, so enlarge the disk or send less.")
     if (backups := plan.backups) and backups != forecast.backups and (fits or BACKUPS in kinds):
@@ -110,13 +118,15 @@ def paused_sinks(snapshot: Snapshot) -> Iterator[Finding]:
 def _sql_remedy(snapshot: Snapshot, group: GroupView, usage: SinkUsage) -> str:
     """Without a steady load there is no forecast, and so no retention that is known to fit."""
     command = f"{sink_service(group).install_command} --set"
+    if failing_retentions(group):
+        return _REPAIR_RETENTION
     if any(command in one.hint for one in filling_disks(snapshot)):
         return "Free some space, or set the retention that the notice about its disk proposes."
     kept_days = next((one.retention_ms / DAY_MS for one in usage.stores if one.name == "events"), -1)
     if 0 <= kept_days <= 1:
         return "Free some space, or enlarge the disk."
     days = _USUAL_EVENTS_DAYS if kept_days < 0 else max(1, int(kept_days / 2))
-    return f"Free some space, or delete older raw events with `{command} events_retention_days={days}`."
+    return f"Free some space, or delete older raw events with `{command} events_retention_days={days} --yes`."
 
 
 class _Deadline(NamedTuple):

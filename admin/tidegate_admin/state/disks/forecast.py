@@ -37,6 +37,8 @@ class Store:
     pending_bytes: float = 0
     """What a lagging sink has yet to write."""
     retention_days: float = math.inf
+    is_retention_failing: bool = False
+    """Whether it has a retention that does not work, and that `retention_days` therefore leaves out."""
     late_days: float = 0
     """How long data may outlive its retention."""
     late_share: float = 0

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from tidegate_admin.state.disks.forecast import DAY_S, STREAMS, Backups, Forecast, Store
 from tidegate_admin.state.model import BackupsView, GroupView, Snapshot
-from tidegate_admin.state.sink_causes import sink_kind, sink_service, streams_of
+from tidegate_admin.state.sink_causes import failing_retentions, sink_kind, sink_service, streams_of
 from tidegate_runtime.causes import DISK_FORECAST_MS
 from tidegate_runtime.disks.rates import DAY_MS, WINDOWS
 from tidegate_runtime.disks.room import headroom_bytes
@@ -202,6 +202,7 @@ class _Load:
         events_per_day = sum(self._events_per_day.get(stream, 0) for stream in unread)
         # Each process sees the tables grow by the events of all, and counts only its own.
         writers = max(1, sum(bool(one.partitions) for one in group.members)) if is_sql else 1
+        failing = failing_retentions(group)
         for store in usage.stores:
             late_days, late_share, worth = _TABLES.get(store.name, (0, 0, 1))
             yield Store(
@@ -211,11 +212,12 @@ class _Load:
                 size_bytes=store.size_bytes,
                 bytes_per_day=store.bytes_per_event * events_per_day / writers,
                 pending_bytes=store.bytes_per_event * unread.total() / writers if events_per_day else 0,
-                retention_days=_limit(store.retention_ms) / DAY_MS,
+                retention_days=math.inf if store.name in failing else _limit(store.retention_ms) / DAY_MS,
+                is_retention_failing=store.name in failing,
                 late_days=late_days,
                 late_share=late_share,
                 size_bytes_max=_limit(store.size_bytes_max),
-                choices_days=_DAYS if is_sql and store.name in _TABLES else (),
+                choices_days=_DAYS if is_sql and store.name in _TABLES.keys() - failing else (),
                 worth=worth,
             )
 

@@ -9,7 +9,6 @@ from typing import Final, Literal, NamedTuple
 from tidegate_sinks.postgres.database import Connection, fetch
 from tidegate_sinks.postgres.partitions.layout import Partition
 from tidegate_sinks.postgres.tables.conversion_functions import FENCE
-from tidegate_sinks.postgres.tables.definitions import IS_MARKED_FOR_PARTITIONS
 from tidegate_sinks.postgres.tables.partition_functions import PARTITION_NAME
 from tidegate_sinks.postgres.tables.schema import Schema
 
@@ -22,7 +21,7 @@ _SIZE: Final = "coalesce(pg_relation_size(oid), 0) + coalesce(pg_relation_size(n
 _READ_TABLE: Final = f"""
     SELECT oid, relkind, {_SIZE}, date_part('epoch', now()) / {DAY_S},
         EXISTS (SELECT FROM pg_constraint WHERE conrelid = c.oid AND conname = '{FENCE}'),
-        EXISTS (SELECT FROM pg_extension WHERE extname = 'timescaledb'), {IS_MARKED_FOR_PARTITIONS}
+        EXISTS (SELECT FROM pg_extension WHERE extname = 'timescaledb')
     FROM pg_class AS c WHERE oid = $1::text::regclass
 """
 _READ_PARTITIONS: Final = f"""
@@ -57,8 +56,6 @@ class Table(NamedTuple):
     partitions: list[Partition]
     now_day: float
     """The database's time, in days since 1970."""
-    is_new: bool = False
-    """Whether a plain table was created in order to be partitioned."""
 
     @property
     def is_empty(self) -> bool:
@@ -68,7 +65,7 @@ class Table(NamedTuple):
 
 async def read_table(connection: Connection, schema: Schema, relation: str) -> Table:
     """Describe a relation, such as `events`."""
-    ((oid, relkind, size_bytes, now_day, is_converting, has_timescale, is_new),) = await fetch(
+    ((oid, relkind, size_bytes, now_day, is_converting, has_timescale),) = await fetch(
         connection, schema.statement(_READ_TABLE), schema.quoted(relation)
     )
     if connection.info.server_version < SERVER_VERSION_MIN:
@@ -78,7 +75,7 @@ async def read_table(connection: Connection, schema: Schema, relation: str) -> T
         return Table(oid, "hypertable", [Partition(*row) for row in chunks], now_day)
     if relkind == "r":
         whole = Partition(-math.inf, math.inf, size_bytes, oid)
-        return Table(oid, "converting" if is_converting else "plain", [whole], now_day, is_new)
+        return Table(oid, "converting" if is_converting else "plain", [whole], now_day)
     rows = await fetch(connection, schema.statement(_READ_PARTITIONS), oid)
     if not all(row[0] for row in rows) or not {"start", "end"} & {bound for row in rows for bound in row[0]}:
         return Table(oid, "custom", [], now_day)

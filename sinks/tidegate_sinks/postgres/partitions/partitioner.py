@@ -72,7 +72,7 @@ class Partitioner:
         self.unfinished: set[str] = set()
         """The relations whose conversion has begun."""
         self._schema = schema
-        self._converts = settings.partition_tables
+        self._converts = bool(settings.partition_tables)
         self._retention_days = retention_days_of(settings)
         self._staying_plain: set[int] = set()
         self._prepared_days: set[int] = set()
@@ -129,8 +129,7 @@ class Partitioner:
 
     def _needs_conversion(self, table: Table) -> bool:
         """A conversion that has begun is finished under any settings, because it holds later times back."""
-        is_wanted = table.is_new if self._converts is None else self._converts
-        begins = table.kind == "plain" and is_wanted and table.oid not in self._staying_plain
+        begins = table.kind == "plain" and self._converts and table.oid not in self._staying_plain
         return begins or table.kind == "converting"
 
     async def _convert(self, connection: Connection, relation: str, table: Table) -> Table:

@@ -50,33 +50,35 @@ _log = structlog.get_logger()
 class Expiry:
     """The retention of one relation. Its methods run outside any transaction."""
 
-    def __init__(self, schema: Schema, relation: str, retention_days: float) -> None:
-        self._schema = schema
+    def __init__(self, relation: str) -> None:
         self._relation = relation
-        self._retention_days = retention_days
         self._is_locked = False
         self._logged_reason: str | None = None
 
-    async def drop_partitions(self, connection: Connection) -> None:
-        """Drop the partitions that have expired, the oldest first."""
-        table, drops_rows = await self._read(connection)
-        if self._schema.version < 5:
+    async def drop_partitions(
+        self, connection: Connection, schema: Schema, retention_days: float, now_s: float
+    ) -> None:
+        """Drop the partitions that have expired by the Unix time `now_s`, the oldest first."""
+        table, drops_rows = await self._read(connection, schema)
+        if schema.version < 5:
             return
         self._is_locked = False
-        cutoff_day = table.now_day - self._retention_days
+        cutoff_day = now_s / DAY_S - retention_days
         cutoff = datetime.fromtimestamp(0, UTC) + timedelta(cutoff_day) if drops_rows else None
         for partition in (one for one in table.partitions if one.end_day <= cutoff_day):
             try:
-                await self._drop_patiently(connection, partition, cutoff)
+                await self._drop_patiently(connection, schema, partition, cutoff)
             except errors.DependentObjectsStillExist as error:
                 if (reason := error.diag.message_detail) != self._logged_reason:
                     self._logged_reason = reason
                     _log.warning("sink_partition_kept", reason=reason, hint="its expired rows are deleted instead")
 
-    async def _drop_patiently(self, connection: Connection, partition: Partition, cutoff: datetime | None) -> None:
+    async def _drop_patiently(
+        self, connection: Connection, schema: Schema, partition: Partition, cutoff: datetime | None
+    ) -> None:
         for attempts_left in reversed(range(_ATTEMPTS)):
             try:
-                await self._drop(connection, partition, cutoff)
+                await self._drop(connection, schema, partition, cutoff)
             except (errors.LockNotAvailable, errors.DeadlockDetected):
                 if not attempts_left:
                     self._is_locked = True
@@ -85,23 +87,25 @@ class Expiry:
             else:
                 return
 
-    async def delete_rows(self, connection: Connection) -> None:
-        """Delete the expired rows that will not go with their partition."""
-        table, drops_rows = await self._read(connection)
-        days = self._retention_days
-        cutoff_day = table.now_day - days - (min(_OVERDUE_DAYS, days / 8) if self._is_locked else 0)
-        end_day = kept_whole_from(table.partitions if drops_rows else (), cutoff_day, days)
-        await delete_rows(connection, self._schema, self._relation, timedelta(days), end_day * DAY_S)
+    async def delete_rows(self, connection: Connection, schema: Schema, retention_days: float, now_s: float) -> None:
+        """Delete the rows that have expired by the Unix time `now_s`, and that will not go with their partition."""
+        table, drops_rows = await self._read(connection, schema)
+        cutoff_s = now_s - retention_days * DAY_S
+        overdue_day = cutoff_s / DAY_S - (min(_OVERDUE_DAYS, retention_days / 8) if self._is_locked else 0)
+        end_day = kept_whole_from(table.partitions if drops_rows else (), overdue_day, retention_days)
+        await delete_rows(connection, schema, self._relation, cutoff_s, end_day * DAY_S)
 
-    async def _read(self, connection: Connection) -> tuple[Table, bool]:
+    async def _read(self, connection: Connection, schema: Schema) -> tuple[Table, bool]:
         """Return the table, and whether a partition that still has rows may be dropped."""
         async with transaction(connection):
-            table = await read_table(connection, self._schema, self._relation)
-            ((needs_deletes,),) = await fetch(connection, self._schema.statement(_NEEDS_DELETES), table.oid)
-        return table, self._schema.version > 4 and not needs_deletes
+            table = await read_table(connection, schema, self._relation)
+            ((needs_deletes,),) = await fetch(connection, schema.statement(_NEEDS_DELETES), table.oid)
+        return table, schema.version > 4 and not needs_deletes
 
-    async def _drop(self, connection: Connection, partition: Partition, cutoff: datetime | None) -> None:
-        schema, relation = self._schema, self._relation
+    async def _drop(
+        self, connection: Connection, schema: Schema, partition: Partition, cutoff: datetime | None
+    ) -> None:
+        relation = self._relation
         async with turn(connection, schema, is_long=True):
             table, replaced, bounds = await read_table(connection, schema, relation), [partition], []
             if table.kind == "partitioned":
@@ -111,7 +115,7 @@ class Expiry:
                 if partition.size_bytes <= SMALL_BYTES:
                     if len(replaced) == 1:
                         return  # it is what earlier drops have left
-                elif await self._keeps_much(connection, partition, cutoff):
+                elif await self._keeps_much(connection, schema, partition, cutoff):
                     return
             if await is_held(connection, schema, relation):
                 return
@@ -123,8 +127,10 @@ class Expiry:
             end = datetime.fromtimestamp(max(partition.end_day, 0) * DAY_S, UTC)
             _log.info("sink_partition_dropped", table=schema.quoted(relation), up_to=f"{end:%F}")
 
-    async def _keeps_much(self, connection: Connection, partition: Partition, cutoff: datetime | None) -> bool:
+    async def _keeps_much(
+        self, connection: Connection, schema: Schema, partition: Partition, cutoff: datetime | None
+    ) -> bool:
         template = _KEEPS_MUCH.replace("TABLE", f"{{{self._relation}}}")
         template = template.replace("IS_KEPT", f"$1::timestamptz IS NULL OR {_IS_KEPT[self._relation]}")
         parameters = cutoff, partition.first_day, partition.end_day, SMALL_BYTES // 2
-        return bool(await fetch(connection, self._schema.statement(template), *parameters))
+        return bool(await fetch(connection, schema.statement(template), *parameters))

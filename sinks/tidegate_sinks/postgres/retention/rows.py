@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import math
-from datetime import timedelta
-from typing import Final
+from collections.abc import Mapping
+from typing import Final, NamedTuple
 
-from tidegate_sinks.postgres.database import Connection, fetch
-from tidegate_sinks.postgres.settings import PostgresSettings
+from tidegate_sinks.postgres.database import Connection, fetch, transaction
+from tidegate_sinks.postgres.partitions.catalog import DAY_S
 from tidegate_sinks.postgres.tables.locks import SERIES_LOCK
 from tidegate_sinks.postgres.tables.marker import CHOOSE_ANOTHER, Marker
 from tidegate_sinks.postgres.tables.schema import Schema
@@ -21,15 +21,13 @@ _IS_REPAIRING: Final = "SELECT 1 FROM {repairs} WHERE alive_until > now()"
 # A row is deleted when both its own time and its receive time have passed, so a wrong clock deletes nothing early.
 # The second range of times is the far future, which would never pass.
 # From the time $2 on, rows wait for their partition.
-_CUTOFF: Final = "now() - $1::interval"
-_RANGES: Final = (
-    f"TIME < least({_CUTOFF}, to_timestamp($2::float8))",
-    "TIME > now() + interval '1 day'",
-)
-_EVENT_IS_DUE: Final = f"RANGE AND coalesce(receive_time, event_time) < {_CUTOFF}"
+CUTOFF: Final = "to_timestamp($1::float8)"
+FAR_FUTURE: Final = "TIME > now() + interval '1 day'"
+_RANGES: Final = (f"TIME < least({CUTOFF}, to_timestamp($2::float8))", FAR_FUTURE)
+EVENT_IS_DUE: Final = f"RANGE AND coalesce(receive_time, event_time) < {CUTOFF}"
 _DELETE_EVENTS: Final = f"""
-    DELETE FROM {{events}} WHERE {_EVENT_IS_DUE} AND event_time <= (SELECT max(event_time) FROM (
-        SELECT event_time FROM {{events}} WHERE {_EVENT_IS_DUE} ORDER BY 1 LIMIT 10000
+    DELETE FROM {{events}} WHERE {EVENT_IS_DUE} AND event_time <= (SELECT max(event_time) FROM (
+        SELECT event_time FROM {{events}} WHERE {EVENT_IS_DUE} ORDER BY 1 LIMIT 10000
     ) AS oldest)
 """
 _DELETE_TIMES: Final = _DELETE_EVENTS.replace("{events}", "{times}")
@@ -39,18 +37,46 @@ _DELETE_BY_SERIES: Final = """
         LATERAL (SELECT TIME AS up_to FROM TABLE WHERE series = wanted AND DUE ORDER BY 1 OFFSET 500 LIMIT 1) AS oldest
     )
 """
-_DELETE_VALUES: Final = _DELETE_BY_SERIES.replace("TABLE", "{values}").replace("DUE", _EVENT_IS_DUE)
+_DELETE_VALUES: Final = _DELETE_BY_SERIES.replace("TABLE", "{values}").replace("DUE", EVENT_IS_DUE)
 _DELETE_SUMMARIZED_VALUES: Final = _DELETE_VALUES.replace("RANGE", f"RANGE AND {IS_SUMMARIZED}")
-_DELETE_HOURS: Final = _DELETE_BY_SERIES.replace("TABLE", "{hours}").replace(
-    "DUE", f"RANGE AND (hour < {_CUTOFF} - interval '1 hour' OR hour > now()) AND last_received < {_CUTOFF}"
-)
+HOUR_IS_DUE: Final = f"RANGE AND (hour < {CUTOFF} - interval '1 hour' OR hour > now()) AND last_received < {CUTOFF}"
+_DELETE_HOURS: Final = _DELETE_BY_SERIES.replace("TABLE", "{hours}").replace("DUE", HOUR_IS_DUE)
 _DELETE_SPANS: Final = _DELETE_BY_SERIES.replace("TABLE", "{spans}").replace(
     "DUE",
-    f"RANGE AND hour < {_CUTOFF} - interval '25 hours'"  # its last value is carried into the hours that are kept
+    f"RANGE AND hour < {CUTOFF} - interval '25 hours'"  # its last value is carried into the hours that are kept
     " AND NOT EXISTS (SELECT FROM {hours} AS h WHERE (h.series, h.hour) = ({spans}.series, {spans}.hour))",
 )
-_DELETE_LOSSES: Final = f"DELETE FROM {{losses}} WHERE to_time < {_CUTOFF}"
+_DELETE_LOSSES: Final = f"DELETE FROM {{losses}} WHERE to_time < {CUTOFF}"
 _TRY_TO_LOCK_SERIES: Final = f"SELECT 1 WHERE pg_try_advisory_xact_lock({SERIES_LOCK})"
+# The keys that make a DELETE fail. The inner query renames the referring columns, so that they hide none of the row's.
+_READ_REFERRING_KEYS: Final = """
+    SELECT quote_ident(conname), conrelid::regclass::text, format(
+        'NOT EXISTS (SELECT FROM (SELECT %s FROM %s) AS referring WHERE %s)',
+        string_agg(format('%I AS referring_%s', theirs.attname, n), ', '), conrelid::regclass,
+        string_agg(format('referring_%s = %I', n, ours.attname), ' AND ')
+    )
+    FROM pg_constraint, unnest(conkey, confkey) WITH ORDINALITY AS pair (their_number, our_number, n),
+        pg_attribute AS theirs, pg_attribute AS ours
+    WHERE confrelid = $1::text::regclass AND conparentid = 0 AND confdeltype IN ('a', 'r')
+    AND has_table_privilege(conrelid, 'SELECT')
+    AND (theirs.attrelid, theirs.attnum, ours.attrelid, ours.attnum) = (conrelid, their_number, confrelid, our_number)
+    GROUP BY conname, conrelid ORDER BY 2, 1
+"""
+
+
+class ReferringKey(NamedTuple):
+    """A foreign key of a user's table, which keeps the rows that it refers to. Its names are quoted."""
+
+    name: str
+    table: str
+    is_free: str
+    """The condition that the key does not refer to a row."""
+
+
+async def referring_keys(connection: Connection, schema: Schema, relation: str) -> list[ReferringKey]:
+    """Return the foreign keys that keep rows of a relation, as far as the role may read their tables."""
+    rows = await fetch(connection, schema.statement(_READ_REFERRING_KEYS), schema.quoted(relation))
+    return [ReferringKey(*row) for row in rows]
 
 
 async def is_held(connection: Connection, schema: Schema, relation: str) -> bool:
@@ -61,40 +87,47 @@ async def is_held(connection: Connection, schema: Schema, relation: str) -> bool
     return relation == "events" and await Marker(schema).is_lost(connection)
 
 
-async def delete_rows(connection: Connection, schema: Schema, relation: str, age: timedelta, end_s: float) -> None:
-    """Delete the `events` or `values` that have reached an age, but not those from a Unix time until tomorrow."""
+async def delete_rows(connection: Connection, schema: Schema, relation: str, cutoff_s: float, end_s: float) -> None:
+    """Delete the `events` or `values` from before a cutoff, but not those from `end_s` until tomorrow."""
     if relation == "events":
-        await _delete(connection, schema, "events", _DELETE_EVENTS, age, end_s)
-        await _delete(connection, schema, "times", _DELETE_TIMES, age, end_s)
+        await _delete(connection, schema, "events", _DELETE_EVENTS, cutoff_s, end_s)
+        await _delete(connection, schema, "times", _DELETE_TIMES, cutoff_s, end_s)
         return
     template = _DELETE_SUMMARIZED_VALUES if schema.version > 2 else _DELETE_VALUES
     async for page in series_pages(connection, schema):
-        await _delete(connection, schema, "values", template, age, end_s, page)
+        await _delete(connection, schema, "values", template, cutoff_s, end_s, page)
 
 
-async def delete_summaries(connection: Connection, schema: Schema, settings: PostgresSettings) -> None:
-    """Delete the expired summaries, and the series and gaps of which nothing else is left."""
-    if settings.hourly_retention_days is None:
-        return
-    age = timedelta(settings.hourly_retention_days)
+async def delete_summaries(
+    connection: Connection, schema: Schema, retention_days: Mapping[str, float], now_s: float
+) -> None:
+    """Delete the expired summaries, and the series and gaps of which nothing else is left.
+
+    `retention_days` has the kinds of rows that have a retention, and `now_s` is the time from which those count.
+    """
+    cutoff_s = now_s - retention_days["hourly"] * DAY_S
     async for page in series_pages(connection, schema):
-        await _delete(connection, schema, "hours", _DELETE_HOURS, age, math.inf, page)
+        await _delete(connection, schema, "hours", _DELETE_HOURS, cutoff_s, math.inf, page)
         if schema.version > 2:
-            await _delete(connection, schema, "spans", _DELETE_SPANS, age, math.inf, page)
-        if settings.values_retention_days:
+            await _delete(connection, schema, "spans", _DELETE_SPANS, cutoff_s, math.inf, page)
+        if "values" in retention_days:
             async with turn(connection, schema):  # if a sink is writing, the next round does it
                 if await fetch(connection, schema.statement(_TRY_TO_LOCK_SERIES)):
                     await delete_empty_series(connection, schema, page)
-    if settings.events_retention_days and settings.values_retention_days:
-        longest = max(age, timedelta(settings.events_retention_days), timedelta(settings.values_retention_days))
+    if "events" in retention_days and "values" in retention_days:
         async with turn(connection, schema):
-            await connection.execute(schema.statement(_DELETE_LOSSES), [longest])
+            await connection.execute(schema.statement(_DELETE_LOSSES), [now_s - max(retention_days.values()) * DAY_S])
 
 
 async def _delete(connection: Connection, schema: Schema, relation: str, template: str, *parameters: object) -> None:
+    """A row that a foreign key refers to is left out, because it would fail the statement for all others."""
     column = "hour" if relation in {"hours", "spans"} else "event_time"
+    async with transaction(connection):
+        is_free = "".join(f" AND {key.is_free}" for key in await referring_keys(connection, schema, relation))
+    is_free = is_free.replace("{", "{{").replace("}", "}}")
     for times in _RANGES:
-        statement, count = schema.statement(template.replace("RANGE", times).replace("TIME", column)), 1
+        text = template.replace("TIME", column).replace("RANGE", times.replace("TIME", column) + is_free)
+        statement, count = schema.statement(text), 1
         while count:
             async with turn(connection, schema):
                 if await is_held(connection, schema, relation):

@@ -266,35 +266,20 @@ ADD_FUNCTIONS: Final = [
     "\nDO {give_functions_to_owner}",
 ]
 
-# A new table starts plain, because only the sink's settings say whether it stays so. This comment tells it from a table
-# that users' scripts may know as plain. Having no rows would not: a table is emptied before a reload.
-_PARTITION_MARK: Final = "Tidegate partitions the table by this column."
-IS_MARKED_FOR_PARTITIONS: Final = f"""EXISTS (
-    SELECT FROM pg_attribute
-    WHERE attrelid = oid AND attname = 'event_time' AND col_description(attrelid, attnum) = '{_PARTITION_MARK}'
-)"""
-"""A condition on a row of `pg_class`."""
-FIND_NEW_TABLES: Final = f"""
-SELECT set_config('tidegate.new_tables', ARRAY(
-    SELECT name FROM unnest(ARRAY[{{events_name}}, {{values_name}}]) AS name
-    WHERE to_regclass(name) IS NULL AND NOT EXISTS (
-        SELECT FROM pg_class WHERE oid IN (to_regclass({{events_name}}), to_regclass({{values_name}}))
-        AND relkind = 'r' AND NOT {IS_MARKED_FOR_PARTITIONS}
-    )
-)::text, true) IS NULL"""
-"""Runs before the tables are created. If one of the two exists and stays plain, so does the other."""
-MARK_NEW_TABLES: Final = "\nDO {mark_new_tables}"
+_MAKE_HYPERTABLE: Final = """
+DECLARE
+    home regnamespace := (SELECT extnamespace FROM pg_extension WHERE extname = 'timescaledb');
+BEGIN
+    IF home IS NOT NULL AND (SELECT relkind = 'r' FROM pg_class WHERE oid = {TABLE_name}::regclass)
+    AND NOT EXISTS (SELECT FROM {TABLE}) THEN
+        EXECUTE format(
+            'SELECT %s.create_hypertable($1, $2, create_default_indexes => false, if_not_exists => true)', home
+        ) USING {TABLE_name}::regclass, 'event_time'::name;
+    END IF;
+END"""
 
 LITERALS: Final = {
     **SUMMARY_LITERALS,
-    "mark_new_tables": f"""
-DECLARE
-    name text;
-BEGIN
-    FOREACH name IN ARRAY current_setting('tidegate.new_tables')::text[] LOOP
-        EXECUTE format('COMMENT ON COLUMN %s.event_time IS %L', name, '{_PARTITION_MARK}');
-    END LOOP;
-END""",
     "is_value_kept": f"{IS_NOT_DUE} OR {IS_NOT_SUMMARIZED}",
     **{f"{name}_body": body for name, (_, body) in FUNCTIONS.items()},
     # If a superuser runs the script, the functions must not get that role's rights.
@@ -314,22 +299,7 @@ BEGIN
     INSERT INTO {pending} VALUES (new.event_time, new.id) ON CONFLICT DO NOTHING;
     RETURN NULL;
 END""",
-    "make_hypertable": f"""
-DECLARE
-    home regnamespace := (SELECT extnamespace FROM pg_extension WHERE extname = 'timescaledb');
-    empty regclass;
-BEGIN
-    FOREACH empty IN ARRAY ARRAY(
-        SELECT oid FROM pg_class WHERE home IS NOT NULL AND relkind = 'r' AND (
-            oid = {{events_name}}::regclass AND NOT EXISTS (SELECT FROM {{events}})
-            OR oid = {{values_name}}::regclass AND NOT EXISTS (SELECT FROM {{values}}) AND {IS_MARKED_FOR_PARTITIONS}
-        )
-    ) LOOP
-        EXECUTE format(
-            'SELECT %s.create_hypertable($1, $2, create_default_indexes => false, if_not_exists => true)', home
-        ) USING empty, 'event_time'::name;
-    END LOOP;
-END""",
+    **{f"make_{name}_hypertable": _MAKE_HYPERTABLE.replace("TABLE", name) for name in ("events", "values")},
     "set_replica_identities": """
 DECLARE
     key name := (

@@ -20,10 +20,8 @@ from tidegate_sinks.postgres.tables.definitions import (
     CONDITIONS,
     EVENT_COLUMNS,
     EVENT_TABLES,
-    FIND_NEW_TABLES,
     FUNCTIONS,
     LITERALS,
-    MARK_NEW_TABLES,
     PRIVILEGES,
     TABLES_2,
     TRIGGER,
@@ -34,7 +32,8 @@ from tidegate_sinks.postgres.tables.summary_definitions import SUMMARY_UPGRADE, 
 
 VERSION: Final = 5
 SET_REPLICA_IDENTITIES: Final = "\nDO {set_replica_identities}"
-_MAKE_HYPERTABLE: Final = "\nDO {make_hypertable}"
+_MAKE_HYPERTABLE: Final = "\nDO {make_events_hypertable}"
+_MAKE_VALUES_HYPERTABLE: Final = "\nDO {make_values_hypertable}"
 _RELATIONS: Final = EVENT_TABLES | ADDED_TABLES | VIEWS
 _READ_BY_USERS: Final = ("events", "last", "rejected", "complete", "series", "values", *VIEWS)
 
@@ -110,8 +109,7 @@ class Schema:
 
     def script(self, *, writer: str | None, readers: Iterable[str], deletes_events: bool) -> str:
         """The SQL that creates or upgrades everything, and grants the privileges. It may run more than once."""
-        templates = [FIND_NEW_TABLES, *EVENT_TABLES.values(), *ADDED_TABLES.values(), MARK_NEW_TABLES]
-        templates += [_MAKE_HYPERTABLE, ADD_HAS_GAPS, ADD_COLUMNS]
+        templates = [*EVENT_TABLES.values(), *ADDED_TABLES.values(), _MAKE_HYPERTABLE, ADD_HAS_GAPS, ADD_COLUMNS]
         templates += [*SUMMARY_UPGRADE, ADD_SENDERS, *ADD_FUNCTIONS, *VIEWS.values(), TRIGGER, SET_REPLICA_IDENTITIES]
         lines = ["BEGIN;", "SET LOCAL lock_timeout = '5s';", self.keeping_rights(templates).as_string() + ";\n"]
         grants = {reader: dict.fromkeys(_READ_BY_USERS, "SELECT") for reader in readers}
@@ -124,12 +122,12 @@ class Schema:
             lines += [f"GRANT {words} ON {self.quoted(relation)} {to}" for relation, words in privileges.items()]
         return "\n".join([*lines, "COMMIT;"])
 
-    async def create(self, connection: Connection, *, stays_plain: bool = False) -> list[str]:
+    async def create(self, connection: Connection, *, is_partitioned: bool = False) -> list[str]:
         """Create the relations that are missing, and return their keys. The caller opens a transaction.
 
         Earlier tables are upgraded, without a long wait for their users. They stay as they are if the role may not
         change them. Tables 2 also stay if the upgrade fails in another way, because they can take values and gaps.
-        New tables of events and values are marked for the partitioner, unless `stays_plain` is set.
+        With TimescaleDB, a new table of events is a hypertable. With `is_partitioned`, so is a new table of values.
 
         Raises:
             ConfigError: the database or an existing table does not fit the sink.
@@ -146,13 +144,11 @@ class Schema:
         if "events" not in missing:
             await self._check_events_table(connection)
         created = [relation for relation in missing if relation in EVENT_TABLES]
-        if has_new_tables := "events" in missing or "values" in missing:
-            await connection.execute(self.statement(FIND_NEW_TABLES))
         if created:
             await connection.execute(self._joined(map(EVENT_TABLES.__getitem__, created)))
         additions = await self._additions(connection, missing)
-        if has_new_tables:
-            additions += [_MAKE_HYPERTABLE] if stays_plain else [MARK_NEW_TABLES, _MAKE_HYPERTABLE]
+        additions += [_MAKE_HYPERTABLE] if "events" in missing or "values" in missing else []
+        additions += [_MAKE_VALUES_HYPERTABLE] if "values" in missing and is_partitioned else []
         additions += [TRIGGER, SET_REPLICA_IDENTITIES] if "events" in created else []
         self.upgrade_error = await self._add(connection, additions) if additions else None
         if (error := self.upgrade_error) is None:

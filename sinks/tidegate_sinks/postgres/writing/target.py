@@ -23,7 +23,7 @@ from psycopg import errors
 
 from tidegate import Event, StreamPartition
 from tidegate.checkpoint import Checkpoint
-from tidegate.errors import RefusedError
+from tidegate.errors import RefusedError, TidegateError
 from tidegate.mappings import TopicMappings
 from tidegate.sink_report import SinkNotice
 from tidegate_sinks.postgres.database import (
@@ -41,6 +41,7 @@ from tidegate_sinks.postgres.losses.completeness import withdraw_times
 from tidegate_sinks.postgres.losses.gaps import gaps_before_start, store_gaps
 from tidegate_sinks.postgres.partitions.partitioner import Partitioner
 from tidegate_sinks.postgres.repair import READ_OFFSETS
+from tidegate_sinks.postgres.retention.enforcement import Retention
 from tidegate_sinks.postgres.rows import RowEncoder, as_arrays
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.stored_event import STORED_COLUMNS, StoredEvent
@@ -93,6 +94,8 @@ class PostgresTarget:
         self.counts = Counts()
         self.partitions: set[StreamPartition] = set()
         """Those that are assigned to this sink."""
+        self.retention = Retention(settings)
+        """The upkeep applies it."""
         self._settings = settings
         self._database = Database(settings)
         self._schema = Schema(settings.table)
@@ -138,14 +141,18 @@ class PostgresTarget:
             return f"PostgreSQL {connection.info.server_version // 10_000} accepts the login, and {state}"
 
     async def open(self) -> None:
-        """Create the tables."""
+        """Create the tables. Review the retention before any event is written, so that new tables need no wait."""
         async with self._database.connection() as connection:
             await self._prepare_once(connection)
             await self._check_table(connection)
+        if self._writer.has_values:
+            with suppress(TidegateError):  # the upkeep tries again, and logs the reason
+                async with self._database.connection() as connection:
+                    await self.retention.review(connection, self._schema)
 
     def notices(self) -> Sequence[SinkNotice]:
         """See `Target`."""
-        return self._notices
+        return [*self.retention.notices(), *self._notices]
 
     async def close(self) -> None:
         """See `Target`."""
@@ -171,7 +178,7 @@ class PostgresTarget:
 
     async def _prepare(self, connection: Connection) -> list[str]:
         """Create what is missing. Then run the statements without rows, which reveals a missing privilege now."""
-        created = await self._schema.create(connection, stays_plain=self._settings.partition_tables is False)
+        created = await self._schema.create(connection, is_partitioned=bool(self._settings.partition_tables))
         statement, no_rows = self._schema.statement, as_arrays(())
         self._writer.has_values = await self._schema.is_current(connection)
         if self._writer.has_values:

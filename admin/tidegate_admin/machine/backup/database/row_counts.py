@@ -20,6 +20,15 @@ class RowCounts(TypedDict):
     """The sink's retention may have deleted the rows that were received before this time."""
 
 
+def retention_start_ms(days: Sequence[Sequence[int]], retention_days: float | None, now_ms: int) -> int:
+    """Return `kept_from_ms`. As in the sink, a retention counts from the newest rows if the clock is ahead of them.
+
+    A fast clock would otherwise explain any loss, and so end the protection of the backup that still has the rows.
+    """
+    ends_ms = [(first_ms // DAY_MS + 1) * DAY_MS for first_ms, _ in days if first_ms <= now_ms]
+    return round(min(now_ms, max(ends_ms, default=0)) - retention_days * DAY_MS) if retention_days else 0
+
+
 def lost_rows(new: Mapping[str, RowCounts], old: Mapping[str, RowCounts]) -> dict[str, int]:
     """Estimate how many earlier rows each table lacks. Small losses and the sink's retention are left out."""
     return {table: rows for table in new if table in old and (rows := _lost(new[table], old[table]))}

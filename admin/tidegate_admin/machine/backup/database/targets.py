@@ -15,7 +15,7 @@ import psycopg
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from tidegate_admin.machine.backup.database.programs import ADMINISTRATOR, Client, literal
-from tidegate_admin.machine.backup.database.row_counts import RowCounts
+from tidegate_admin.machine.backup.database.row_counts import RowCounts, retention_start_ms
 from tidegate_admin.machine.server.layout import ServerLayout
 from tidegate_runtime.disks.rates import DAY_MS
 from tidegate_runtime.files import read_text
@@ -195,7 +195,7 @@ def count_rows(client: Client, targets: Sequence[Target]) -> dict[str, RowCounts
             times = " UNION ALL ".join(f"SELECT {column} AS time FROM {table}" for table in tables)
             days = client.rows(_COUNT_BY_DAY.format(times=times)) if tables else []
             kept_days = min(filter(None, (one.retention_days[setting] for one in writers)), default=None)
-            kept_from_ms = round(1000 * time.time() - kept_days * DAY_MS) if kept_days else 0
+            kept_from_ms = retention_start_ms(days, kept_days, round(1000 * time.time()))
             counts[name + suffix] = RowCounts(days=days, kept_from_ms=kept_from_ms)
     return counts
 

@@ -1,0 +1,95 @@
+"""Says what a shorter retention in PostgreSQL deletes, and asks the operator.
+
+The guard itself is in the sink, which waits a day unless it finds a confirmation. So nothing is deleted early if a
+command can't ask, or can't reach the database.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+
+from pydantic import BaseModel
+
+from tidegate_admin.machine.installation import Installation
+from tidegate_cli.commands.confirmation import confirm
+from tidegate_cli.commands.failures import say
+from tidegate_cli.commands.terminal import printable
+from tidegate_sinks.postgres.retention import guard
+from tidegate_sinks.postgres.retention.confirmation import shorter_retentions, store_answers
+from tidegate_sinks.postgres.settings import PostgresSettings
+from tidegate_wire.errors import ConfigError, TidegateError
+
+
+def confirm_retention(settings: PostgresSettings, *, yes: bool) -> None:
+    """Let a sink with these settings delete without its wait. Raises `TidegateError`, also if the operator declines."""
+    if not (counts := asyncio.run(shorter_retentions(settings, {}))):
+        say("no shorter retention is waiting, so nothing was changed")
+        return
+    _ask(settings, counts, yes=yes)
+    asyncio.run(store_answers(settings, list(counts), is_confirmed=True))
+    say("the retention is confirmed; a sink with these settings applies it at its next round, usually within a minute")
+
+
+class RetentionQuestion:
+    """The question during one installation. `ask` comes before the settings are saved, and `pass_on` after that."""
+
+    def __init__(self, sink: Installation, *, yes: bool) -> None:
+        self._sink = sink
+        self._yes = yes
+        self._settings: PostgresSettings | None = None
+        self._kinds: list[str] = []
+        self._is_confirmed = False
+
+    def ask(self, settings: BaseModel) -> None:
+        """Raises `ConfigError` if the operator declines."""
+        assert isinstance(settings, PostgresSettings)
+        earlier_days, wanted_days = self._earlier_days(settings), guard.wanted_days(settings)
+        if not any(wanted_days.values()):
+            return
+        try:
+            counts = asyncio.run(shorter_retentions(settings, earlier_days))
+        except TidegateError as error:
+            if self._yes or any(guard.is_shorter(days, earlier_days.get(kind)) for kind, days in wanted_days.items()):
+                self._warn(error)
+            return
+        self._settings, self._kinds = settings, [kind for kind, count in counts.items() if self._yes or count != "0"]
+        self._is_confirmed = self._yes or sys.stdin.isatty()
+        _ask(settings, counts, yes=self._yes or not self._is_confirmed or not self._kinds)
+
+    def pass_on(self) -> None:
+        """Store the answer for the sink."""
+        if not self._settings or not self._kinds:
+            return
+        try:
+            asyncio.run(store_answers(self._settings, self._kinds, is_confirmed=self._is_confirmed))
+        except TidegateError as error:
+            self._warn(error)
+            return
+        if not self._is_confirmed:
+            say(
+                "warning: the setting is saved, and the sink waits a day before it deletes those rows. If that is a "
+                f"mistake, correct the setting. To delete them now, run `{self._sink.name.install_command} --yes`."
+            )
+
+    def _earlier_days(self, settings: PostgresSettings) -> guard.Days:
+        """Return the installed retentions, if they are about the same table."""
+        with suppress(ConfigError):
+            earlier = self._sink.settings()
+            if isinstance(earlier, PostgresSettings) and (earlier.dsn, earlier.table) == (settings.dsn, settings.table):
+                return guard.wanted_days(earlier)
+        return {}
+
+    def _warn(self, error: TidegateError) -> None:
+        say(
+            printable(f"warning: the retention could not be checked or confirmed in the database: {error}. ")
+            + "If it is shorter than before and deletes rows, the sink waits a day, and `tidegate status` counts down."
+        )
+
+
+def _ask(settings: PostgresSettings, counts: Mapping[str, str], *, yes: bool) -> None:
+    days = guard.wanted_days(settings)
+    consequences = [guard.consequence(kind, days[kind] or 0, count) for kind, count in counts.items()]
+    confirm(consequences, f"Delete those rows from the tables of {settings.table}?", yes=yes)

@@ -1,0 +1,72 @@
+"""Reads the time from which a retention counts, and finds the rows that it deletes. The caller opens a transaction."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from psycopg import errors
+
+from tidegate_sinks.postgres.database import Connection, fetch
+from tidegate_sinks.postgres.retention.guard import Clock
+from tidegate_sinks.postgres.retention.rows import CUTOFF, EVENT_IS_DUE, FAR_FUTURE, HOUR_IS_DUE
+from tidegate_sinks.postgres.tables.schema import Schema
+
+COUNT_TIMEOUT_MS: Final = 10_000
+"""A count that takes longer is replaced with the planner's estimate."""
+
+# No index has the receive time. The last values have the newest one whatever the devices' clocks say, and the events
+# just before now have it if a site's clock is ahead. A time in the far future is left out, because one site with a
+# wrong clock would otherwise agree with any clock of the server.
+_READ_CLOCK: Final = """
+    SELECT date_part('epoch', now()), date_part('epoch', max(received)) FROM (
+        SELECT coalesce(receive_time, event_time) FROM {last} UNION ALL (
+            SELECT coalesce(receive_time, event_time) FROM {events} WHERE event_time <= now()
+            ORDER BY event_time DESC LIMIT 100
+        )
+    ) AS newest (received) WHERE received < now() + interval '1 day'
+"""
+_RANGES: Final = (f"TIME < {CUTOFF}", FAR_FUTURE)
+_TABLES: Final = {
+    "events": ("{events}", "event_time", EVENT_IS_DUE),
+    "values": ("{values}", "event_time", EVENT_IS_DUE),
+    "hourly": ("{hours}", "hour", HOUR_IS_DUE),
+}
+
+
+async def read_clock(connection: Connection, schema: Schema) -> Clock:
+    """Return the database's time, and the newest receive time in the tables."""
+    return Clock(*(await fetch(connection, schema.statement(_READ_CLOCK)))[0])
+
+
+async def oldest_expired_s(connection: Connection, schema: Schema, kind: str, cutoff_s: float) -> float | None:
+    """Return the time of the oldest row that has expired by a cutoff, or None if there is no such row."""
+    for times in _RANGES:
+        template = _gathered(kind, times, "date_part('epoch', min(found))", "TIME", "ORDER BY 1 LIMIT 1")
+        ((oldest_s,),) = await fetch(connection, schema.statement(template), cutoff_s)
+        if oldest_s is not None:
+            return float(oldest_s)
+    return None
+
+
+async def count_expired(connection: Connection, schema: Schema, kind: str, cutoff_s: float) -> str:
+    """Return how many rows have expired by a cutoff, as text such as `1,587` or `about 2,000,000`."""
+    past, future = (_gathered(kind, times, "coalesce(sum(found), 0)::bigint", "count(*)") for times in _RANGES)
+    try:
+        async with connection.transaction(force_rollback=True):
+            await connection.execute(f"SET LOCAL statement_timeout = {COUNT_TIMEOUT_MS}")
+            ((count,),) = await fetch(connection, schema.statement(f"SELECT ({past}) + ({future})"), cutoff_s)
+    except errors.QueryCanceled:
+        table, column, _ = _TABLES[kind]
+        template = f"EXPLAIN (FORMAT JSON) SELECT FROM {table} WHERE {column} < {CUTOFF}"
+        (((explained,),),) = await fetch(connection, schema.statement(template), cutoff_s)
+        estimate = float(format(explained["Plan"]["Plan Rows"], ".2g"))
+        return f"about {estimate:,.0f}"
+    return f"{count:,}"
+
+
+def _gathered(kind: str, times: str, total: str, each: str, order: str = "") -> str:
+    """A query over the expired rows in a range of times. Values and summaries are read by series, as their key is."""
+    table, column, is_due = _TABLES[kind]
+    rows = f"SELECT {each} AS found FROM {table} WHERE {is_due.replace('RANGE', times)}"
+    source = f"({rows} {order})" if kind == "events" else f"{{series}} AS s, LATERAL ({rows} AND series = s.id {order})"
+    return f"SELECT {total} FROM {source} AS expired".replace("TIME", column)

@@ -1,0 +1,147 @@
+"""Decides which retention is in force, and what `status` says about it. It does no I/O. Times are Unix times.
+
+A mistyped retention deletes history that nothing brings back. A setting can come from a command, a file or a
+container's environment, so the guard is in the sink, which all of them reach. The sink records the retention that it
+applies. If its setting is shorter than that and would delete rows, it keeps applying the recorded one for a day, unless
+an operator has confirmed the new one.
+
+No deletion rests on one clock. Ages count from `Clock.agreed_s`, and so does the end of the wait.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from typing import Final, NamedTuple, TypeAlias
+
+from tidegate.sink_report import RETENTION_FAILS, RETENTION_WAITS, SinkNotice
+from tidegate_sinks.postgres.partitions.catalog import DAY_S
+from tidegate_sinks.postgres.settings import PostgresSettings
+
+KINDS: Final = {"events": "raw events", "values": "values", "hourly": "hourly summaries"}
+"""What has a retention. The key begins the name of its setting."""
+Days: TypeAlias = dict[str, float | None]
+"""A retention for each kind. None keeps all rows."""
+
+WAIT_S: Final = DAY_S
+CATCH_UP_S: Final = 3600
+"""A retention that makes progress may have overdue rows for this long, as after it was shortened."""
+
+
+class Clock(NamedTuple):
+    """The present, by the database's clock and by those of the sites."""
+
+    now_s: float
+    newest_received_s: float | None
+    """None if the tables have no event."""
+
+    @property
+    def agreed_s(self) -> float:
+        """The time that both the database and a site have reached. Without any event, nothing is old enough."""
+        return min(self.now_s, self.newest_received_s or 0)
+
+
+class Answer(NamedTuple):
+    """The outcome of a command that has asked an operator about a shorter retention."""
+
+    days: float
+    is_confirmed: bool
+    time_s: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Standing:
+    """The state of one sink's retention of one kind of rows."""
+
+    days: float | None = None
+    """The retention in force. None keeps all rows."""
+    waiting_days: float | None = None
+    """A shorter retention, which comes into force at `due_s`."""
+    due_s: float = 0
+    expired_rows: str = ""
+    """How many rows that one would have deleted when the wait began, such as `1,587` or `about 2,000,000`."""
+    overdue_since_s: float | None = None
+    """Since when every round has left overdue rows."""
+    problem: str = ""
+    """Why the retention in force does not work, in whole sentences."""
+
+
+def wanted_days(settings: PostgresSettings) -> Days:
+    """Return the setting for each kind."""
+    return {kind: getattr(settings, f"{kind}_retention_days") for kind in KINDS}
+
+
+def is_shorter(days: float | None, than_days: float | None) -> bool:
+    """Compare two retentions, of which None is the longest."""
+    return (days or math.inf) < (than_days or math.inf)
+
+
+def grace_days(days: float) -> float:
+    """Return how long an expired row may wait for the rest of its partition. After that it is overdue."""
+    return max(1, days / 8) + 0.5
+
+
+def is_about(answer: Answer | None, days: float | None, clock: Clock) -> bool:
+    """Whether an answer concerns this retention. It lapses after a day, so that it can't confirm a later mistake."""
+    return answer is not None and answer.days == days and abs(clock.now_s - answer.time_s) < WAIT_S
+
+
+def reviewed(standing: Standing, days: float | None, clock: Clock, answer: Answer | None) -> Standing | None:
+    """Return the state under the setting `days`, or None if that depends on whether the setting deletes any row."""
+    is_waiting = standing.waiting_days == days
+    is_confirmed = answer is not None and answer.is_confirmed and is_about(answer, days, clock)
+    if not is_shorter(days, standing.days) or is_confirmed or (is_waiting and standing.due_s <= clock.agreed_s):
+        return in_force(standing, days)
+    return standing if is_waiting else None
+
+
+def in_force(standing: Standing, days: float | None) -> Standing:
+    """Return the state in which a retention applies, and no other one waits."""
+    return (
+        replace(standing, waiting_days=None, due_s=0, expired_rows="") if days == standing.days else Standing(days=days)
+    )
+
+
+def waiting(standing: Standing, days: float, clock: Clock, expired_rows: str) -> Standing:
+    """Return the state in which the wait for a shorter retention begins."""
+    return replace(standing, waiting_days=days, due_s=clock.now_s + WAIT_S, expired_rows=expired_rows)
+
+
+def after_round(
+    standing: Standing, clock: Clock, *, oldest_before_s: float | None, oldest_s: float | None, obstacle: str
+) -> Standing:
+    """Judge a round of deleting by the time of the oldest overdue row, before and after it. None means no such row.
+
+    A retention fails if the round has left that row where it was. It falls behind if it deletes, but for an hour no
+    round has left the table without overdue rows. `obstacle` is the likely reason for either.
+    """
+    if oldest_s is None or standing.days is None:
+        return replace(standing, overdue_since_s=None, problem="")
+    since_s = min(standing.overdue_since_s or clock.now_s, clock.now_s)
+    is_reported = oldest_s == oldest_before_s or clock.now_s - since_s >= CATCH_UP_S
+    problem = f"Expired rows from {_moment(oldest_s)} on are still there. {obstacle}" if is_reported else ""
+    return replace(standing, overdue_since_s=since_s, problem=problem)
+
+
+def consequence(kind: str, days: float, expired_rows: str) -> str:
+    """Say what a retention deletes."""
+    return f"{kind}_retention_days = {days:g} deletes {expired_rows} of the stored {KINDS[kind]}."
+
+
+def notices(standings: dict[str, Standing], now_s: float) -> list[SinkNotice]:
+    """Return what the sink reports. A notice's topic is its kind of rows."""
+    found = [SinkNotice(RETENTION_FAILS, "", kind, one.problem) for kind, one in standings.items() if one.problem]
+    for kind, one in standings.items():
+        if one.waiting_days is not None:
+            hours, minutes = divmod(math.ceil((one.due_s - now_s) / 60), 60)
+            start = f"in {hours} h {minutes} min, at" if one.due_s > now_s else "once the sink has an event from after"
+            detail = (
+                f"{consequence(kind, one.waiting_days, one.expired_rows)} That begins {start} {_moment(one.due_s)}."
+            )
+            found.append(SinkNotice(RETENTION_WAITS, "", kind, detail))
+    return found
+
+
+def _moment(time_s: float) -> str:
+    return f"{datetime.fromtimestamp(min(max(time_s, 0), 2**37), UTC):%F %H:%M} UTC"

@@ -1,0 +1,202 @@
+"""Nothing in PostgreSQL is deleted by a typo or a fast clock, and a retention that does not work is reported."""
+
+import asyncio
+import os
+import pty
+import subprocess
+import sys
+import time
+from contextlib import aclosing
+
+import pytest
+
+from tests.cli.commands.tidegate import in_process
+from tests.sinks.postgres_rig import DAY_MS, add_trigger, keep_up, opened, reading
+from tests.sinks.rig import DEADLINE_S, batch_of, create_stream, sink
+from tests.support.postgres import PASSWORD, query, row_count
+from tests.support.processes import wait_until
+from tidegate.mappings import TopicMappings
+from tidegate_sinks.postgres.retention import expired
+from tidegate_sinks.postgres.settings import PostgresSettings
+from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_sinks.postgres.upkeep import Upkeep
+
+pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres")]
+
+ALL_TEN = {f"{kind}_retention_days": 10 for kind in ("events", "values", "hourly")}
+AGES_DAYS = (400, 300, 200, 100, 30, 5, 0)
+
+
+def history(ages_days=AGES_DAYS):
+    now_ms = round(time.time() * 1000)
+    return [reading(n, n, now_ms - round(age * DAY_MS)) for n, age in enumerate(ages_days)]
+
+
+async def store(dsn, events, **settings):
+    async with opened(dsn, **settings) as target:
+        await target.write(batch_of(events))
+
+
+async def run_sink(dsn, **settings):
+    """Start a sink without any confirmation, run its upkeep once, and return its notices."""
+
+    async def no_mappings():
+        return TopicMappings()
+
+    async with opened(dsn, **settings) as target:
+        all_settings = PostgresSettings(core=["127.0.0.1:1"], dsn=dsn, **settings)
+        async with aclosing(Upkeep(all_settings, no_mappings, retention=target.retention)) as upkeep:
+            assert await upkeep.run_once()
+        return {(one.kind, one.topic): one.detail for one in target.notices()}
+
+
+def counts(dsn):
+    return [row_count(dsn, f"readings{suffix}") for suffix in ("", "_values", "_hours")]
+
+
+def as_if_a_day_had_passed(dsn):
+    due = f'"due_s": {time.time() - 60}'
+    query(dsn, """UPDATE readings_repairs SET command = regexp_replace(command, '"due_s": [1-9][0-9.]*', %s)""", due)
+
+
+@pytest.mark.parametrize("is_partitioned", [False, True])
+async def test_a_shorter_retention_waits_a_day_through_restarts_while_the_earlier_one_applies(dsn, is_partitioned):
+    await store(dsn, history(), values_retention_days=365, partition_tables=is_partitioned)
+    for _ in range(2):
+        notices = await run_sink(dsn, **ALL_TEN)
+        assert counts(dsn) == [7, 6, 7]
+    assert notices.keys() == {("retention_waits", kind) for kind in ("events", "values", "hourly")}
+    assert "deletes 5 of the stored hourly summaries. That begins in 2" in notices["retention_waits", "hourly"]
+    as_if_a_day_had_passed(dsn)
+    assert (await run_sink(dsn, **ALL_TEN), counts(dsn)) == ({}, [2, 2, 2])
+
+
+async def test_a_corrected_typo_deletes_nothing_and_waits_anew_if_it_is_repeated(dsn):
+    await store(dsn, history())
+    assert await run_sink(dsn, values_retention_days=36)
+    as_if_a_day_had_passed(dsn)
+    assert await run_sink(dsn, values_retention_days=3650) == {}
+    assert await run_sink(dsn, values_retention_days=36)
+    assert counts(dsn) == [7, 7, 7]
+
+
+async def test_sinks_with_different_retentions_do_not_restart_each_others_wait(dsn):
+    await store(dsn, history())
+    await run_sink(dsn, values_retention_days=36, service_name="short")
+    as_if_a_day_had_passed(dsn)
+    await run_sink(dsn)
+    assert (await run_sink(dsn, values_retention_days=36, service_name="short"), counts(dsn)) == ({}, [7, 3, 7])
+
+
+@pytest.mark.parametrize(("days", "waits", "left"), [(29, False, 2), (20, True, 3)])
+async def test_after_an_upgrade_only_a_retention_that_was_not_in_force_waits(dsn, days, waits, left):
+    await store(dsn, history([30, 5, 0]))
+    query(dsn, "TRUNCATE readings_repairs")  # as an earlier version leaves it
+    assert (bool(await run_sink(dsn, events_retention_days=days)), row_count(dsn)) == (waits, left)
+
+
+@pytest.mark.parametrize("is_partitioned", [False, True])
+async def test_a_fast_clock_deletes_no_history_even_if_one_site_is_far_ahead(dsn, is_partitioned):
+    """The sites have delivered up to now, and the server's clock is 1,000 days ahead of that."""
+    events = history([1030, 1005, 1000, -20_000])
+    await store(dsn, events, partition_tables=is_partitioned, **ALL_TEN)
+    query(dsn, "INSERT INTO readings_losses VALUES ('a', 'e', 's', now(), now() - interval '1001 days', 1, 'c', 'r')")
+    assert (await run_sink(dsn, **ALL_TEN), counts(dsn)) == ({}, [3, 3, 3])
+    assert row_count(dsn, "readings_losses WHERE id = 'a'") == 1
+
+
+async def test_a_foreign_key_keeps_only_its_own_row_and_is_reported_until_that_goes(dsn):
+    await store(dsn, history(), events_retention_days=10)
+    query(
+        dsn,
+        """CREATE TABLE "{my} TIME notes" (id text, event_time timestamptz,
+            FOREIGN KEY (event_time, id) REFERENCES readings);
+        INSERT INTO "{my} TIME notes" SELECT id, event_time FROM readings ORDER BY 2 LIMIT 1""",
+    )
+    ((key, detail),) = (await run_sink(dsn, events_retention_days=10)).items()
+    assert (key, row_count(dsn)) == (("retention_fails", "events"), 3)
+    assert 'of "{my} TIME notes" refers to them' in detail
+    async with opened(dsn, events_retention_days=10) as restarted:
+        assert [one.detail for one in restarted.notices()] == [detail]
+    query(dsn, 'TRUNCATE "{my} TIME notes"')
+    assert (await run_sink(dsn, events_retention_days=10), row_count(dsn)) == ({}, 2)
+
+
+@pytest.mark.parametrize(("action", "reason"), [("RAISE 'audited'", "fails: audited"), ("RETURN NULL", "triggers")])
+async def test_a_trigger_that_refuses_or_swallows_the_deletes_is_reported(dsn, action, reason):
+    await store(dsn, history(), **ALL_TEN)
+    add_trigger(dsn, "true", "BEFORE DELETE ON readings_values FOR EACH ROW", action)
+    ((key, detail),) = (await run_sink(dsn, **ALL_TEN)).items()
+    assert (key, reason in detail, counts(dsn)) == (("retention_fails", "values"), True, [2, 7, 2])
+
+
+async def test_a_role_that_may_not_delete_is_reported_before_any_row_is_overdue(dsn):
+    query(dsn, f"CREATE USER no_deleter PASSWORD '{PASSWORD}'")
+    query(dsn, Schema("readings").script(writer="no_deleter", readers=(), deletes_events=False))
+    limited = dsn.replace("tidegate:", "no_deleter:")
+    await store(limited, history([0]))
+    assert "--events-retention`" in (await run_sink(limited, **ALL_TEN))["retention_fails", "events"]
+
+
+class TestCommands:
+    @pytest.fixture
+    def install(self, dsn, tmp_path, monkeypatch):
+        monkeypatch.setenv("TIDEGATE_ROOT", str(tmp_path))
+        asyncio.run(store(dsn, history()))
+        words = ("sink", "postgres", "install", "--set=core=127.0.0.1:1", f"--set=dsn={dsn}")
+        assert in_process(*words).exit_code == 0
+        return lambda *more: in_process(*words, *more)
+
+    def left_after_a_round(self, dsn):
+        asyncio.run(keep_up(dsn, confirms=False, values_retention_days=36))
+        return row_count(dsn, "readings_values")
+
+    def test_without_a_terminal_the_setting_is_saved_and_the_printed_command_skips_the_wait(self, dsn, install):
+        done = install("--set=values_retention_days=36")
+        assert (done.exit_code, "36 deletes 4 of the stored values" in done.stderr) == (0, True)
+        assert self.left_after_a_round(dsn) == 7
+        command = done.stderr.partition("`sudo tidegate ")[2].partition("`")[0]
+        assert "deletes 4 of" in in_process(*command.split()).stderr
+        assert self.left_after_a_round(dsn) == 3
+        assert "deletes" not in install().stderr
+
+    @pytest.mark.parametrize("agrees", [False, True])
+    @pytest.mark.usefixtures("install")
+    def test_at_a_terminal_the_answer_decides(self, dsn, tmp_path, agrees):
+        keyboard, terminal = pty.openpty()
+        os.write(keyboard, b"y\n" if agrees else b"\n")
+        command = [sys.executable, "-m", "tidegate", "sink", "postgres", "install", "--set=values_retention_days=36"]
+        done = subprocess.run(command, stdin=terminal, capture_output=True, text=True, timeout=90, check=False)
+        os.close(keyboard)
+        os.close(terminal)
+        assert "deletes 4 of the stored values.\nDelete those rows from the tables of readings? [y/N]" in done.stderr
+        assert (done.returncode == 0) == agrees
+        assert ("retention_days" in (tmp_path / "etc/tidegate/sink-postgres.toml").read_text()) == agrees
+        assert self.left_after_a_round(dsn) == (3 if agrees else 7)
+
+    def test_a_count_that_takes_too_long_is_estimated(self, dsn, install, monkeypatch):
+        query(
+            dsn,
+            "INSERT INTO readings_values SELECT series, event_time, n FROM readings_values, generate_series(1, 9999) n",
+        )
+        query(dsn, "ANALYZE readings_values")
+        monkeypatch.setattr(expired, "COUNT_TIMEOUT_MS", 1)
+        assert "deletes about 40,000 of" in install("--set=values_retention_days=36").stderr
+
+    def test_status_counts_down_until_a_sink_that_was_started_by_hand_is_confirmed(self, core, dsn, tmp_path):
+        asyncio.run(store(dsn, history()))
+        create_stream(core, "guarded").produce("guarded", 1, partitions=1)
+        options = ("--dsn", dsn, "--values-retention-days=36")
+        with sink("postgres", core, "guarded", tmp_path, *options):
+            wait_until(
+                lambda: "That begins in 2" in " ".join(in_process("status", f"--core={core.address}").stdout.split()),
+                DEADLINE_S,
+                "status counts down",
+            )
+        confirm = ("sink", "postgres", "retention", f"--core={core.address}", *options)
+        assert in_process(*confirm).exit_code != 0
+        assert row_count(dsn, "readings_values WHERE event_time < now() - interval '36 days'") == 4
+        assert in_process(*confirm, "--yes").exit_code == 0
+        with sink("postgres", core, "guarded", tmp_path, *options, "--until-end", name="again") as process:
+            assert process.wait(DEADLINE_S) == 0
+        assert row_count(dsn, "readings_values WHERE event_time < now() - interval '36 days'") == 0
