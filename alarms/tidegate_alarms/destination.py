@@ -8,10 +8,12 @@ from collections.abc import Callable
 from datetime import UTC, tzinfo
 from functools import partial
 from typing import Any, Final
+from uuid import UUID, uuid4
 
-from apprise import NotifyFormat, NotifyType
+from apprise import Apprise, NotifyFormat, NotifyType
 from apprise.plugins.custom_json import NotifyJSON
 from apprise.plugins.email import NotifyEmail
+from apprise.plugins.matrix import NotifyMatrix
 
 from tidegate_alarms.cluster import wall_ms
 from tidegate_alarms.delivery import alertmanager
@@ -20,6 +22,7 @@ from tidegate_alarms.delivery.outbox import Batch
 from tidegate_alarms.delivery.pacing import Failure, Fault, Limits
 from tidegate_alarms.delivery.recipients import Recipient, is_pager
 from tidegate_alarms.delivery.rendering import bytes_max_of, render, size_bytes
+from tidegate_alarms.messages import Message
 
 _ANSWER_S_MAX: Final = 300.0
 _UNKNOWN_CA: Final = (2, 7, 18, 19, 20, 21)
@@ -60,10 +63,20 @@ class Destination:
             if isinstance(service, NotifyJSON):
                 service.payload_extras["alarms"] = [alarm.model_dump() for alarm in batch.records]
             message = render(batch, service, self._zone)
-            kind = NotifyType.FAILURE if message.has_raise else NotifyType.SUCCESS
-            notify = partial(service.notify, message.body, message.title, kind, body_format=NotifyFormat.TEXT)
-            failure = self._call(notify)
+            failure = self._call(partial(self._notify, message))
             return failure._replace(size_bytes=size_bytes(message, service)) if failure else None
+
+    def _notify(self, message: Message) -> bool:
+        """Only `Apprise.notify` prepares a text for every service. A service's own `notify` expects it prepared."""
+        service = self._service
+        if isinstance(service, NotifyMatrix) and isinstance(getattr(service, "transaction_id", None), UUID):
+            # With an access token, Apprise 2.4 keeps one id, and the server drops later messages as retransmissions.
+            service.transaction_id = uuid4()  # type: ignore[assignment]
+        kind = NotifyType.FAILURE if message.has_raise else NotifyType.SUCCESS
+        with Apprise(service, asset=service.asset).notify(
+            body=message.body, title=message.title, notify_type=kind, body_format=NotifyFormat.TEXT
+        ) as result:
+            return bool(result)
 
     def _call(self, send: Callable[[], bool]) -> Failure | None:
         service, stores = self._service, self._trust_stores

@@ -3,6 +3,7 @@
 import email
 import email.policy
 import json
+import ssl
 import threading
 from contextlib import contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -10,7 +11,9 @@ from types import SimpleNamespace
 from urllib.request import ProxyHandler, build_opener
 
 from aiosmtpd.controller import Controller
+from aiosmtpd.smtp import AuthResult
 
+from tests.support.certificates import LOOPBACK, Authority
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
 from tests.support.processes import Process, wait_until
@@ -77,8 +80,61 @@ def webhook(tls=None):
             server.shutdown()
 
 
+def trusted_tls(directory, monkeypatch, hosts):
+    """Return a server's TLS context for these hosts and for loopback, and make this process trust it."""
+    identity = Authority(directory).identity("receiver", hosts=(*LOOPBACK, *hosts))
+    monkeypatch.setenv("SSL_CERT_FILE", str(identity.authorities))
+    monkeypatch.setenv("REQUESTS_CA_BUNDLE", str(identity.authorities))
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(identity.certificate, identity.key)
+    return tls
+
+
 @contextmanager
-def mail_server(tls=None):
+def answering_proxy(tls, monkeypatch):
+    """Take all HTTP requests of this process, for services with fixed hosts. It forwards nothing."""
+    proxy = SimpleNamespace(status=200, requests=[])
+    # Each service's client finds its confirmation in this answer. Slack's is the plain word.
+    answer = {"ok": True, "user_id": "@bot:example.com", "room_id": "!room:example.com", "access_token": "session"}
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_CONNECT(self):
+            self.send_response(200)
+            self.end_headers()
+            with tls.wrap_socket(self.connection, server_side=True) as inner:
+                Handler(inner, self.client_address, self.server)
+
+        def do_POST(self):
+            body = json.loads(self.rfile.read(int(self.headers.get("Content-Length", 0))) or "null")
+            proxy.requests.append(SimpleNamespace(path=self.path, headers=self.headers, body=body))
+            text = b"ok" if self.headers["Host"] == "hooks.slack.com" else json.dumps(answer).encode()
+            # The Matrix server delegates to no other host, and its room has no encryption.
+            self.send_response(404 if "/.well-known/" in self.path or "/state/" in self.path else proxy.status)
+            self.send_header("Content-Length", str(len(text)))
+            self.end_headers()
+            self.wfile.write(text)
+
+        do_GET = do_PUT = do_POST  # noqa: N815
+
+        def log_message(self, *_):
+            pass
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        proxy.at = f"127.0.0.1:{server.server_port}"
+        for name in ("http_proxy", "https_proxy"):
+            monkeypatch.setenv(name, f"http://{proxy.at}")
+        for name in ("no_proxy", "NO_PROXY"):
+            monkeypatch.delenv(name, raising=False)
+        threading.Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()
+        try:
+            yield proxy
+        finally:
+            server.shutdown()
+
+
+@contextmanager
+def mail_server(tls=None, *, starttls=None):
+    """`tls` starts with the connection. With `starttls`, a client must ask for TLS and then log in."""
     port = free_port()
     box = SimpleNamespace(
         mails=[], port=port, url=f"mailto://127.0.0.1:{port}?from=tidegate@example.com&to=ops@example.com"
@@ -98,6 +154,10 @@ def mail_server(tls=None):
         ready_timeout=60,
         server_hostname="localhost",
         ssl_context=tls,
+        tls_context=starttls,
+        require_starttls=bool(starttls),
+        auth_required=bool(starttls),
+        authenticator=lambda *_: AuthResult(success=True),
     )
     server.start()
     try:

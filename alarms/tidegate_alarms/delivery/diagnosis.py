@@ -14,11 +14,15 @@ import smtplib
 import socket
 import ssl
 import sys
+import traceback
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Final
+
+import apprise
 
 from tidegate_alarms.delivery.pacing import Failure, Fault
 
@@ -28,6 +32,8 @@ _HTTP_FAULTS: Final = {
     **dict.fromkeys((301, 302, 303, 307, 308, 401, 404, 405, 407, 410, 429, 502, 503), Fault.DOWN),
 }
 _REPLY_CHARS_MAX: Final = 200
+_NO_RECIPIENT: Final = re.compile(r"\bnot? .*\b(to notify|recipients|targets)\b", re.IGNORECASE)
+_REPORT: Final = "To report this as a bug, see `tidegate manual SECURITY`."
 
 
 @dataclass
@@ -37,6 +43,7 @@ class Evidence:
     warnings: list[str] = field(default_factory=list)
     """They may hold secrets."""
     error: BaseException | None = None
+    """The last exception, also if Apprise has handled it."""
     http_status: int = 0
 
     @property
@@ -61,8 +68,19 @@ class Evidence:
             answer = f"{status} {http.client.responses.get(status, '')}".strip()
             doubt = ", but did not confirm the message" if status < http.client.MULTIPLE_CHOICES else ""
             return Failure(_HTTP_FAULTS.get(status, Fault.UNCLEAR), f"It answered with HTTP status {answer}{doubt}.")
-        detail = f" ({type(cause).__name__})" if cause else ""
-        return Failure(Fault.UNCLEAR, f"The message was not sent{detail}. Check the URL's recipients and options.")
+        if cause:
+            return Failure(Fault.UNCLEAR, f"The message was not sent. {unexpected(cause)}")
+        if any(map(_NO_RECIPIENT.search, self.warnings)):
+            return Failure(Fault.UNCLEAR, "Apprise found no recipient for the message. Check the URL's recipients.")
+        why = "Its reason is not shown, because it may quote a secret" if self.warnings else "It gave no reason"
+        return Failure(Fault.UNCLEAR, f"Apprise {apprise.__version__} did not send the message. {why}. {_REPORT}")
+
+
+def unexpected(error: BaseException) -> str:
+    """Word an exception by its type and its place in the code. Its text can quote the URL."""
+    frames = traceback.extract_tb(error.__traceback__)
+    place = f" at {'/'.join(Path(frames[-1].filename).parts[-2:])}:{frames[-1].lineno}" if frames else ""
+    return f"An internal error occurred: {type(error).__name__}{place}, with Apprise {apprise.__version__}. {_REPORT}"
 
 
 def _of_reply(error: smtplib.SMTPResponseException, secrets: Iterable[str | None]) -> Failure:

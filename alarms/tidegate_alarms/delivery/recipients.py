@@ -7,17 +7,25 @@ from copy import deepcopy
 from typing import Any, Final, NamedTuple
 from urllib.parse import parse_qsl, urlsplit
 
-from apprise import Apprise, AppriseAsset, NotifyBase
+from apprise import Apprise, AppriseAsset, NotificationManager, NotifyBase
 from apprise.plugins import url_to_dict
 from apprise.plugins.custom_json import NotifyJSON
 from apprise.plugins.email import NotifyEmail
 from apprise.utils.parse import parse_emails
 
 from tidegate_alarms.delivery.alertmanager import NotifyAlertmanager, is_alertmanager
-from tidegate_alarms.delivery.diagnosis import observed
+from tidegate_alarms.delivery.diagnosis import Evidence, observed, unexpected
 
 _ASSET: Final = AppriseAsset(
-    app_id="Tidegate", app_desc="Tidegate", app_url="", image_url_mask="", image_url_logo="", async_mode=False
+    app_id="Tidegate",
+    app_desc="Tidegate",
+    app_url="",
+    image_url_mask="",
+    image_url_logo="",
+    async_mode=False,
+    # With a limit, Apprise sends from a shared pool of threads. A destination that hangs would delay the others and
+    # the exit there, and a slow one would never get more than a minute. The sockets' timeouts apply instead.
+    service_timeout=0,
 )
 _PAGERS: Final = re.compile(
     "Notify(BetterStack|FireHydrant|Flowtriq|GoAlert|ILert|IncidentIO|Jira|Opsgenie|OpsiMate|PagerDuty|PagerTree"
@@ -47,17 +55,30 @@ def is_pager(service: NotifyBase) -> bool:
 
 def recipients_of(url: str) -> list[Recipient]:
     """Return at least one recipient. Raises `ValueError` if the URL can't be used at all."""
-    with observed():
+    with observed() as evidence:
         if is_alertmanager(url) and (options := _options(re.sub("(?i)^alertmanager", "json", url))):
             return [Recipient(NotifyAlertmanager(**options, asset=_ASSET))]  # type: ignore[no-untyped-call]
         if (options := _options(url)) and (found := _split(options)):
             return found
         if url.startswith(("http://", "https://")) and (service := _webhook(url)):
             return [Recipient(service)]
+    if error := _internal_error(evidence):
+        raise ValueError(f"Tidegate could not check this URL. {unexpected(error)}")
+    services, scheme = NotificationManager(), url.partition("://")[0].lower()  # type: ignore[no-untyped-call]
+    if scheme in services and not services[scheme].enabled:
+        raise ValueError(
+            "Apprise knows this service, but has disabled it on this machine, usually because a Python package is "
+            "missing; install the package that Apprise's documentation names for it, or choose another service"
+        )
     raise ValueError(
         "this is neither a webhook (https://HOST/PATH), nor alertmanager://HOST:PORT, nor a complete Apprise URL, such "
         "as mailtos://USER:PASSWORD@SERVER?from=ADDRESS&to=ADDRESS; percent-encode a password's special characters"
     )
+
+
+def _internal_error(evidence: Evidence) -> BaseException | None:
+    """Apprise and urllib reject a URL with a `ValueError`. No other exception shows that the URL is wrong."""
+    return None if isinstance(evidence.error, ValueError) else evidence.error
 
 
 def _options(url: str) -> dict[str, Any]:
@@ -68,20 +89,27 @@ def _options(url: str) -> dict[str, Any]:
         defaults["cto"] = ANSWER_S  # mail has only this timeout
         if options.get("port") == _IMPLICIT_TLS_PORT:
             defaults["secure_mode"] = "ssl"
-    return {**defaults, **options}
+    # Apprise would report the failure of an optional service as a success, and the alarm would be lost.
+    return {**defaults, **options, "optional": False}
 
 
-def _instantiate(options: dict[str, Any]) -> tuple[NotifyBase | None, set[str]]:
-    """Return the service, and Apprise's warnings about what it has left out."""
+def _instantiate(options: dict[str, Any]) -> tuple[NotifyBase | None, Evidence]:
     service = None
     with observed() as evidence:
         service = Apprise.instantiate(deepcopy(options), _ASSET, suppress_exceptions=False)
-    return service, set(filter(_DROPPED.search, evidence.warnings))
+    return service, evidence
+
+
+def _dropped(evidence: Evidence) -> set[str]:
+    """Return Apprise's warnings about what it has left out of a URL."""
+    return set(filter(_DROPPED.search, evidence.warnings))
 
 
 def _split(options: dict[str, Any]) -> list[Recipient]:
-    whole, dropped = _instantiate(options)
+    whole, of_whole = _instantiate(options)
     if whole is None:
+        if error := _internal_error(of_whole):
+            raise error
         return []
     targets = options.get("targets") or []
     if is_mail := "bcc" in whole.template_args:
@@ -89,12 +117,12 @@ def _split(options: dict[str, Any]) -> list[Recipient]:
         targets = (_addresses(targets) or [""]) + _addresses(options.pop("cc", [])) + _addresses(options.pop("bcc", []))
     if not (targets and isinstance(targets, list)):
         return [Recipient(whole)]
-    unrelated = _instantiate(options | {"targets": []})[1]
+    unrelated = _dropped(_instantiate(options | {"targets": []})[1])
     found = []
     for target in dict.fromkeys(targets):
-        service, warnings = _instantiate(options | {"targets": [target] if target else []})
-        is_dropped = any(str(target) in one or "Drop" in one for one in warnings - unrelated)
-        if is_dropped or (service is None and (dropped or is_mail)):
+        service, of_target = _instantiate(options | {"targets": [target] if target else []})
+        is_dropped = any(str(target) in one or "Drop" in one for one in _dropped(of_target) - unrelated)
+        if is_dropped or (service is None and (_dropped(of_whole) or is_mail)):
             found.append(Recipient(whole, str(target), False, _released_suffix(whole, whole)))
         elif service is None:  # its targets only work together
             return [Recipient(whole)]
