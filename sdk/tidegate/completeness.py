@@ -31,7 +31,7 @@ class CompletenessTracker:
         streams: The streams whose events must all have arrived.
         core: As for `Consumer`.
         login: As for `Consumer`. It needs Read on `tidegate.edges` and Describe on the streams.
-        timeout_s: How long the core may take to answer.
+        timeout_s: How long a call may wait for the core. The time starts again whenever status reports arrive.
         period_s: An idle edge reports only every few hours. So after each full period, counted from midnight UTC,
             edges that are online and not metered are asked for a report. That needs Write on `tidegate.watches`.
             None never asks.
@@ -102,7 +102,7 @@ class CompletenessTracker:
                 in a group, only the partitions of that member count.
         """
         follower = self._follower
-        async with self._lock:
+        async with follower.in_time(), self._lock:
             ends = await follower.refresh()
             await follower.find_owners(offsets or {})
             await follower.ask_for_reports()

@@ -10,7 +10,8 @@ import asyncio
 import logging
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from concurrent.futures import wait
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
@@ -25,6 +26,7 @@ from tidegate.hooks import AssignHook, Hooks, RevokeHook, RewindHook
 from tidegate.kafka_settings import ConsumerLimits, Position, ReaderOptions, Start
 from tidegate.reading import sigterm
 from tidegate.reading.batching import BatchIterator, BatchLimits, BatchMeter
+from tidegate.reading.deadline import GRACE_S, Deadline
 from tidegate.reading.event_buffer import EventBuffer
 from tidegate.reading.handler_watch import Activity, watch_handler
 from tidegate.reading.kafka_reader import KafkaReader, Reading
@@ -98,8 +100,8 @@ class Consumer:
             With `"bridge_clock"`, its times are limits for `receive_time_ms` minus `clock_offset_ms`.
         handler_timeout_s: In a group, give up the partitions if the application spends this long on one event.
             With None, keep them however long it takes, and log the event every `max.poll.interval.ms`.
-        timeout_s: How long the core may take to answer at the start, and to a commit. Later the consumer waits for a
-            core that is down without a time limit.
+        timeout_s: How long a call may wait for the core: opening, closing, `commit`, `seek`, `lag` and the others. The
+            call ends at most a second later. Only the loop over the events waits for the core without a time limit.
         limits: Limits on what is buffered in memory.
         login: How to authenticate: TLS, SASL, or both. Without `login` and `tls`, the connection is plain text.
         tls: Short for `login=Login(identity=tls)`: your certificate, its key, and the CAs that you trust.
@@ -107,7 +109,7 @@ class Consumer:
 
     Raises:
         ConfigError: the arguments contradict each other.
-        UnreachableError: (on entry, from `commit` and `lag`) the core did not answer in time.
+        UnreachableError: (from any call but the loop) the core did not answer in time.
         UnknownStreamError: (on entry, or when a stream is deleted) the core has no such stream.
         RefusedError: the core does not let this consumer read.
         IntegrityError: (while iterating) a record batch is damaged, or a bare offset is beyond a partition's end.
@@ -184,12 +186,13 @@ class Consumer:
     # --- opening and closing
 
     async def __aenter__(self) -> Self:
+        deadline = self._deadline()
         await kafka_settings.prepare_login(self._options)
         assert self._thread is None, "a consumer can be opened only once; create a new one"
         thread = self._thread = self._new_thread()
         self._committed_s = time.monotonic()
         try:
-            await thread.open()
+            await thread.open(deadline)
             if wanted := self._wants_completeness:
                 from tidegate.watermarks.completeness_thread import CompletenessThread  # noqa: PLC0415 # slow to load
 
@@ -199,7 +202,7 @@ class Consumer:
                 thread.suspicions = self._completeness.suspicions
                 await self._completeness.open()
         except BaseException:
-            await self._close()
+            await self._close(min(deadline.left_s, GRACE_S))
             raise
         self._polled_s = time.monotonic()
         if self._options.group is not None:
@@ -211,20 +214,20 @@ class Consumer:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        await self._close()
+        await self._close(self._deadline().left_s if self._options.group else GRACE_S)
 
-    async def _close(self) -> None:
-        """Commit what was handled (with `auto_commit`) and leave the group. This completes even if it is cancelled."""
+    async def _close(self, wait_s: float) -> None:
+        """Commit what was handled (with `auto_commit`) and leave the group. Cancelling does not shorten the wait."""
         if self._thread is None or self._is_closed:
             return
         self._is_closed = True
         try:
-            await self._thread.close(self._last_commit())
+            is_finished = await self._thread.close(self._last_commit(), wait_s)
+            if not is_finished and self._auto_commit and self._buffer.progress.uncommitted():
+                raise self._commit_deadline().error()
         finally:
             sigterm.unregister(self._leave_at_sigterm)
             self._identity.close()
-            if self._reading is not None and not self._reading.cancelled():
-                self._reading.exception()  # retrieve it, because nobody awaits it any more
             if self._completeness is not None:
                 await self._completeness.close()
 
@@ -233,10 +236,11 @@ class Consumer:
         buffer.record(buffer.handled)
         positions = buffer.progress.uncommitted() if self._auto_commit else {}
         handled, notes = buffer.progress.last_events, buffer.notes.due(buffer.next_offsets(), buffer.progress.positions)
+        unconfirmed = list(filter(buffer.progress.is_unconfirmed, positions))
 
         def commit() -> None:
             if positions:
-                reader.commit(positions, handled)
+                _check_stored(unconfirmed, reader.commit(positions, handled))
             if notes:
                 with suppress(TidegateError):  # at worst, the next start delivers some events again
                     reader.note_delivered(notes, are_kept=buffer.notes.are_offsets_kept)
@@ -244,7 +248,7 @@ class Consumer:
         return commit
 
     def _leave_at_sigterm(self) -> None:
-        self._open_thread().start_leaving(self._last_commit()).exception()
+        wait(self._open_thread().start_leaving(self._last_commit()))
 
     def stop(self) -> None:
         """End the loop when it next asks for an event. It is safe to call from a signal handler or another thread."""
@@ -261,8 +265,16 @@ class Consumer:
     def _open_reader(self) -> KafkaReader:
         return self._open_thread().reader
 
-    async def _call(self, function: Callable[[], T]) -> T:
-        return await self._open_thread().call(function)
+    async def _call(self, function: Callable[[], T], deadline: Deadline | None = None) -> T:
+        return await self._open_thread().call(function, deadline)
+
+    def _deadline(self) -> Deadline:
+        return Deadline(self._options.core, self._options.timeout_s)
+
+    def _commit_deadline(self) -> Deadline:
+        doubt = f"the offsets of the group {self._options.group!r} may or may not have been stored"
+        hint = "commit again, or the events may be delivered again; `tidegate status` shows the core's state"
+        return Deadline(self._options.core, self._options.timeout_s, doubt, hint)
 
     # --- iterating
 
@@ -374,7 +386,8 @@ class Consumer:
         reader, due = self._open_reader(), buffer.notes.due(buffer.read_up_to, buffer.progress.positions)
         are_kept = buffer.notes.are_offsets_kept
         try:
-            stored = await self._call(lambda: reader.note_delivered(due, are_kept=are_kept)) if due else {}
+            note = partial(reader.note_delivered, due, are_kept=are_kept)
+            stored = await self._call(note, self._commit_deadline()) if due else {}
         except (CommitRefusedError, UnreachableError) as error:
             _log.debug("events are held back until the group has stored its position: %s", error)
             stored = {}
@@ -396,23 +409,30 @@ class Consumer:
         """Call the reader once, then the hooks. If this is cancelled, the next call picks up the result."""
         self._check_not_awaited()
         self._buffer.record(self._buffer.yielded)
+        thread, held = self._open_thread(), []
         if self._auto_commit and time.monotonic() - self._committed_s > _AUTO_COMMIT_INTERVAL_S:
-            try:
-                if bool(self._buffer.progress.uncommitted()) and await self._call(self._open_reader().group_answers):
-                    await self.commit()
-            except (CommitRefusedError, UnreachableError) as error:  # the next commit covers these events too
-                _log.warning("an automatic commit failed, so events may be delivered again: %s", error)
-            self._committed_s = time.monotonic()
-        if self._reading is None:
-            commits = self._buffer.progress.uncommitted() if self._auto_commit else {}
-            thread, is_idle = self._open_thread(), not self._buffer.events
-            self._reading = thread.start_call(lambda: thread.read(events_max, timeout_s, commits, is_idle=is_idle))
-        held = await self._finish_reading()
+            await self._commit_automatically()
+        if self._reading is not None or not await thread.is_held_up(timeout_s):
+            if self._reading is None:
+                commits = self._buffer.progress.uncommitted() if self._auto_commit else {}
+                is_idle = not self._buffer.events
+                self._reading = thread.start_call(lambda: thread.read(events_max, timeout_s, commits, is_idle=is_idle))
+            held = await self._finish_reading()
         starts = await self._hooks.call(held)
         if held:
             if self._options.group is not None:
                 self._buffer.notes.track(partition for partition in held if partition in starts)
             await self._call(lambda: self._open_reader().begin(held, starts))
+
+    async def _commit_automatically(self) -> None:
+        thread, deadline = self._open_thread(), self._commit_deadline()
+        try:
+            is_due = self._buffer.progress.uncommitted() and not await thread.is_held_up(0.0)
+            if is_due and await thread.call(thread.reader.group_answers, deadline):
+                await self._commit(None, deadline)
+        except (CommitRefusedError, UnreachableError) as error:  # the next commit covers these events too
+            _log.warning("an automatic commit failed, so events may be delivered again: %s", error)
+        self._committed_s = time.monotonic()
 
     def _check_not_awaited(self) -> None:
         if self._awaited:
@@ -448,21 +468,26 @@ class Consumer:
 
         Raises:
             ConfigError: the position is not valid, or the partition is not assigned to this consumer.
-            UnreachableError: the core did not say in time where `"latest"` is.
+            UnreachableError: the core did not answer in time. The position has not changed.
         """
         kafka_settings.check_position(position)
         reader, partition = self._open_reader(), StreamPartition(*partition)
-        await self._finish_reading()
+        deadline = self._deadline()
+        async with deadline.enforced():
+            await self._finish_reading()
         if not reader.owns(partition):
             raise ConfigError(
                 f"seek: {partition.stream}[{partition.partition}] is not assigned to this consumer",
                 hint="in a group, return the offset from the on_assign hook",
             )
         if position == "latest":  # asked first, so that nothing is dropped from the buffer if the core is down
-            position = await self._call(lambda: reader.latest(partition))
+            position = await self._call(lambda: reader.latest(partition), deadline)
         self._buffer.move(partition, position if isinstance(position, int) else -1)
         self._finished = False
-        await self._call(lambda: reader.seek(partition, position))
+        seeking = self._open_thread().start_call(lambda: reader.seek(partition, position))
+        await asyncio.wait([seeking], timeout=deadline.left_s)
+        if seeking.done():  # otherwise it is queued after a commit that hangs, and still before the next read
+            seeking.result()
 
     def _activity(self) -> Activity:
         return Activity(self._polled_s, self._awaited, self._buffer.events[self._buffer.handled : self._buffer.yielded])
@@ -472,9 +497,8 @@ class Consumer:
     async def commit(self, event: Event | None = None) -> None:
         """Commit the group's offsets, and return when the core has stored them.
 
-        If the core goes down after the request was sent, the call waits until the core is back. Once the consumer is
-        stopped or closed, it waits only for `timeout_s`. If a commit hangs for 30 s more although the core works, it
-        fails, and the consumer joins its group again.
+        After a timeout the consumer stays usable, and the commit may still be stored when the core is back. If it hangs
+        for 30 s more although the core works, the consumer joins its group again.
 
         Args:
             event: Commit this event's partition up to and including this event. None commits every event that the
@@ -488,16 +512,18 @@ class Consumer:
         """
         if self._options.group is None:
             raise ConfigError("commit needs a group: Consumer(..., group=NAME)")
+        await self._commit(event, self._commit_deadline())
+
+    async def _commit(self, event: Event | None, deadline: Deadline) -> None:
         reader = self._open_reader()
         self._buffer.record(self._buffer.yielded)
         progress = self._buffer.progress
-        positions = progress.uncommitted() if event is None else progress.uncommitted_up_to(event)
-        if positions:
-            handled = progress.last_events if event is None else [event]
-            stored = await self._call(lambda: reader.commit(positions, handled))
+        if due := progress.uncommitted() if event is None else progress.uncommitted_up_to(event):
+            needed = [partition for partition in due if event is not None or progress.is_unconfirmed(partition)]
+            positions, handled = progress.begin_commit(due, progress.last_events if event is None else [event])
+            stored = await self._call(lambda: reader.commit(positions, handled), deadline)
             progress.commit_done(stored)
-            if event is not None and not stored:
-                raise lost_partition(StreamPartition(event.stream, event.partition))
+            _check_stored(needed, stored)
         self._committed_s = time.monotonic()
 
     async def annotate(self, metadata: str, unhandled: Sequence[Event] = ()) -> bool:
@@ -511,7 +537,7 @@ class Consumer:
         """
         reader = self._open_reader()
         starts = {StreamPartition(event.stream, event.partition): event.offset for event in reversed(unhandled)}
-        return await self._call(lambda: reader.annotate(metadata, starts))
+        return await self._call(lambda: reader.annotate(metadata, starts), self._commit_deadline())
 
     # --- positions and lag
 
@@ -557,7 +583,7 @@ class Consumer:
         Raises:
             UnreachableError: the core did not answer in time.
         """
-        return await asyncio.to_thread(self._identity.cluster_id)
+        return await self._look_up(self._identity.cluster_id)
 
     async def stream_ids(self) -> dict[str, str]:
         """Kafka's topic id of each of the streams that exists. A recreated stream has a new id and reuses offsets.
@@ -565,7 +591,11 @@ class Consumer:
         Raises:
             UnreachableError: the core did not answer in time.
         """
-        return await asyncio.to_thread(self._identity.stream_ids)
+        return await self._look_up(self._identity.stream_ids)
+
+    async def _look_up(self, ask: Callable[[], T]) -> T:
+        async with self._deadline().enforced():
+            return await asyncio.to_thread(ask)
 
     @property
     def mappings(self) -> TopicMappings | None:
@@ -601,4 +631,26 @@ class Consumer:
         Raises:
             UnreachableError: the core did not answer in time.
         """
-        return await self._open_thread().lag(self._buffer.first_waiting)
+        return await self._open_thread().lag(self._buffer.first_waiting, self._deadline())
+
+
+async def batches_in_time(consumer: Consumer) -> AsyncIterator[list[Event]]:
+    """Yield the batches of an open consumer with `until_end`, for a call that must not wait an outage out.
+
+    Raises:
+        UnreachableError: neither an event nor the end has come for `timeout_s`.
+    """
+    batches = consumer.batches()
+    while True:
+        async with consumer._deadline().enforced():
+            events = await anext(batches, None)
+        if events is None:
+            return
+        yield events
+
+
+def _check_stored(needed: Sequence[StreamPartition], stored: Mapping[StreamPartition, int]) -> None:
+    """A commit leaves out lost partitions. It must say so if it names one, or repeats a commit that has failed."""
+    for partition in needed:
+        if partition not in stored:
+            raise lost_partition(partition)

@@ -17,12 +17,13 @@ from typing import Final, Self, Unpack
 
 from confluent_kafka import KafkaError, KafkaException, Producer
 
-from tidegate.consumer import Consumer
+from tidegate.consumer import Consumer, batches_in_time
 from tidegate.errors import ConfigError, UnknownStreamError, UnreachableError
 from tidegate.event import Event
 from tidegate.kafka_errors import NOT_AUTHORIZED, Client, MissingRightError, translated
 from tidegate.kafka_settings import LibrdkafkaLog, login_settings
 from tidegate.options import CommandOptions
+from tidegate.reading.deadline import Deadline
 from tidegate.site_state import LastReports, SiteStatus
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.kafka_client.rights import Right, grant_hint, principal
@@ -78,7 +79,11 @@ class Sent:
             TimeoutError: not all arrived in time. The command stays queued.
             TidegateError: the outcomes can't be read.
         """
-        deadline_s = None if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
+        async for outcome in self._outcomes(timeout_s, asyncio.get_running_loop().time()):
+            yield outcome
+
+    async def _outcomes(self, timeout_s: float | None, began_s: float) -> AsyncIterator[Outcome]:
+        deadline_s = None if timeout_s is None else began_s + timeout_s
         given = 0
         while given < len(self._ends) or self._open:
             if given < len(self._ends):
@@ -142,7 +147,8 @@ class Gateway:
         core: Addresses of the core, `HOST:PORT[,HOST:PORT...]`.
         channel: Write to `tidegate.commands.CHANNEL`, not to `tidegate.commands`.
         sender: The sender's name in the audit trail. The default is the login's name, or user@host.
-        timeout_s: How long the core may take to answer, and to store a command.
+        timeout_s: How long the core may take to store a command. A call that reads a stream, such as `history`, fails
+            when the core has sent nothing for this long.
         login: As for `Consumer`.
         tls: As for `Consumer`.
 
@@ -225,14 +231,24 @@ class Gateway:
         """Send a command to one edge, and return its final outcome. Check the outcome's `ok` or `status`.
 
         Raises:
-            TimeoutError: the command did not finish within `timeout_s`. It stays queued.
+            TimeoutError: the command did not finish within `timeout_s`, which includes sending it. It stays queued
+                if the core has stored it.
         """
         if edge == ALL or edge != str(edge):
             raise ConfigError(
                 "edge: command() takes one edge", hint="for several edges, use send() and read its outcomes()"
             )
-        sent = await self.send(edge, device, payload, **options)
-        return [outcome async for outcome in sent.outcomes(timeout_s)][-1]
+        self._check_open()
+        began_s = asyncio.get_running_loop().time()
+        sent, commands = self._prepare(edge, device, payload, **options)
+        if timeout_s is None or timeout_s >= self._timeout_s:
+            await self._store(commands, self._timeout_s)
+        else:
+            try:
+                await self._store(commands, timeout_s)
+            except UnreachableError as error:
+                raise TimeoutError(f"{error}; {error.hint}") from error
+        return [outcome async for outcome in sent._outcomes(timeout_s, began_s)][-1]
 
     async def send(
         self,
@@ -266,8 +282,29 @@ class Gateway:
             UnreachableError: the command may or may not be stored. The hint has the id with which to resend it.
         """
         self._check_open()
+        began_s = time.monotonic()
         if edges == ALL:
             edges = await self.edges()
+        sent, commands = self._prepare(
+            edges, device, payload, expires_s=expires_s, once=once, answer=answer, topic=topic, retain=retain, id=id
+        )
+        await self._store(commands, self._timeout_s, began_s)
+        return sent
+
+    def _prepare(
+        self,
+        edges: str | Iterable[str],
+        device: str | None,
+        payload: object,
+        *,
+        expires_s: float = EXPIRES_S,
+        once: bool = False,
+        answer: bool = False,
+        topic: str = "",
+        retain: bool = False,
+        id: str | None = None,  # noqa: A002 # as in `send`
+    ) -> tuple[Sent, list[Command]]:
+        """Build a command for each edge, and start to collect their outcomes."""
         names = (edges,) if isinstance(edges, str) else tuple(dict.fromkeys(edges))
         if not names:
             raise ConfigError("edges: there is no edge to send to")
@@ -284,8 +321,12 @@ class Gateway:
         self._awaited.setdefault(sent.id, []).append(
             weakref.ref(sent, partial(self._abandoned, asyncio.get_running_loop(), sent.id))
         )
-        await asyncio.gather(*map(self._produce, commands))
-        return sent
+        return sent, commands
+
+    async def _store(self, commands: list[Command], timeout_s: float, began_s: float | None = None) -> None:
+        doubt, hint = "the command may or may not be stored", f"send it again with the id {commands[0].id}"
+        async with Deadline(self._core, timeout_s, doubt, hint, began_s=began_s).enforced():
+            await asyncio.gather(*map(self._produce, commands))
 
     async def cancel(self, id: str, edges: str | Iterable[str] | None = None) -> Sent:  # noqa: A002 # as in `send`
         """Cancel a command of this channel that has not been delivered, and return the cancellation.
@@ -378,8 +419,9 @@ class Gateway:
     async def _read(self, stream: str) -> AsyncIterator[Event]:
         with self._role_hinted():
             async with self._consumer(stream, until_end=True, wait_for_streams=True) as consumer:
-                async for event in consumer:
-                    yield event
+                async for events in batches_in_time(consumer):
+                    for event in events:
+                        yield event
 
     @contextmanager
     def _role_hinted(self) -> Iterator[None]:

@@ -161,7 +161,7 @@ async def prepare_login(options: ReaderOptions) -> None:
         from tidegate_runtime.kafka_client import oauth  # noqa: PLC0415 # slow to load, and few clients need it
 
         with suppress(TimeoutError):  # the login itself reports a token server that does not answer
-            await asyncio.wait_for(asyncio.to_thread(oauth.probe_credentials, login), options.timeout_s)
+            await asyncio.wait_for(asyncio.to_thread(oauth.probe_credentials, login), options.timeout_s / 2)
 
 
 def login_settings(login: Login) -> dict[str, Any]:

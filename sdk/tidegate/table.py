@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Hashable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Hashable, Iterator, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import replace
@@ -13,7 +13,7 @@ from operator import attrgetter
 from typing import Any, Final, Self, Unpack
 from weakref import WeakKeyDictionary, ref
 
-from tidegate.consumer import Consumer
+from tidegate.consumer import Consumer, batches_in_time
 from tidegate.errors import ConfigError, IntegrityError, RefusedError, UnknownStreamError, UnreachableError
 from tidegate.event import Event, has_site_key
 from tidegate.latest import Arrival, is_copy, original_of, replaces
@@ -138,21 +138,22 @@ class Table(Mapping[Any, Event]):
         self._following: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> Self:
-        start = await self._load()
+        start = await self._load(batches_in_time)
         copies_start = await self._read_copies({}, until_end=True)
         self._last = {key: event for key, event in self._last.items() if not event.deleted}
         self._following = asyncio.create_task(self._follow(start, copies_start), name="tidegate-table")
         self._following.add_done_callback(lambda _: self._changes.add())
         return self
 
-    async def _load(self) -> Mapping[int, str]:
+    async def _load(self, batches: Callable[[Consumer], AsyncIterator[list[Event]]]) -> Mapping[int, str]:
         """Replace the content by that of the stream, and return where to continue."""
         while True:
             last: dict[Hashable, Event] = {}
             with suppress(_RewoundError):
                 async with self._consumer(until_end=True, on_rewind=_start_over) as consumer:
-                    async for event in consumer:
-                        self._file(event, last)  # tombstones too: an older value may still come from another partition
+                    async for events in batches(consumer):
+                        for event in events:  # tombstones too: an older value may still come from another partition
+                            self._file(event, last)
                     earlier, self._last, self._newest = self._last, last, consumer
                     for copy in filter(is_copy, earlier.values()):
                         self._file(copy, last)
@@ -194,7 +195,7 @@ class Table(Mapping[Any, Event]):
                         if self._last[key].deleted:
                             del self._last[key]
                         self._changes.add()
-            start = await self._load()
+            start = await self._load(Consumer.batches)
             self._last = {key: event for key, event in self._last.items() if not event.deleted}
             self._changes.add()
 
@@ -212,11 +213,12 @@ class Table(Mapping[Any, Event]):
             return start
         try:
             async with self._copies(start=start or "earliest", until_end=until_end) as consumer:
-                async for record in consumer:
-                    if not record.deleted:
-                        self._file(self._mapped(original_of(record)), self._last)
-                        if not until_end:
-                            self._changes.add()
+                async for records in batches_in_time(consumer) if until_end else consumer.batches():
+                    for record in records:
+                        if not record.deleted:
+                            self._file(self._mapped(original_of(record)), self._last)
+                            if not until_end:
+                                self._changes.add()
                 return _checkpoints(consumer)
         except (UnknownStreamError, UnreachableError, IntegrityError) as error:
             _log.info("the latest values can't be read now: %s", error)

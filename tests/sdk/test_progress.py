@@ -22,6 +22,23 @@ def event(offset: int, partition: StreamPartition = P0) -> Event:
     )
 
 
+def test_a_commit_goes_at_least_as_far_as_one_that_the_core_may_still_store() -> None:
+    progress = ConsumerPositions()
+    progress.deliver([event(4), event(9)])
+    progress.begin_commit({P0: 10}, [event(9)])
+    assert progress.begin_commit({P0: 5}, [event(4)]) == ({P0: 10}, [event(9)])
+    assert progress.is_unconfirmed(P0)
+    progress.commit_done({P0: 10})
+    assert not progress.is_unconfirmed(P0)
+
+
+def test_a_seek_back_is_committed_although_a_commit_has_failed() -> None:
+    progress = ConsumerPositions()
+    progress.begin_commit({P0: 10}, [event(9)])
+    progress.release([P0])
+    assert progress.begin_commit({P0: 5}, [event(4)]) == ({P0: 5}, [event(4)])
+
+
 def test_what_was_delivered_may_be_committed_and_no_more() -> None:
     progress = ConsumerPositions()
     assert progress.uncommitted() == {}

@@ -13,36 +13,6 @@ from tidegate.errors import UnreachableError
 from tidegate.reading import reader_connection
 
 
-@pytest.mark.parametrize("ending", ["stop", "close", pytest.param("the core returns", marks=pytest.mark.long)])
-async def test_a_commit_waits_for_a_dead_core_unless_the_consumer_ends(tmp_path, ending):
-    with Gateway(tmp_path, Wiring(options={"core": ["--group-initial-delay-ms", "0"]})) as gateway:
-        gateway.start("core")
-        core, sent = Core(gateway.address("core")), asyncio.Event()
-        core.produce(stream := core.new_stream(1), 1, partitions=1)
-        consumer = Consumer(stream, core=core.address, group="g", timeout_s=4)
-
-        async def program():
-            async with consumer:
-                await anext(consumer)
-                gateway.part("core").send_signal(signal.SIGSTOP)
-                sent.set()
-                await consumer.commit()
-
-        task = asyncio.create_task(program())
-        await asyncio.wait_for(sent.wait(), 60)
-        await asyncio.sleep(1)
-        gateway.kill("core")
-        if ending == "stop":
-            consumer.stop()
-        elif ending == "close":
-            task.cancel()
-        done, _ = await asyncio.wait([task], timeout=40)
-        gateway.start("core")
-        (outcome,) = await asyncio.gather(task, return_exceptions=True)
-        assert bool(done) == (ending != "the core returns")
-        assert isinstance(outcome, {"stop": UnreachableError, "close": asyncio.CancelledError}.get(ending, type(None)))
-
-
 async def test_an_automatic_commit_does_not_keep_a_consumer_from_polling_while_the_core_is_dead(tmp_path, monkeypatch):
     monkeypatch.setattr("tidegate.consumer._AUTO_COMMIT_INTERVAL_S", 0)
     with Gateway(tmp_path, Wiring(options={"core": ["--group-initial-delay-ms", "0"]})) as gateway:

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from tidegate import Consumer, Login
-from tidegate.errors import CommitRefusedError, UnknownStreamError
+from tidegate.errors import CommitRefusedError, UnknownStreamError, UnreachableError
 from tidegate_runtime.signals import run_until_stopped
 
 _RETRY_INTERVAL_S: Final = 0.2
@@ -37,7 +37,8 @@ async def _consume(core: str, group: str, stream: str, output: Path, login: Logi
                     payload = event.json()
                     lines.write(f"{payload['device']} {payload['sequence']}\n")
                 lines.flush()
-                with contextlib.suppress(CommitRefusedError):  # another member has the partition, and gets them again
+                # Either another member has the partition and gets the events again, or the next commit covers them.
+                with contextlib.suppress(CommitRefusedError, UnreachableError):
                     await consumer.commit()
 
 

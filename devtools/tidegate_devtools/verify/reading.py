@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from tidegate import Consumer, Event, Login
+from tidegate.consumer import batches_in_time
 from tidegate.damage import Damage, read_damage
 from tidegate.errors import UnknownStreamError
 from tidegate.kafka_admin import KafkaAdmin
@@ -54,7 +55,7 @@ async def add_streams(
         for damage in await _damage_of(streams, core, login):
             if damage.problem:
                 note(f"reading is blocked by damaged data: {damage}")
-        async for events in consumer.batches():
+        async for events in batches_in_time(consumer):
             for event in events:
                 verification.add_read(event.payload, event.stream, event.partition, event.offset, event.edge)
             if total is None:
@@ -68,14 +69,19 @@ async def add_streams(
         for stream in (EDGES_STREAM, LOSS_STREAM):
             try:
                 async with Consumer(stream, core=core, until_end=True, timeout_s=timeout_s, login=login) as consumer:
-                    async for event in consumer:
-                        with suppress(UplinkMessageError):
-                            _account(event, streams, verification)
+                    await _account_all(consumer, streams, verification)
             except UnknownStreamError:
                 pass
             except TidegateError as error:
                 note(f"{stream} can't be read, so it can't explain missing events: {error}")
     return True
+
+
+async def _account_all(consumer: Consumer, streams: tuple[str, ...], verification: Verification) -> None:
+    async for events in batches_in_time(consumer):
+        for event in events:
+            with suppress(UplinkMessageError):
+                _account(event, streams, verification)
 
 
 def _account(event: Event, streams: tuple[str, ...], verification: Verification) -> None:

@@ -1,6 +1,7 @@
 """Limits the wait for librdkafka's commits, which have no timeout and can hang after a coordinator has died.
 
-An outage is waited out. A commit is given up only if the consumer is ending, or if the group answers another client.
+The application stops waiting after `timeout_s`, but the reader's thread waits an outage out, so that no later commit
+overtakes this one. It gives a commit up only if the consumer is ending, or if the group answers another client.
 The client can't be used after that, because confluent-kafka lets each call wait for the one before.
 """
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Final, NamedTuple
 
 from tidegate.event import Event
 from tidegate.kafka_settings import ReaderOptions
+from tidegate.reading.call_queue import CallQueue
 from tidegate.reading.kafka_reader import KafkaReader
 
 _MAX_POLL_INTERVAL_MS: Final = 300_000
@@ -31,7 +31,7 @@ class Activity(NamedTuple):
 def watch_handler(
     options: ReaderOptions,
     reader: KafkaReader,
-    thread: ThreadPoolExecutor,
+    thread: CallQueue,
     activity: Callable[[], Activity],
     handler_timeout_s: float | None,
 ) -> None:

@@ -80,15 +80,20 @@ class KafkaReader:
         self._revoke_commits: Mapping[StreamPartition, int] = {}
         self._suspicions = 0
 
-    def open(self) -> None:
-        """Find the streams, and join the group or assign all partitions.
+    @property
+    def has_joined(self) -> bool:
+        """Whether a group has given this reader partitions at any time. Any thread may ask."""
+        return self._connection.member_id is not None
+
+    def open(self, connect_s: float | None = None) -> None:
+        """Find the streams, and join the group or assign all partitions. `connect_s` is `timeout_s` by default.
 
         Raises:
             UnreachableError: the core did not answer in time.
             UnknownStreamError: it has no such stream.
             RefusedError: the core does not allow this client to read.
         """
-        self._connection.connect()
+        self._connection.connect(self._options.timeout_s if connect_s is None else connect_s)
         partitions = self._connection.offsets.first_partitions = self.discovery.find_partitions(self._options.timeout_s)
         self._connection.is_down = False
         if self.discovery.awaited and not (self._options.until_end or self.discovery.awaits_only_side_streams()):

@@ -9,7 +9,7 @@ from contextlib import closing
 from datetime import datetime
 from typing import Final
 
-from confluent_kafka import OFFSET_BEGINNING, KafkaException, TopicPartition
+from confluent_kafka import OFFSET_BEGINNING, KafkaError, KafkaException, TopicPartition
 from confluent_kafka import Consumer as KafkaConsumer
 
 from tidegate import kafka_errors
@@ -99,6 +99,9 @@ class OffsetLookup:
                 return self._ask_once(partition)
             except KafkaException as error:
                 if time.monotonic() > end_s or not may_pass(error.args[0]):
+                    if error.args[0].code() == KafkaError._UNKNOWN_PARTITION:
+                        # librdkafka also says that when it has lost all nodes. Then this raises the true error.
+                        self._client.list_topics(partition.stream, timeout=_ONE_LEADER_S)
                     raise
             # Refresh the leader. Inside a callback, list_topics would destroy the callback's state and crash the
             # process.

@@ -19,6 +19,7 @@ class ConsumerPositions:
     def __init__(self) -> None:
         self._delivered: dict[tuple[str, int], Event] = {}  # the last one
         self._committed: dict[tuple[str, int], int] = {}
+        self._unconfirmed: dict[tuple[str, int], Event] = {}  # the last event of a commit that the core may yet store
 
     @property
     def positions(self) -> dict[StreamPartition, int]:
@@ -43,6 +44,7 @@ class ConsumerPositions:
         for partition in partitions:
             self._delivered.pop(partition, None)
             self._committed.pop(partition, None)
+            self._unconfirmed.pop(partition, None)
 
     def uncommitted(self) -> dict[StreamPartition, int]:
         """The positions to commit so that everything delivered is committed."""
@@ -67,11 +69,32 @@ class ConsumerPositions:
             raise ValueError(f"offset {event.offset} of {event.stream}[{event.partition}] was not delivered yet")
         return {partition: event.offset + 1} if event.offset >= self._committed.get(partition, -1) else {}
 
+    def is_unconfirmed(self, partition: StreamPartition) -> bool:
+        """Whether a commit of the partition has begun, and is not known to be stored."""
+        return partition in self._unconfirmed
+
+    def begin_commit(
+        self, positions: Mapping[StreamPartition, int], handled: Sequence[Event]
+    ) -> tuple[dict[StreamPartition, int], list[Event]]:
+        """Return the positions to send, and the events before them.
+
+        A commit that timed out may be stored at any time. So the next one goes at least as far, or it would move the
+        offset back.
+        """
+        for event in handled:
+            partition = StreamPartition(event.stream, event.partition)
+            if partition in positions and event.offset >= self._unconfirmed.get(partition, event).offset:
+                self._unconfirmed[partition] = event
+        last = {partition: self._unconfirmed[partition] for partition in positions}
+        return {partition: event.offset + 1 for partition, event in last.items()}, list(last.values())
+
     def commit_done(self, positions: Mapping[StreamPartition, int]) -> None:
         """Record that the core has stored these positions."""
         for partition, position in positions.items():
             if partition in self._delivered:
                 self._committed[partition] = max(position, self._committed.get(partition, -1))
+            if partition in self._unconfirmed and self._unconfirmed[partition].offset < position:
+                del self._unconfirmed[partition]
 
 
 def lost_partition(partition: StreamPartition) -> CommitRefusedError:

@@ -114,9 +114,9 @@ class ReaderConnection:
         self.offsets = OffsetLookup(self.client, self.options, self.stop, lambda: self.is_reading)
         self.group_offsets: GroupOffsets = GroupOffsets(self.client, self.options, self.offsets, self.commits)
 
-    def connect(self) -> None:
+    def connect(self, timeout_s: float) -> None:
         """Wait until the core answers. librdkafka reports a refused login only to a poll, and keeps retrying."""
-        end_s = time.monotonic() + self.options.timeout_s
+        end_s = time.monotonic() + timeout_s
         wait_s = _ANSWER_S.first
         with kafka_errors.translated(self.identity):
             while True:

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AsyncExitStack, suppress
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from datetime import UTC, datetime
 from functools import partial
 from typing import Final
@@ -17,6 +17,7 @@ from tidegate.errors import StreamTruncatedError, TidegateError, UnreachableErro
 from tidegate.event import Event, StreamPartition
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate.kafka_settings import ReaderOptions, for_own_stream, login_of, prepare_login
+from tidegate.reading.deadline import Deadline
 from tidegate.reading.next_offsets import NextOffsets
 from tidegate.reading.reader_thread import ReaderThread
 from tidegate.watches import write_watch
@@ -62,20 +63,32 @@ class ReportFollower:
         self._shared_out: dict[str, frozenset[StreamPartition]] = {}  # by group
         self._doubted: set[str] = set()
         self._logged_problem = ""
+        self._deadlines: set[Deadline] = set()
+
+    @asynccontextmanager
+    async def in_time(self) -> AsyncIterator[None]:
+        """Raise `UnreachableError` once the block has run for `timeout_s` since it began, or since reports arrived."""
+        self._deadlines.add(deadline := Deadline(self._options.core, self._options.timeout_s))
+        try:
+            async with deadline.enforced():
+                yield
+        finally:
+            self._deadlines.remove(deadline)
 
     async def open(self, stack: AsyncExitStack) -> PartitionEnds | None:
         """Connect, and do the first `refresh`. The stack closes the connections."""
         options = self._options
         admin = KafkaAdmin(options.core, login=login_of(options), request_timeout_ms=round(1000 * options.timeout_s))
-        self.admin = await stack.enter_async_context(admin)
-        stack.push_async_callback(self._close_reports)
-        return await self.refresh()
+        async with self.in_time():
+            self.admin = await stack.enter_async_context(admin)
+            stack.push_async_callback(self._close_reports)
+            return await self.refresh()
 
     async def _close_reports(self) -> None:
         self.has_all_reports = False
         reports, self._reports = self._reports, None
         if reports is not None:
-            await reports.close(lambda: None)
+            await reports.close()
 
     async def refresh(self, wait_s: float = _POLL_S) -> PartitionEnds | None:
         """Read the new reports, and then measure the end offsets.
@@ -152,7 +165,7 @@ class ReportFollower:
         options = for_own_stream(self._options, EDGES_STREAM, until_end=False)
         await prepare_login(options)
         self._reports = ReaderThread(options, wait_for_streams=True, sparkplug=False, mappings="ignored")
-        await self._reports.open()
+        await self._reports.open(Deadline(options.core, options.timeout_s))
         self.has_all_reports = await self._read(_POLL_S, ends.with_events([EDGES_STREAM]))
 
     async def _read(self, wait_s: float, old_ends: Mapping[StreamPartition, int]) -> bool:
@@ -178,6 +191,8 @@ class ReportFollower:
                 return True
             if reading.events:
                 read_s, wait_s = time.monotonic(), _POLL_S
+                for deadline in self._deadlines:
+                    deadline.renew()
             elif time.monotonic() - read_s > self._options.timeout_s:
                 raise UnreachableError(f"{self._options.core} did not send the reports in {EDGES_STREAM} in time")
 
