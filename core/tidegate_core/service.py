@@ -27,6 +27,7 @@ from tidegate_core.settings import CoreSettings
 from tidegate_runtime.address import Address
 from tidegate_runtime.observability.serving import observable
 from tidegate_runtime.readiness import announce_ready
+from tidegate_runtime.signals import extend_stop_deadline
 from tidegate_runtime.tasks import spawn, supervised
 from tidegate_wire.identifiers import NodeId
 
@@ -44,6 +45,7 @@ async def run(settings: CoreSettings) -> None:
     - ConfigError if the address or a TLS file is unusable, or the id or voters conflict with the other nodes.
     - OSError if the disk fails.
     """
+    extend_stop_deadline(settings.shutdown_timeout_s - CoreSettings.model_fields["shutdown_timeout_s"].default)
     node_id = NodeId(settings.node_id)
     known, data_dir = _claim(settings)
     async with AsyncExitStack() as stack:
@@ -69,8 +71,9 @@ async def run(settings: CoreSettings) -> None:
             clock_s=asyncio.get_running_loop().time,
         )
         await server.start()
-        metrics = observable(CoreMetrics(server, settings.data_dir), settings.metrics_listen)
-        metrics_at = await stack.enter_async_context(metrics)
+        metrics_at = await stack.enter_async_context(
+            observable(CoreMetrics(server, settings.data_dir), settings.metrics_listen)
+        )
         was_founded = data_dir.cluster_id is not None
         await find_cluster(
             GuardedIdentity(data_dir, known),

@@ -1,14 +1,125 @@
-"""Runs a job as the main task of a process, until it finishes or a signal stops it."""
+"""Runs a job as the main task of a process until a signal stops it, and gives a service a deadline for that stop.
+
+Python runs a signal's handler only on the main thread, between two instructions, so a handler can't keep a deadline
+while that thread is blocked. But the interpreter also writes each signal's number to a pipe as soon as it arrives. A
+thread reads that pipe, waits for the deadline, and then ends the process. That is as safe as a crash: a service
+acknowledges nothing before it is on disk.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import faulthandler
+import os
 import signal
-from collections.abc import Coroutine
+import sys
+import threading
+import time
+from collections.abc import Coroutine, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
 from types import FrameType
-from typing import Any, TypeVar
+from typing import Any, Final, NoReturn, TypeVar
+
+from tidegate_runtime.first_process import hold_signals
 
 T = TypeVar("T")
+
+STOP_DEADLINE_S: Final = 25.0
+"""How long a service may take from the signal to its exit. The units and the containers allow 30 s or more."""
+REPORT_S: Final = 2.0
+"""How long the log line about a missed deadline may take. Stderr may be a pipe that nobody reads."""
+
+_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
+
+
+@dataclass(slots=True)
+class _Stop:
+    """The state of this process's stop."""
+
+    deadline_s: float = STOP_DEADLINE_S
+    is_watched: bool = False
+    is_requested: bool = False
+    loop: asyncio.AbstractEventLoop | None = None
+
+
+_stop: Final = _Stop()
+
+
+@contextmanager
+def stop_deadline() -> Iterator[None]:
+    """Run a service: after SIGTERM or Ctrl-C, the process exits within the deadline, with code 1 if it is not done.
+
+    Until the service calls `run_until_stopped`, it has nothing to close, so a signal ends it at once with code 0. After
+    a signal the deadline outlasts the block, because Python waits for threads at its exit.
+    """
+    if _stop.is_watched:
+        yield
+        return
+    reading, writing = os.pipe()
+    os.set_blocking(writing, False)
+    handlers = {number: signal.signal(number, lambda *_: os._exit(0)) for number in _SIGNALS}
+    earlier = signal.set_wakeup_fd(writing, warn_on_full_buffer=False)
+    _stop.is_watched, _stop.is_requested = True, False
+    threading.Thread(target=_watch, args=(reading,), name="stop-deadline", daemon=True).start()
+    try:
+        yield
+    finally:
+        if not _stop.is_requested:
+            for number, handler in handlers.items():
+                signal.signal(number, handler)
+            signal.set_wakeup_fd(earlier)
+            os.close(writing)
+            _stop.is_watched = False
+
+
+def extend_stop_deadline(further_s: float) -> None:
+    """Add the time by which a setting makes an orderly stop longer than its default does."""
+    _stop.deadline_s = STOP_DEADLINE_S + max(further_s, 0.0)
+
+
+def replace_process(variables: Mapping[str, str]) -> NoReturn:
+    """Run this process's command line again, with further variables. If a signal has asked it to stop, exit instead."""
+    sys.stdout.flush()
+    sys.stderr.flush()
+    hold_signals()
+    if _stop.is_requested:
+        os._exit(0)
+    os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], {**os.environ, **variables})
+
+
+def _watch(pipe: int) -> None:
+    with open(pipe, "rb", buffering=0) as numbers:
+        while (number := numbers.read(1)) and number[0] not in _SIGNALS:
+            pass
+    if not number:  # the service has ended by itself
+        return
+    _stop.is_requested = True
+    # This timer needs no interpreter, so it also fires while C code holds the GIL, and late in Python's exit.
+    faulthandler.dump_traceback_later(_stop.deadline_s + REPORT_S + 1, exit=True, file=2)
+    reporting = threading.Thread(target=_report_at_deadline, name="stop-report", daemon=True)
+    try:
+        reporting.start()
+    except RuntimeError:  # the interpreter is exiting, or there is no room for a thread
+        _report_at_deadline()
+    else:
+        reporting.join(_stop.deadline_s + REPORT_S)
+    os._exit(1)
+
+
+def _report_at_deadline() -> None:
+    time.sleep(_stop.deadline_s)
+    import structlog  # noqa: PLC0415 # commands that are no service do not load it
+
+    from tidegate_runtime import pending_work  # noqa: PLC0415 # as above
+
+    structlog.get_logger().error(
+        "stop_timed_out",
+        reason=f"the service has not stopped within {_stop.deadline_s:g} s of the signal, and exits now",
+        hint="see `tidegate manual operate/troubleshooting#a-service-does-not-stop-in-time`",
+        tasks=pending_work.tasks(_stop.loop) if _stop.loop else [],
+        threads=[line for line in pending_work.threads() if not line.startswith("stop-deadline")],
+    )
 
 
 def run_until_stopped(job: Coroutine[Any, Any, T]) -> T | None:
@@ -24,7 +135,7 @@ def run_until_stopped(job: Coroutine[Any, Any, T]) -> T | None:
 
 
 async def _run_until_stopped(job: Coroutine[Any, Any, T]) -> T | None:
-    loop = asyncio.get_running_loop()
+    loop = _stop.loop = asyncio.get_running_loop()
     task = loop.create_task(job)
     stopping = False
 
@@ -32,12 +143,15 @@ async def _run_until_stopped(job: Coroutine[Any, Any, T]) -> T | None:
     def stop(_number: int, _frame: FrameType | None) -> None:
         nonlocal stopping
         if not stopping:
-            stopping = True
+            stopping = _stop.is_requested = True
             signal.signal(signal.SIGINT, signal.SIG_DFL)
-            loop.call_soon_threadsafe(task.cancel)
+            if not loop.is_closed():
+                loop.call_soon_threadsafe(task.cancel)
 
-    for number in (signal.SIGINT, signal.SIGTERM):
+    for number in _SIGNALS:
         signal.signal(number, stop)
+    if _stop.is_watched and _stop.is_requested:  # an import has swallowed the exit of an earlier handler
+        stop(signal.SIGTERM, None)
     try:
         return await task
     except asyncio.CancelledError:

@@ -252,7 +252,8 @@ class Runner:
         async with consumer:
             await self._recall_usage()
             with suppress(TidegateError, TimeoutError):  # before this process replaces the group's report
-                await asyncio.wait_for(self._find_gaps([]), LAG_TIMEOUT_S)
+                async with asyncio.timeout(LAG_TIMEOUT_S):
+                    await self._find_gaps([])
             self._consumer = consumer
             measuring = spawn(self._disk.keep_measuring())
             reporting, watching = spawn(self._keep_reporting(consumer)), spawn(self._watch_streams(consumer))
@@ -412,8 +413,9 @@ class Runner:
         """Keep the disk's forecast over a restart. If that fails, the sink measures again from its next events."""
         if (usage := self._disk.usage()) and not usage.stores:
             with suppress(TidegateError, TimeoutError):
-                reading = last_usage(core=",".join(self._settings.core), login=self._login, group=self._group)
-                if earlier := await asyncio.wait_for(reading, LAG_TIMEOUT_S):
+                async with asyncio.timeout(LAG_TIMEOUT_S):
+                    earlier = await last_usage(core=",".join(self._settings.core), login=self._login, group=self._group)
+                if earlier:
                     self._disk.continue_from(earlier)
 
     async def _keep_reporting(self, consumer: Consumer) -> None:

@@ -20,6 +20,7 @@ from tests.support.peers import require_peer
 from tests.support.ports import free_port
 from tests.support.processes import TidegatePart, wait_until
 from tidegate_core.settings import CoreSettings
+from tidegate_runtime.signals import REPORT_S, STOP_DEADLINE_S
 
 PARTS = ("bridge", "core", "edge")
 ALL = (*PARTS, "sink-mqtt", "sink-parquet", "sink-postgres", "alarms")
@@ -70,6 +71,11 @@ def test_a_unit_starts_its_part_with_the_file_that_init_writes_and_keeps_its_dat
 def test_a_core_node_has_time_to_hand_over_before_it_is_killed() -> None:
     hand_over_s = CoreSettings.model_fields["shutdown_timeout_s"].default
     assert int(unit_setting("tidegate-core", "TimeoutStopSec")) >= 2 * hand_over_s
+
+
+@pytest.mark.parametrize("part", ["core", "bridge", "edge", "alarms", "sink-postgres", "sink-parquet", "sink-mqtt"])
+def test_a_service_reports_a_stop_that_hangs_before_it_is_killed(part: str) -> None:
+    assert int(unit_setting(f"tidegate-{part}", "TimeoutStopSec")) > STOP_DEADLINE_S + REPORT_S + 1
 
 
 def test_the_units_are_hardened_alike() -> None:

@@ -101,7 +101,8 @@ class Servers:
         self._check_unused(token)
         exchange = self._exchange(token)
         with suppress(TimeoutError):
-            await asyncio.wait_for(exchange.has_applications.wait(), COLLECT_S)
+            async with asyncio.timeout(COLLECT_S):
+                await exchange.has_applications.wait()
         applications, exchange.applications = exchange.applications, {}
         exchange.has_applications.clear()
         return {"applications": list(applications.values())}
@@ -143,7 +144,8 @@ class Servers:
 async def _probe(address: Address) -> str:
     """Return why this machine can't connect to the address, or an empty text if it can."""
     try:
-        _, writer = await asyncio.wait_for(asyncio.open_connection(address.host, address.port), _PROBE_S)
+        async with asyncio.timeout(_PROBE_S):
+            _, writer = await asyncio.open_connection(address.host, address.port)
     except (OSError, UnicodeError) as error:
         return getattr(error, "strerror", None) or str(error) or "no answer"
     writer.transport.abort()

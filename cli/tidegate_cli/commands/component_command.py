@@ -38,7 +38,7 @@ from tidegate_runtime.gc_pacing import keep_collecting, keep_collecting_with_few
 from tidegate_runtime.imports import left_out
 from tidegate_runtime.observability.logs import LogSettings, configure_logs
 from tidegate_runtime.readiness import exit_reported, feed_watchdog
-from tidegate_runtime.signals import run_until_stopped
+from tidegate_runtime.signals import run_until_stopped, stop_deadline
 from tidegate_runtime.tasks import spawn, supervised
 from tidegate_runtime.tls.identity import watch_certificates
 from tidegate_wire.errors import ConfigError
@@ -64,6 +64,7 @@ def make(component: Component, called: Sequence[str] = ()) -> Callable[..., None
     return make_function(component, run_component, help_text=_help(component), called=called)
 
 
+@stop_deadline()
 @exit_reported()
 def run_component(call: ComponentCall) -> None:
     """Run the component until a signal stops it."""

@@ -53,6 +53,13 @@ def service(
     root: Root = SYSTEM,
 ) -> None:
     """Run a container's service."""
+    from tidegate_runtime.signals import stop_deadline
+
+    with stop_deadline():
+        _serve(name, ready_file, root)
+
+
+def _serve(name: str, ready_file: Path, root: Path) -> None:
     from tidegate_admin.machine.containers.service import enter, run_on_request
     from tidegate_admin.machine.server.layout import ServerLayout
 

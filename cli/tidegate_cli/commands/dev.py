@@ -26,7 +26,7 @@ from tidegate_cli.commands.failures import EXIT_INTERRUPTED, say, stop_when_read
 from tidegate_cli.commands.framework import command_group
 from tidegate_cli.commands.terminal import table
 from tidegate_cli.commands.tls_options import find_cluster, with_login
-from tidegate_runtime.signals import run_until_stopped
+from tidegate_runtime.signals import run_until_stopped, stop_deadline
 from tidegate_wire.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -225,7 +225,8 @@ def dev(
     _require_components(starts_core=external is None)
     if reset and not yes:
         _confirm_reset(options.data_dir)
-    run_until_stopped(environment.run(options, external))
+    with stop_deadline():
+        run_until_stopped(environment.run(options, external))
 
 
 def kill_leader(

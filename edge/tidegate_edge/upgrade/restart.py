@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import asyncio
 import os
-import sys
 from typing import Final, NoReturn
 
 import structlog
 
+from tidegate_runtime import signals
 from tidegate_wire.uplink.commands import Command
 
 _VARIABLE: Final = "RESTARTED_FOR_COMMAND"
@@ -47,6 +47,4 @@ class Restart:
 
     def replace_process(self) -> NoReturn:
         """Start the edge again. Call this once it has shut down."""
-        sys.stdout.flush()
-        sys.stderr.flush()
-        os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], os.environ | {_VARIABLE: self._command})
+        signals.replace_process({_VARIABLE: self._command})

@@ -4,8 +4,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import signal
 import threading
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -36,9 +34,6 @@ class ContainerStart:
 
     def join(self) -> None:
         """Return when the edge can run. Raises `TidegateError` or `OSError` if this container never will."""
-        # PID 1 ignores a signal that has no handler. Joining survives a power cut, so it needs no clean-up.
-        for number in (signal.SIGTERM, signal.SIGINT):
-            signal.signal(number, lambda *_: os._exit(0))
         if not self._has_unused_token():
             self._check_has_site()
             return
