@@ -680,6 +680,20 @@ groups:
             The edge's status report shows this problem, and `tidegate status` gives the details. First:
             check its devices, its log, and its settings forward and local. If this is meant, set quiet_days or quiet_s_max; see `tidegate manual sites/stopped-readings`.
 
+      - alert: TidegateEdgeTopicsStopped
+        expr: >-
+          max by (edge) (tidegate_bridge_edge_problem{cause="not forwarded"}) == 1
+          unless on (edge) tidegate_bridge_edge_refused == 1
+          unless on () tidegate:cloud_down
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Edge {{ $labels.edge }} no longer forwards topics that devices still publish to"
+          description: >-
+            The edge's status report shows this problem, and `tidegate status` gives the details. First:
+            correct the setting forward, or add the topics to the setting local if they are meant to stay at the site. `tidegate status` lists them.
+
       - alert: TidegateEdgeBatchStuck
         expr: >-
           max by (edge) (tidegate_bridge_edge_problem{cause="stuck batch"}) == 1

@@ -19,6 +19,7 @@ from tidegate_edge.devices.broker_store import BrokerStore
 from tidegate_edge.devices.broker_tables import consumed
 from tidegate_edge.devices.central_access import CentralAccess
 from tidegate_edge.devices.sparkplug_certificates import SparkplugCertificates
+from tidegate_edge.devices.stopped_topics import StoppedTopics
 from tidegate_edge.devices.sys_topics import publish_sys_topics
 from tidegate_edge.devices.table import DeviceTable
 from tidegate_edge.devices.uplink_topics import publish_uplink_topics
@@ -85,8 +86,8 @@ class Agent:
         """The problem with the desired configuration, for status reports."""
         self.overridden_settings: tuple[str, ...] = ()
         """The local settings that the desired configuration overrides."""
-        self.rescues: Callable[[str], bool] = lambda _topic: False
-        """See `BrokerStore.rescues`."""
+        self.on_topic: Callable[[str], None] = lambda _topic: None
+        """See `BrokerStore.on_topic`."""
         self.central_access = CentralAccess()
         """The centrally managed accounts. `start` reads them."""
         self.accounts_state: Callable[[], tuple[str, str]] = lambda: ("", "")
@@ -99,7 +100,9 @@ class Agent:
         self.handlers = dict(handlers or {})
         self._devices = DeviceTable()
         self.silence = SilenceWatch(settings)
-        self._watching_silence: asyncio.Task[None] | None = None
+        self.stopped_topics = StoppedTopics(settings)
+        self._watches: list[asyncio.Task[None]] = []
+        """The tasks of `silence` and `stopped_topics`, which save their files before they end."""
         self._held_duplicates = 0
         self._log: EventLog | None = None
         self._endpoint: MqttEndpoint | None = None
@@ -133,9 +136,10 @@ class Agent:
         downlink = Downlink(settings, self._log, self.handlers)
         await _unless_log_fails(downlink.load)
         store = BrokerStore(settings, self._log, self._devices, self._uplink_bytes_max, downlink)
-        store.on_left_out = self.silence.left_out
+        store.on_left_out = self._note_left_out
         self.silence.has_readings = lambda: store.has_readings
-        store.rescues = self.rescues
+        store.on_topic = self.on_topic
+        await self.stopped_topics.find_in(self._log)
         endpoint, addresses = await self._serve_devices(store, rules, downlink)
         self._chores.append(spawn(downlink.run(endpoint), name="downlink"))
         self._log_chores.append(spawn(_unless_log_fails(store.keep_recording_losses)))
@@ -155,6 +159,7 @@ class Agent:
             accounts=self.accounts_state,
             upgrade=self.upgrade_state,
             readings_trouble=lambda: self.silence.trouble,
+            stopped_topics=self.stopped_topics.report,
             overridden=lambda: self.overridden_settings,
         )
         self.running = running = Running(
@@ -167,9 +172,10 @@ class Agent:
             addresses=addresses,
         )
         self._chores.append(spawn(self._recovery.duplicates.keep_aging(lambda: running.uplink.is_up)))
-        self._watching_silence = spawn(
-            self.silence.run(endpoint.stats, self._log, lambda: running.uplink.condition.clock_offset_ms)
-        )
+        self._watches = [
+            spawn(self.silence.run(endpoint.stats, self._log, lambda: running.uplink.condition.clock_offset_ms)),
+            spawn(self.stopped_topics.keep_saving()),
+        ]
         await self._recovery.duplicates.add(self._held_duplicates)
         return addresses["listen"]
 
@@ -204,11 +210,16 @@ class Agent:
         await self._stop_uplink()
         if self.running is not None:
             await self.running.downlink.close()
-        if self._watching_silence is not None:
+        if self._watches:
             self.silence.stop()
-            await asyncio.wait([self._watching_silence])
+            self.stopped_topics.stop()
+            await asyncio.wait(self._watches)
         if self._log is not None:
             await self._log.close()
+
+    def _note_left_out(self, topic: str) -> None:
+        self.silence.left_out(topic)
+        self.stopped_topics.left_out(topic)
 
     async def _release_resends(self, command: Command) -> bytes:
         assert self._log is not None

@@ -53,9 +53,11 @@ class EdgeStatus:
         accounts: Callable[[], tuple[str, str]] = lambda: ("", ""),
         upgrade: Callable[[], UpgradeReport | None] = lambda: None,
         readings_trouble: Callable[[], str] = lambda: "",
+        stopped_topics: Callable[[], str] = lambda: "",
         overridden: Callable[[], tuple[str, ...]] = tuple,
     ) -> None:
         self._readings_trouble = readings_trouble
+        self._stopped_topics = stopped_topics
         self._overridden = overridden
         self._upgrade = upgrade
         self._accounts = accounts
@@ -112,6 +114,7 @@ class EdgeStatus:
             policy_trouble="; ".join(policy.troubles)[:TROUBLE_LENGTH_MAX],
             policy_note="; ".join(policy.notes)[:TROUBLE_LENGTH_MAX],
             readings_trouble=self._readings_trouble()[:TROUBLE_LENGTH_MAX],
+            stopped_topics=self._stopped_topics(),
             refused_streams=tuple(sorted(refused)),
             accounts=accounts,
             accounts_digest=accounts_digest,

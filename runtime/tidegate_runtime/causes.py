@@ -207,6 +207,15 @@ READINGS_STOPPED: Final = Cause(
     remedy="Check its devices, its log, and its settings forward and local. If this is meant, set quiet_days or "
     "quiet_s_max; see `tidegate manual sites/stopped-readings`.",
 )
+TOPICS_STOPPED: Final = Cause(
+    "not forwarded",
+    _WARNING,
+    ("EdgeTopicsStopped",),
+    test=lambda report: report.stopped_topics,
+    summary="no longer forwards topics that devices still publish to",
+    remedy="Correct the setting forward, or add the topics to the setting local if they are meant to stay at the "
+    "site. `tidegate status` lists them.",
+)
 STUCK_BATCH: Final = Cause(
     "stuck batch",
     _WARNING,

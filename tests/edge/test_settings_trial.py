@@ -57,9 +57,8 @@ def other_address():
 @pytest.mark.parametrize(
     ("settings", "words"),
     [
-        ({"forward": ["sensor/#", "meters/#"]}, "forward does not match sensors/pump,"),
-        ({"forward": ["/Sensors/+/+", "meters/#"]}, "and /Sensors/+/+ matches no topic"),
-        ({"forward": ["hall/+/pump", "meters/#"]}, "and hall/+/pump matches no topic"),
+        ({"forward": ["sensor/#", "tele/#"]}, "forward does not match meters/1, sensors/pump, so the site would"),
+        ({"forward": ["meters/#"], "local": ["meters/1"]}, "forward does not match sensors/pump, so the site would"),
         ({"local": ["#"]}, "local matches every topic"),
         ({"local": ["+/+"]}, "local matches every topic"),
         (
@@ -80,12 +79,61 @@ async def test_harm_to_readings_from_before_a_restart_is_seen_in_advance_unless_
         assert (await source.outcome(send(source, settings, may_stop_readings=True))).ok
 
 
-async def test_a_topic_that_first_appears_in_the_trial_ends_it_and_loses_nothing(source, edge):
+async def test_a_change_that_stops_all_topics_that_first_appear_in_the_trial_is_rolled_back(source, edge):
     async with edge():
-        command = await begin_trial(source, {"forward": ["sensor/#"]}, hold_s=3_000, trial_s=3_600)
+        command = await begin_trial(source, {"forward": ["sensor/#"]}, hold_s=2)
         await publish(source, "sensors/pump")
-        assert "forward does not match sensors/pump" in (await source.outcome(command)).reason
-        assert source.agent.running.log.stats.events == 3
+        reason = (await source.outcome(command)).reason
+        assert "forward does not match sensors/pump" in reason
+        assert reason.endswith("messages not forwarded during the trial: about 3")
+        assert not source.agent.stopped_topics.report()
+
+
+@pytest.mark.parametrize("unused", ["plant/+/alarm", "plant/+/debugs", "pcl/#"])
+async def test_the_spelling_of_a_filter_that_matches_nothing_is_not_judged(source, edge, unused):
+    async with edge():
+        await publish(source, "plant/press/temperature", "plant/press/debug")
+        outcome = await source.outcome(send(source, {"forward": ["plant/+/temperature", unused]}))
+        assert outcome.ok, outcome.reason
+        assert Document.decode(outcome.answer).notes[0] == "it no longer forwards plant/press/debug"
+
+
+@pytest.mark.slow
+async def test_the_topics_that_the_answer_lists_are_reported_once_devices_publish_to_them(source, edge):
+    async with edge():
+        command = await begin_trial(source, {"forward": ["meters/#"], "metered": True}, hold_s=2)
+        await publish(source, "debug/1", "meters/1")
+        assert Document.decode((await source.outcome(command)).answer).notes == ("it no longer forwards debug/1",)
+        await publish(source, "debug/new")
+        assert source.agent.stopped_topics.report() == "debug/1"
+
+
+async def test_a_stopped_topic_is_reported_even_if_none_of_its_events_is_left_in_the_log(source, edge):
+    async with edge(backlog_events_max=4, when_full="drop_oldest"):
+        await publish(source, "debug/1", *["meters/1"] * 4)
+        assert (await source.outcome(send(source, {"forward": ["meters/#"], "metered": True}))).ok
+        assert not source.agent.stopped_topics.report()
+        await publish(source, "debug/1")
+        assert source.agent.stopped_topics.report() == "debug/1"
+
+
+async def test_an_edit_at_the_site_is_reported_through_restarts_until_local_or_forward_names_the_topics(source, edge):
+    def report():
+        return source.agent.stopped_topics.report()
+
+    async with edge():
+        await publish(source, "meters/1", "debug/1", "plc/rpm", "gone/1", "tele/plug/LWT")
+    async with edge(forward=["meters/#", "pcl/#"]):
+        assert not report()
+        await publish(source, "meters/1", "debug/1", "plc/rpm", "never/forwarded", "tele/plug/LWT")
+        assert report() == "debug/1, plc/rpm"
+    async with edge(forward=["meters/#", "pcl/#", "other/#"]):
+        assert report() == "debug/1, plc/rpm"
+    async with edge(forward=["meters/#", "pcl/#"], local=["debug/#"]):
+        await publish(source, "debug/1")
+        assert report() == "plc/rpm"
+    async with edge(forward=["meters/#", "plc/#"], local=["debug/#"]):
+        assert not report()
 
 
 async def test_deliberate_filters_pass_and_the_answer_says_what_they_do(source, edge):

@@ -113,6 +113,11 @@ def _readings_stopped(cause: Cause, own: StatusReport) -> EdgeProblem:
     return EdgeProblem(cause, f"it stores no readings: {own.readings_trouble}.", cause.remedy)
 
 
+def _topics_stopped(cause: Cause, own: StatusReport) -> EdgeProblem:
+    hint = "Correct the setting forward. If the topics are meant to stay at the site, add them to the setting local."
+    return EdgeProblem(cause, f"it {cause.summary}: {own.stopped_topics}.", hint)
+
+
 def _stuck_batch(cause: Cause, own: StatusReport) -> EdgeProblem:
     batch = own.stuck_batches[0]
     others = f", like {len(own.stuck_batches) - 1} of other streams" if own.stuck_batches[1:] else ""
@@ -168,6 +173,7 @@ _WORDINGS: Final[Mapping[Cause, Callable[[Cause, StatusReport], EdgeProblem]]] =
     causes.CARD_WEAR: _card_wear,
     causes.WRITE_BUDGET: _write_budget,
     causes.READINGS_STOPPED: _readings_stopped,
+    causes.TOPICS_STOPPED: _topics_stopped,
     causes.STUCK_BATCH: _stuck_batch,
     causes.POSSIBLE_DUPLICATES: _possible_duplicates,
     causes.EVICTED_SESSIONS: _evicted_sessions,

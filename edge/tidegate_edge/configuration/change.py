@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from typing import Final
 
 from tidegate_edge.devices.forwarding import ForwardingChange, some_topics
+from tidegate_edge.devices.stopped_topics import StoppedTopics
 from tidegate_edge.event_log.state import LogStats
 from tidegate_edge.settings import EdgeSettings
 from tidegate_edge.trial.recent_topics import recent_topics
@@ -37,7 +38,7 @@ class SettingsChange:
         self.is_tested = False
         """Whether devices have published during the trial."""
         self._topics = ForwardingChange(before, after)
-        self._is_guarding = not document.may_stop_readings
+        self._is_guarding, self._has_passed = not document.may_stop_readings, False
         self._lost_before = self._kept_local = self._over_rate = 0
 
     async def prepare(self, vitals: Vitals, seen: Iterable[str], earlier: Expected | None) -> str:
@@ -49,7 +50,6 @@ class SettingsChange:
         for topic in {*recent, *seen}:
             self._topics.take(topic)
             await asyncio.sleep(0)
-        self._topics.accept_narrowing()
         health, stats = vitals.health(), vitals.running.log.stats
         self._lost_before, self.expected = stats.lost_events, Expected(faults=health.faults)
         if not self._is_guarding:
@@ -58,15 +58,22 @@ class SettingsChange:
         harm = self._topics.harm() or _drops_backlog(self._before, self._after, stats)
         return harm and f"{harm}; {IF_MEANT}"
 
-    def rescues(self, topic: str) -> bool:
-        """Whether the new agent stores this topic although `forward` does not match it. The trial then fails."""
-        return self._is_guarding and self._topics.take(topic)
+    def follow(self, stopped: StoppedTopics) -> Callable[[str], None]:
+        """Give the new agent the topics that the change stops. Return the function that takes the agent's topics."""
+
+        def take(topic: str) -> None:
+            if not self._has_passed and self._topics.take(topic):
+                stopped.add(topic)
+
+        for topic in self._topics.stopped:
+            stopped.add(topic)
+        return take
 
     async def run(self, vitals: Vitals, look_interval_s: float) -> str:
         """Return why the settings have failed their trial, or an empty string when they have passed."""
         terms = Terms(self.expected, self.document.hold_s, self.document.trial_s)
         ends_s = time.monotonic() + terms.trial_s
-        while not (self._is_guarding and self._topics.unmatched):
+        while True:
             vitals.trial.note(time.monotonic(), health := vitals.health())
             if (obstacle := vitals.trial.obstacle(terms)) is None:
                 break
@@ -75,10 +82,10 @@ class SettingsChange:
             await asyncio.sleep(look_interval_s)
         stats = vitals.running.endpoint.stats
         if self._is_guarding and (harm := self._topics.harm()):
-            self._kept_local = 0 if self._topics.unmatched or self._topics.forwards_some else stats.messages_received
+            self._kept_local = 0 if self._topics.forwards_some else stats.messages_received
             return f"{harm}; {IF_MEANT}"
         self.is_tested = vitals.running.store.has_readings if self._is_guarding else stats.messages_received > 0
-        self._is_guarding, self._over_rate = False, vitals.running.store.screening.withheld.over_rate.total()
+        self._has_passed, self._over_rate = True, vitals.running.store.screening.withheld.over_rate.total()
         return ""
 
     def losses(self, stats: LogStats) -> str:
@@ -91,8 +98,8 @@ class SettingsChange:
 
     def notes(self) -> list[str]:
         """Describe what settings that have passed do to the site's readings."""
-        stopped = self._topics.unmatched | self._topics.made_local
-        notes = [f"it no longer forwards {some_topics(stopped)}"] if stopped else []
+        stopped = self._topics.stopped
+        notes = [f"it no longer forwards {some_topics(stopped, is_partial=stopped.is_full)}"] if stopped else []
         if self._over_rate:
             notes.append(f"readings that a rate limit has dropped during the trial: {self._over_rate:,}")
         if rerouted := self._topics.rerouted:

@@ -212,7 +212,7 @@ class DesiredConfiguration:
             log.info("settings.wanted", version=kept.version, names=sorted(kept.settings), file=str(self.path))
             self._log_overrides()
         if self.on_trial is not None:
-            agent.rescues = self.on_trial.rescues
+            agent.on_topic = self.on_trial.follow(agent.stopped_topics)
         agent.handlers[DEVICES_HANDLER] = partial(self._tell_of_devices, agent)
         self._report(agent)
 

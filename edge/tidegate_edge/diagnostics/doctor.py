@@ -40,6 +40,7 @@ class EdgeState:
     readiness: Readiness
     readings: Sequence[Reading]
     overridden_settings: Sequence[str] = ()
+    stopped_topics: str = ""
 
 
 RunChecks = Callable[[EdgeState], Sequence[Mapping[str, Any]]]
@@ -70,6 +71,7 @@ class RemoteDoctor:
                     settings_version=agent.settings_version,
                     settings_trouble=agent.settings_trouble,
                     overridden_settings=agent.overridden_settings,
+                    stopped_topics=agent.stopped_topics.report(),
                     policy=PolicyReport() if agent.running is None else agent.running.store.policy_report(),
                     accounts=accounts.stored,
                     readiness=await metrics.readiness(),

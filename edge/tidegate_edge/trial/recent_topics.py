@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -22,8 +23,10 @@ _STEP_BYTES: Final = 512 * 1024
 """The uplink reads on the same thread, so it waits for one step."""
 
 
-async def recent_topics(log: EventLog, edge: str) -> dict[str, tuple[int, int]]:
-    """Return each topic, with the receive times of its first and its last event."""
+async def recent_topics(
+    log: EventLog, edge: str, is_wanted: Callable[[str], bool] = lambda _topic: True
+) -> dict[str, tuple[int, int]]:
+    """Return each wanted topic, with the receive times of its first and its last event."""
     topics, times_ms = Topics(), dict[str, tuple[int, int]]()
     streams = [one for one in log.stats.streams.values() if one.name != LOSS_STREAM and one.next_sequence > 1]
     with suppress(EventLogFailed):  # the agent handles it
@@ -31,7 +34,8 @@ async def recent_topics(log: EventLog, edge: str) -> dict[str, tuple[int, int]]:
             oldest = max(stream.first_delivered, stream.next_sequence - EVENTS_MAX // len(streams))
             for last in range(stream.next_sequence - 1, oldest - 1, -_STEP_EVENTS):
                 for topic, time_ms in await log.query(partial(_read, edge, stream, last)):
-                    topics.note(topic)
+                    if is_wanted(topic):
+                        topics.note(topic)
                     if topic in topics:
                         first_ms, last_ms = times_ms.get(topic, (time_ms, time_ms))
                         times_ms[topic] = min(first_ms, time_ms), max(last_ms, time_ms)

@@ -36,7 +36,7 @@ DEVICES_MAX: Final = 200
 _LEFT_OUT_IF_EMPTY: Final = (
     *("policy_trouble", "policy_note", "readings_trouble", "refused_streams", "overridden_settings", "tries_readings"),
     *("budget_delay_ms", "disk_trouble", "volatile_storage", "evicted_messages", "evicted_sessions"),
-    *("checks", "check_trouble", "resends", "brief", "clock_step_ms"),
+    *("checks", "check_trouble", "resends", "brief", "clock_step_ms", "stopped_topics"),
 )
 
 
@@ -170,6 +170,8 @@ class StatusReport:
     """Which settings for rare events, such as an alarm's topic, have not matched yet. It is only information."""
     readings_trouble: str = ""
     """Why the edge stores none of its usual readings."""
+    stopped_topics: str = ""
+    """Lists the topics that devices still publish to, that `forward` no longer matches, and that `local` omits."""
     refused_streams: tuple[str, ...] = ()
     """The streams whose events the edge does not acknowledge, because the stream, the log or the disk is full."""
     accounts: str = ""
@@ -288,6 +290,7 @@ class StatusReport:
             policy_trouble=get(fields, "policy_trouble", str, ""),
             policy_note=get(fields, "policy_note", str, ""),
             readings_trouble=get(fields, "readings_trouble", str, ""),
+            stopped_topics=get(fields, "stopped_topics", str, ""),
             refused_streams=tuple(map(str, _list(fields, "refused_streams"))),
             accounts=get(fields, "accounts", str, ""),
             accounts_digest=get(fields, "accounts_digest", str, ""),

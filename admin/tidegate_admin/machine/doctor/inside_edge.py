@@ -13,12 +13,12 @@ from tidegate_admin.machine.doctor.tls import judge_exposure
 from tidegate_admin.units import size
 from tidegate_edge.diagnostics.doctor import EdgeState
 from tidegate_edge.former_defaults import describe_site_commits, read_kept_defaults
-from tidegate_runtime.causes import POLICY_UNFIT, SETTINGS_REJECTED, VOLATILE_STORAGE
+from tidegate_runtime.causes import POLICY_UNFIT, SETTINGS_REJECTED, TOPICS_STOPPED, VOLATILE_STORAGE
 from tidegate_runtime.observability.endpoint import render
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.uplink.desired_config import overrides_in_words
 
-_CHECKED: Final = (POLICY_UNFIT, SETTINGS_REJECTED, VOLATILE_STORAGE)
+_CHECKED: Final = (POLICY_UNFIT, SETTINGS_REJECTED, TOPICS_STOPPED, VOLATILE_STORAGE)
 
 
 def run_checks(state: EdgeState) -> list[dict[str, Any]]:
@@ -29,6 +29,9 @@ def run_checks(state: EdgeState) -> list[dict[str, Any]]:
         *(warning("stream policy", text, POLICY_UNFIT.remedy) for text in state.policy.troubles),
     ]
     findings += [ok("stream policy", text) for text in state.policy.notes]
+    if state.stopped_topics:
+        found = f"the edge {TOPICS_STOPPED.summary}: {state.stopped_topics}"
+        findings.append(warning(TOPICS_STOPPED.kind, found, TOPICS_STOPPED.remedy))
     for check in checks(replace(plan, listens={}, mqtt={}), asks_running=False):
         try:
             findings += check.run()
