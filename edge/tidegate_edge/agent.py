@@ -86,7 +86,7 @@ class Agent:
         """The problem with the desired configuration, for status reports."""
         self.overridden_settings: tuple[str, ...] = ()
         """The local settings that the desired configuration overrides."""
-        self.on_topic: Callable[[str], None] = lambda _topic: None
+        self.on_topic: Callable[[str], bool] = lambda _topic: False
         """See `BrokerStore.on_topic`."""
         self.central_access = CentralAccess()
         """The centrally managed accounts. `start` reads them."""

@@ -79,13 +79,13 @@ async def test_harm_to_readings_from_before_a_restart_is_seen_in_advance_unless_
         assert (await source.outcome(send(source, settings, may_stop_readings=True))).ok
 
 
-async def test_a_change_that_stops_all_topics_that_first_appear_in_the_trial_is_rolled_back(source, edge):
+async def test_a_change_that_stops_all_topics_of_its_trial_is_rolled_back_and_loses_nothing(source, edge):
     async with edge():
-        command = await begin_trial(source, {"forward": ["sensor/#"]}, hold_s=2)
+        command = await begin_trial(source, {"forward": ["sensor/#"], "metered": True}, hold_s=2)
         await publish(source, "sensors/pump")
         reason = (await source.outcome(command)).reason
         assert "forward does not match sensors/pump" in reason
-        assert reason.endswith("messages not forwarded during the trial: about 3")
+        assert (source.agent.running.log.stats.events, "not forwarded during" in reason) == (3, False)
         assert not source.agent.stopped_topics.report()
 
 
@@ -104,8 +104,9 @@ async def test_the_topics_that_the_answer_lists_are_reported_once_devices_publis
         command = await begin_trial(source, {"forward": ["meters/#"], "metered": True}, hold_s=2)
         await publish(source, "debug/1", "meters/1")
         assert Document.decode((await source.outcome(command)).answer).notes == ("it no longer forwards debug/1",)
-        await publish(source, "debug/new")
-        assert source.agent.stopped_topics.report() == "debug/1"
+        stored = source.agent.running.log.stats.events
+        await publish(source, "debug/new", "debug/1")
+        assert (source.agent.stopped_topics.report(), source.agent.running.log.stats.events) == ("debug/1", stored)
 
 
 async def test_a_stopped_topic_is_reported_even_if_none_of_its_events_is_left_in_the_log(source, edge):

@@ -37,6 +37,8 @@ class SettingsChange:
         self.expected = Expected()
         self.is_tested = False
         """Whether devices have published during the trial."""
+        self.rescued: set[str] = set()
+        """The topics that the trial's agent stores although `forward` does not match them."""
         self._topics = ForwardingChange(before, after)
         self._is_guarding, self._has_passed = not document.may_stop_readings, False
         self._lost_before = self._kept_local = self._over_rate = 0
@@ -58,12 +60,19 @@ class SettingsChange:
         harm = self._topics.harm() or _drops_backlog(self._before, self._after, stats)
         return harm and f"{harm}; {IF_MEANT}"
 
-    def follow(self, stopped: StoppedTopics) -> Callable[[str], None]:
-        """Give the new agent the topics that the change stops. Return the function that takes the agent's topics."""
+    def follow(self, stopped: StoppedTopics) -> Callable[[str], bool]:
+        """Give the new agent the topics that the change stops, and return its `on_topic`.
 
-        def take(topic: str) -> None:
+        Until `forward` has matched a reading, the change is heading for a rollback. So the agent still stores the
+        topics that appear meanwhile, and the rollback loses nothing.
+        """
+
+        def take(topic: str) -> bool:
             if not self._has_passed and self._topics.take(topic):
                 stopped.add(topic)
+                if self._is_guarding and self._topics.is_mismatch(topic):
+                    self.rescued.add(topic)
+            return topic in self.rescued
 
         for topic in self._topics.stopped:
             stopped.add(topic)
@@ -78,11 +87,13 @@ class SettingsChange:
             if (obstacle := vitals.trial.obstacle(terms)) is None:
                 break
             if obstacle.is_final or time.monotonic() >= ends_s:
+                if self.rescued and not self._topics.forwards_some:
+                    break  # the wrong filter is the plainer reason
                 return self._in_words(obstacle, health)
             await asyncio.sleep(look_interval_s)
         stats = vitals.running.endpoint.stats
         if self._is_guarding and (harm := self._topics.harm()):
-            self._kept_local = 0 if self._topics.forwards_some else stats.messages_received
+            self._kept_local = 0 if self.rescued or self._topics.forwards_some else stats.messages_received
             return f"{harm}; {IF_MEANT}"
         self.is_tested = vitals.running.store.has_readings if self._is_guarding else stats.messages_received > 0
         self._has_passed, self._over_rate = True, vitals.running.store.screening.withheld.over_rate.total()

@@ -253,6 +253,8 @@ class DesiredConfiguration:
             except RefusedError as error:
                 await self._go_back(str(error))
                 return
+            if self._passed and self._passed.rescued:  # only a new agent stops storing those topics
+                return
         retry_at_s = time.monotonic() + (next(self._retry_delays_s, math.inf) if self._fallbacks else math.inf)
         while True:
             self._report(agent)

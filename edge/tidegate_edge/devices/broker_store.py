@@ -103,8 +103,8 @@ class BrokerStore:
         """The topics on which devices have published."""
         self.has_readings = False
         """Whether one of those is forwarded, and says more than that a device is online."""
-        self.on_topic: Callable[[str], None] = lambda _topic: None
-        """Called with each new topic, before its first message is taken."""
+        self.on_topic: Callable[[str], bool] = lambda _topic: False
+        """Called with each new topic. It returns whether to store the topic's messages whatever the settings say."""
         self._router.on_own_time = self._check_time
         self.screening = Screening({})
         """`load` replaces it."""
@@ -410,8 +410,7 @@ class BrokerStore:
 
     def _judge_topic(self, topic: str) -> bool:
         self.topics.note(topic)
-        self.on_topic(topic)
-        is_event = self._forwarding.is_event(topic)
+        is_event = self.on_topic(topic) or self._forwarding.is_event(topic)
         self.has_readings |= is_event and is_reading(topic)
         return is_event
 

@@ -88,10 +88,14 @@ class ForwardingChange:
             return True
         return False
 
+    def is_mismatch(self, topic: str) -> bool:
+        """Whether `forward` no longer matches this topic, and has matched no other reading so far."""
+        return not self.forwards_some and topic in self.stopped and self._after.is_unmatched(topic)
+
     def harm(self) -> str:
         """Describe how the change stops the readings on the topics so far, or return an empty string."""
         if self.stopped and not self.forwards_some:
-            if unmatched := [topic for topic in self.stopped if self._after.is_unmatched(topic)]:
+            if unmatched := list(filter(self.is_mismatch, self.stopped)):
                 return f"forward does not match {some_topics(unmatched)}, so the site would forward no readings"
             return f"local matches every topic that the site has forwarded so far: {some_topics(self.stopped)}"
         for stream, unused in sorted(self._new_filters - self._after.router.matched):
