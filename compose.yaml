@@ -1,5 +1,13 @@
 # Runs the whole pipeline on one machine: edge -> broker -> bridge -> core. See docs/install/software.md.
 # No service requires a login, so ports are published on 127.0.0.1 only.
+
+# Compose finds containers and volumes by this name alone. Its default, the folder's name, can be that of a real gateway.
+name: >-
+  trial-${TIDEGATE_TRIAL:?this trial needs a name, so that your commands reach no other deployment.
+  Add a line such as TIDEGATE_TRIAL=first to .env, with a name that no other trial on this machine has.
+  To keep the data of a trial from Tidegate 0.5.0 or earlier, also set COMPOSE_PROJECT_NAME there to this folder's name,
+  unless that is tidegate and this machine has a gateway from deploy/compose. See docs/install/software.md}
+
 x-part: &part
   read_only: true
   tmpfs: [/tmp]

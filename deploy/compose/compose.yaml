@@ -1,6 +1,11 @@
 # A secured gateway with PostgreSQL, alarms and a nightly backup. Your choices go into the file .env beside this one.
 # See docs/install/containers.md.
-name: tidegate
+
+# Compose finds containers and volumes by this name alone. Any default would be the same in two copies of this folder.
+name: >-
+  ${COMPOSE_PROJECT_NAME:?this gateway needs a name, so that your commands reach no other one.
+  If you started it with Tidegate 0.5.0, add the line COMPOSE_PROJECT_NAME=tidegate to .env, and it keeps its data.
+  For a new gateway, write .env as docs/install/containers.md shows}
 
 x-confined: &confined
   read_only: true
@@ -61,7 +66,9 @@ services:
   core:
     <<: *service
     command: [service, core]
-    ports: ["${TIDEGATE_READER_PORT:-9097}:9097", "${TIDEGATE_OPERATOR_PORT:-9092}:9093"]
+    ports:  # an empty address means all addresses, whereas 0.0.0.0 would leave out IPv6
+      - "${TIDEGATE_KAFKA_ADDRESS:-}:${TIDEGATE_READER_PORT:-9097}:9097"
+      - "${TIDEGATE_KAFKA_ADDRESS:-}:${TIDEGATE_OPERATOR_PORT:-9092}:9093"
 
   bridge:
     <<: *service

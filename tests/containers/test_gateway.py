@@ -3,6 +3,7 @@
 import json
 import re
 import shutil
+import socket
 import threading
 from collections import Counter
 from contextlib import ExitStack, contextmanager
@@ -104,7 +105,18 @@ class User:
         return Counter(map(int, self.sql(query).split()))
 
     def sql(self, query):
-        return self.engine.docker("exec", "tidegate-postgres-1", "psql", "sensors", "-tAc", query)
+        return self.engine.docker("exec", f"{self.project}-postgres-1", "psql", "sensors", "-tAc", query)
+
+    @property
+    def project(self):
+        return re.search("COMPOSE_PROJECT_NAME=(.*)", (self.folder / ".env").read_text())[1]
+
+    def open_ports(self, address):
+        def is_open(port):
+            with self.engine.inside(), socket.socket() as client:
+                return client.connect_ex((address, int(port))) == 0
+
+        return set(filter(is_open, OUTER_PORTS.values()))
 
     def check_alarm(self, topic):
         assert self.publish(topic, -3)
@@ -136,7 +148,8 @@ def start(user):
     wait_until(lambda: "plant-1 | freezers/1 | -18.5" in user.type(query), DEADLINE_S, "the reading is in SQL")
 
 
-def check_confinement_and_outer_ports(user):
+def check_confinement(user):
+    assert (user.open_ports(ADDRESS), user.open_ports("127.0.0.1")) == ({"443"}, {*OUTER_PORTS.values()})
     for name in user.engine.docker("ps", "--format={{.Names}}").split():
         found = user.engine.inspect(name)
         assert (found["Config"]["User"], found["HostConfig"]["ReadonlyRootfs"]) == ("1883:1883", True)
@@ -144,6 +157,8 @@ def check_confinement_and_outer_ports(user):
     user.admin(key)
     assert "No such file" in user.type(f"docker compose exec bridge {key}", check=False)
 
+
+def check_outer_ports(user):
     said = user.type(*commands("Run commands"), "docker compose logs admin")
     assert "1 of 1 online" in said
     assert not re.search("sudo|systemctl|journalctl", said)
@@ -162,7 +177,7 @@ def check_failed_setup(user):
 
 
 def let_a_night_pass(user):
-    volume = user.engine.docker("volume", "inspect", "--format={{.Mountpoint}}", "tidegate_gateway")
+    volume = user.engine.docker("volume", "inspect", "--format={{.Mountpoint}}", f"{user.project}_gateway")
     last = LastBackup.read(etc := Path(volume, "etc/tidegate"))
     replace(last, daily_time_ms=last.daily_time_ms - 24 * 3_600_000).write(etc)
 
@@ -178,16 +193,32 @@ def check_doctor_and_drill(user):
     assert ("ready for 1 site" in said, "has continued in the restored database" in said) == (True, True), said
 
 
+def check_lost_database(user):
+    """The other containers keep running, so the sink meets the empty server before `admin` does."""
+    user.type("docker compose rm --stop --force postgres", f"docker volume rm {user.project}_postgres")
+    user.type("docker compose up --wait --no-recreate")
+
+    def is_restored():
+        log = user.type("sleep 1; docker compose logs admin")
+        return "is ready; sites connect" in log.partition("the database sensors is as it was")[2]
+
+    wait_until(is_restored, DEADLINE_S, "the database is restored")
+    assert user.sql("TABLE notes") == "only the dump has this"
+    user.check_readings()
+
+
 def test_a_gateway_keeps_every_reading_through_its_whole_life(user, record_property):
     start(user)
     with user.publishing():
         user.check_alarm("freezers/2")
-        check_confinement_and_outer_ports(user)
+        check_confinement(user)
         check_failed_setup(user)
 
         user.type("docker compose kill", "docker compose down", "docker kill edge", "docker rm edge")
+        user.type(commands("Open the Kafka ports")[0])
         user.type(commands("Start the gateway")[-1], *commands("Keep the backups on another disk"))
         user.check_readings()
+        check_outer_ports(user)
         assert "setup failed" not in user.admin("tidegate status")
 
         user.engine.newer_image("tidegate-server", "9.0.0")
@@ -199,6 +230,7 @@ def test_a_gateway_keeps_every_reading_through_its_whole_life(user, record_prope
         check_doctor_and_drill(user)
         dumped = "includes the PostgreSQL database sensors"
         wait_until(lambda: dumped in user.type("sleep 1; docker compose logs admin"), DEADLINE_S, "the nightly backup")
+        check_lost_database(user)
 
         assert "The old CA is retired" in user.type(*commands("Replace the CA"))
         user.check_readings()  # the backup lacks some of these, and is from before the new CA

@@ -56,9 +56,11 @@ def address_of(engine, service):
 
 
 def test_grafana_gets_lasting_passwords_a_role_that_only_reads_and_the_metrics_of_all_services(engine):
+    variables = {"COMPOSE_PROJECT_NAME": "tidegate", "TIDEGATE_HOST": NAMES[0]}
+
     def compose(*words, **options):
         command = ("docker", "compose", f"--file={ROOT}/deploy/compose/compose.yaml", "--profile=grafana")
-        return engine.run(*command, *words, env={"TIDEGATE_HOST": NAMES[0]}, **options)
+        return engine.run(*command, *words, env=variables, **options)
 
     def start_grafana():
         return compose("run", "--rm", "--no-deps", "-T", "--interactive=false", "grafana", check=False)

@@ -70,7 +70,7 @@ def test_commands_find_contexts_that_are_mounted_in_etc(engine, tmp_path):
 def add_playground_images(engine):
     """Use the names that Compose would give the images. The broker's image has this machine's mosquitto."""
     for name in ("edge", "core", "bridge", "sink-parquet"):
-        engine.docker("tag", f"tidegate-{SERVICES[name]['build']['target']}", f"playground-{name}")
+        engine.docker("tag", f"tidegate-{SERVICES[name]['build']['target']}", f"trial-test-{name}")
     program = require_peer("mosquitto")
     script = f"""
         install -D {program} usr/bin/mosquitto
@@ -87,13 +87,13 @@ def test_what_an_edge_took_alone_reaches_the_core_from_its_next_container(engine
 
     def compose(*words):
         files = (f"--file={ROOT}/compose.yaml", f"--file={tmp_path}/sooner.yaml")
-        return engine.docker("compose", "--project-name=playground", *files, *words)
+        return engine.docker("compose", *files, *words, env={"TIDEGATE_TRIAL": "test"})
 
     def up(*names):
         compose("up", "--wait", f"--wait-timeout={DEADLINE_S}", *names)
 
     def state(name):
-        return engine.inspect(f"playground-{name}-1")["State"]
+        return engine.inspect(f"trial-test-{name}-1")["State"]
 
     def process_status(name):
         text = engine.run("cat", f"/proc/{state(name)['Pid']}/status").stdout
@@ -105,8 +105,8 @@ def test_what_an_edge_took_alone_reaches_the_core_from_its_next_container(engine
         publish.multiple([("boiler", one, 1) for one in readings], "127.0.0.1", client_id="boiler")
     engine.shell(f"kill -STOP {state('edge')['Pid']}")
     wait_until(lambda: process_status("edge")["State"][0] == "T", DEADLINE_S, "the edge hangs")
-    assert not engine.is_healthy("playground-edge-1")
-    engine.docker("rm", "--force", "--time=0", "playground-edge-1")
+    assert not engine.is_healthy("trial-test-edge-1")
+    engine.docker("rm", "--force", "--time=0", "trial-test-edge-1")
 
     up()
     kcat = [require_peer("kcat"), "-b", "127.0.0.1:9092"]
@@ -115,7 +115,7 @@ def test_what_an_edge_took_alone_reaches_the_core_from_its_next_container(engine
     assert engine.run(*kcat, "-C", "-t", "events", "-c", len(readings)).stdout.split() == readings
 
     up("sink-parquet")
-    archive = Path(engine.docker("volume", "inspect", "--format={{.Mountpoint}}", "playground_archive"))
+    archive = Path(engine.docker("volume", "inspect", "--format={{.Mountpoint}}", "trial-test_archive"))
 
     def archived():
         return sum(pyarrow.parquet.read_metadata(path).num_rows for path in archive.rglob("*.parquet"))
@@ -131,7 +131,7 @@ def test_what_an_edge_took_alone_reaches_the_core_from_its_next_container(engine
     compose("exec", "edge", "python", "-c", "import ssl; assert ssl.create_default_context().get_ca_certs()")
     compose("exec", "edge", "python", "-c", "import cryptography.x509, wsproto")
     for name in ("sink-parquet", "edge", "bridge", "core"):
-        assert engine.is_healthy(f"playground-{name}-1")
+        assert engine.is_healthy(f"trial-test-{name}-1")
         assert set(process_status(name)["Uid"]) == {"1883"}
         compose("stop", name)
         assert (state(name)["Running"], state(name)["ExitCode"]) == (False, 0)

@@ -45,6 +45,7 @@ def run(*command, **options):
 )
 def test_each_profile_starts_its_services_and_no_others(profile, expected, monkeypatch):
     monkeypatch.delenv("COMPOSE_PROFILES", raising=False)
+    monkeypatch.setenv("TIDEGATE_TRIAL", "test")
     chosen = ["--profile", profile] if profile else []
     config = run(require_peer("docker-compose"), "--file", COMPOSE_FILE, *chosen, "config", "--format=json")
     assert json.loads(config)["services"].keys() == expected

@@ -17,6 +17,7 @@ from typing import Final
 
 from tidegate_admin.machine.backup.last import LastBackup
 from tidegate_admin.machine.backup.schedule import Schedule
+from tidegate_admin.machine.containers.database import DatabaseWatch
 from tidegate_admin.machine.containers.failure import SetupFailure
 from tidegate_admin.machine.server.layout import ServerLayout
 from tidegate_runtime.readiness import announce_ready
@@ -42,8 +43,9 @@ def run_jobs(layout: ServerLayout, ready_file: Path) -> int:
     """Run until the process is stopped. Return an exit code if the options of a new gateway are wrong.
 
     After any other failure the container stays up, so that the backups go on and the operator can run commands in it.
+    If PostgreSQL loses its volume, the engine does not restart this container, so the setup is run again from here.
     """
-    is_set_up, next_backup_s = False, 0.0
+    is_set_up, next_backup_s, database = False, 0.0, DatabaseWatch(layout)
     while True:
         if not is_set_up:
             exit_code = _run(layout, ["server", "setup"], None)
@@ -53,7 +55,10 @@ def run_jobs(layout: ServerLayout, ready_file: Path) -> int:
                 announce_ready(ready_file, metrics=None)
             elif not (failure := SetupFailure(layout.root)).file.exists():  # it had no chance to give a reason
                 failure.write(f"`tidegate server setup` has exited with code {exit_code}")
-        time.sleep(_CHANGES_EVERY_S if is_set_up else _SETUP_RETRY_S)
+        if database.finds_loss_within(_CHANGES_EVERY_S if is_set_up else _SETUP_RETRY_S):
+            is_set_up = False
+            ready_file.unlink(missing_ok=True)
+            continue
         last, backup = LastBackup.read(layout.etc), Schedule(layout.root).arguments()
         if backup and time.monotonic() >= next_backup_s and is_backup_due(last.daily_time_ms, time.time()):
             _run(layout, backup, _BACKUP_TIMEOUT_S)

@@ -24,7 +24,7 @@ from tidegate_admin.machine.backup.later import hosts_of
 from tidegate_admin.machine.backup.making import back_up_server
 from tidegate_admin.machine.backup.restoring import Restored, restore_server
 from tidegate_admin.machine.backup.schedule import KEEP, Schedule
-from tidegate_admin.machine.containers.database import has_lost_tables, wait_for_postgres
+from tidegate_admin.machine.containers.database import POSTGRES_SINK, has_lost_tables, wait_for_postgres
 from tidegate_admin.machine.containers.declared import Applied
 from tidegate_admin.machine.containers.grafana import provide_grafana
 from tidegate_admin.machine.containers.requests import Containers
@@ -40,7 +40,6 @@ from tidegate_admin.notices import Notice
 from tidegate_wire.errors import ConfigError, IntegrityError, RefusedError, TidegateError
 
 _SERVER: Final = ("core", "bridge")
-_POSTGRES: Final = "sink-postgres"
 _OWN: Final = "--"
 """Among a step's values, this prefix tells the setup's own from the service's settings."""
 
@@ -82,7 +81,7 @@ class Setup:
                 alarms.destinations(self.layout.installation("alarms"), self.declared.notify)
             self._provide_server()
             named = {*self.declared.settings, *self.layout.installed(), "alarms"}.difference(_SERVER)
-            readers = sorted(named | {_POSTGRES} if self.declared.creates_database else named, reverse=True)
+            readers = sorted(named | {POSTGRES_SINK} if self.declared.creates_database else named, reverse=True)
             steps: dict[str, Callable[[], None]] = {name: partial(self._provide_reader, name) for name in readers}
             if self.declared.grafana_volume is not None:
                 steps["Grafana"] = partial(provide_grafana, self.layout, self.declared.grafana_volume)
@@ -189,7 +188,7 @@ class Setup:
         changes, is_installed = self._applied.changes(name, values), self.layout.has_service(name)
         if self._applied.has(name) and not is_installed and changes.keys() <= _own().keys():
             return  # the operator has uninstalled it
-        has_database = declared.creates_database and name == _POSTGRES
+        has_database = declared.creates_database and name == POSTGRES_SINK
         if _settings_in(changes) and not (name in declared.settings or name == "alarms" or has_database):
             service.uninstall()  # it is no longer declared, so it has no container either
             service.config.replace(service.config.with_suffix(".removed"))
@@ -212,9 +211,9 @@ class Setup:
     def _needs_new_database(self, is_installed: bool) -> bool:
         """A lost database is restored instead, if a backup has it."""
         wait_for_postgres()
-        if not is_installed or not has_lost_tables(self.layout, _POSTGRES):
+        if not is_installed or not has_lost_tables(self.layout, POSTGRES_SINK):
             return not is_installed
-        if (backup := self._newest_backup()) and any(_POSTGRES in one.record.sinks for one in dumps_for(backup)):
+        if (backup := self._newest_backup()) and any(POSTGRES_SINK in one.record.sinks for one in dumps_for(backup)):
             self.on_notices(restore_databases(self.layout, backup, replace=False, on_progress=self.on_progress))
             return False
         text = "PostgreSQL has no readings, and neither has a backup; the sink copies what the streams still have"
