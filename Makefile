@@ -13,7 +13,7 @@ PYTEST := $(BIN)/pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder $(O
 # The tests start thousands of processes; without cached bytecode each one compiles all that it imports.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo demo-kafka dev test test-rest test-due test-jobs test-packages test-containers images test-previous test-long test-all test-pythons test-planted test-loaded release-check site-programs faults simulate soak check demo-lowest lint bench docs picture packages test-machines clean
+.PHONY: demo demo-kafka dev test test-rest test-due test-jobs test-packages test-containers test-docker images test-previous test-long test-all test-pythons test-planted test-loaded release-check site-programs faults simulate soak check demo-lowest lint bench docs picture packages test-machines clean
 
 $(VENV)/installed: pyproject.toml
 	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Tidegate needs Python >= 3.11; set PYTHON=/path/to/python3.11")'
@@ -77,6 +77,10 @@ test-packages: $(VENV)/installed
 # All containers together get the CPU share of one process, so no other tests run beside them.
 test-containers: $(VENV)/installed
 	$(PYTEST) -m "not long" tests/containers
+
+# The same tests on Docker's own engine, which `.ci/setup release` unpacks. The chart's pods need Podman.
+test-docker: $(VENV)/installed
+	TIDEGATE_TEST_ENGINE=docker $(PYTEST) -m "not (long or arm64)" tests/containers --ignore tests/containers/test_chart.py
 
 # The previous release's SDK tests and the examples of its manual, on this code. RELEASE chooses another one.
 test-previous: $(VENV)/installed

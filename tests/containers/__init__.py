@@ -1,1 +1,1 @@
-"""Runs the container images and the Compose files under Podman."""
+"""Runs the container images and the Compose files under Podman or Docker."""

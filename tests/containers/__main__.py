@@ -7,7 +7,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.containers.engine import Engine
+from tests.containers.choice import chosen_engine
 from tests.containers.images import VARIABLE, build_once
 
 if __name__ == "__main__":
@@ -15,5 +15,5 @@ if __name__ == "__main__":
     with tempfile.TemporaryDirectory(prefix="tidegate-images-") as temporary:
         images = Path(os.environ.get(VARIABLE) or temporary).absolute()
         build_once(images)
-        with Engine(images) as engine:
+        with chosen_engine(images) as engine:
             sys.exit(subprocess.call(engine.command(*sys.argv[1:] or ["bash"]), env=engine.environment))

@@ -3,7 +3,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.containers.engine import Engine
+from tests.containers.choice import chosen_engine
 from tests.containers.images import VARIABLE, build_once
 from tests.support.peers import require_peer
 
@@ -21,5 +21,5 @@ def images(run_folder):
 
 @pytest.fixture
 def engine(images):
-    with Engine(images) as started:
+    with chosen_engine(images) as started:
         yield started

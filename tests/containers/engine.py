@@ -29,7 +29,7 @@ NAMES = ("gw.example.com", "gw2.example.com")
 DEADLINE_S = 180
 
 _PACKAGES = "/opt/tidegate/lib/python3.11/site-packages"
-_CGROUPS = Path("/sys/fs/cgroup")
+CGROUPS = Path("/sys/fs/cgroup")
 
 # Podman's default limits are above those of many machines, and crun refuses a mix of cgroups v1 and v2.
 _CONTAINERS_CONF = """
@@ -65,7 +65,7 @@ ip address add {ADDRESS}/32 dev lo
 exec catatonit -- "$@"
 """
 _DOCKER = """#!/bin/sh
-[ "$1" = compose ] || exec podman "$@"
+[ "$1" = compose ] || exec {client} "$@"
 shift
 exec {compose} "$@"
 """
@@ -73,6 +73,9 @@ exec {compose} "$@"
 
 class Engine:
     """Has the images tidegate-edge, tidegate-sink, tidegate-server and tidegate-postgres."""
+
+    READ_ONLY = ("--read-only", "--read-only-tmpfs=false")
+    """The options of `docker run` with which a container can write only to its mounts."""
 
     def __init__(self, images):
         """`images` is a folder that `build_once` has filled."""
@@ -82,15 +85,14 @@ class Engine:
         for program in ("podman", "runc", "catatonit", "iptables", "ip"):
             require_peer(program)
         with ExitStack() as stack:
-            stack.enter_context(_cgroups_removed())
             self._folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="tidegate-engine-")))
             self._configure()
             namespaces = ["unshare", "--net", "--mount-proc", "--pid", "--kill-child"]
-            command = [*namespaces, "sh", "-ec", _START, "-", sys.executable, Path(__file__).with_name("daemon.py")]
+            command = [*namespaces, "sh", "-ec", _START, "-", *self._prepare_daemon(stack)]
             pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
             daemon = subprocess.Popen(command, cwd=self._folder, env=self.environment, start_new_session=True, **pipes)
             stack.enter_context(daemon)
-            assert daemon.stdout.readline() == b"ready\n", "Podman's service did not start"
+            assert daemon.stdout.readline() == b"ready\n", "the engine did not start"
             self._pid = psutil.Process(daemon.pid).children()[0].pid
             for target in TARGETS:
                 self._derive(f"built-{target}", f"tidegate-{target}", has_source=target != "postgres")
@@ -175,23 +177,31 @@ class Engine:
         else:
             self.change_image(built, tag, "true")
 
+    def _prepare_daemon(self, stack):
+        """Return a command that prints `ready` when the engine answers, and stops it when its input closes."""
+        stack.enter_context(_cgroups_removed())
+        self._provide_command("podman")
+        self.environment["DOCKER_HOST"] = "unix:///run/podman.sock"
+        return [sys.executable, Path(__file__).with_name("daemon.py")]
+
+    def _provide_command(self, client):
+        compose = shutil.which("docker-compose", path=ROOT / "build/compose/bin") or require_peer("docker-compose")
+        (command := self._folder / "bin/docker").parent.mkdir()
+        command.write_text(_DOCKER.format(client=client, compose=shlex.quote(compose)))
+        command.chmod(0o755)
+
     def _configure(self):
         folder = self._folder
-        compose = shutil.which("docker-compose", path=ROOT / "build/compose/bin") or require_peer("docker-compose")
         (folder / "containers.conf").write_text(_CONTAINERS_CONF.format(folder=folder))
         (folder / "storage.conf").write_text(_STORAGE_CONF.format(folder=folder, images=self._images))
         (folder / "hosts").write_text(f"127.0.0.1 localhost\n{ADDRESS} {' '.join(NAMES)}\n")
         (folder / "resolv.conf").write_text(f"nameserver {ADDRESS}\n")
         (folder / "config.json").write_text("{}")
-        (folder / "bin").mkdir()
-        (folder / "bin/docker").write_text(_DOCKER.format(compose=shlex.quote(compose)))
-        (folder / "bin/docker").chmod(0o755)
         foreign = ("DOCKER_", "COMPOSE_", "CONTAINER_")
         self.environment = {name: text for name, text in os.environ.items() if not name.startswith(foreign)} | {
             "PATH": f"{folder}/bin:{Path(sys.executable).parent}:{os.environ['PATH']}:/usr/sbin",
             "CONTAINERS_CONF": f"{folder}/containers.conf",
             "CONTAINERS_STORAGE_CONF": f"{folder}/storage.conf",
-            "DOCKER_HOST": "unix:///run/podman.sock",
             "DOCKER_CONFIG": str(folder),
             "DISABLE_HC_SYSTEMD": "true",
             "BUILDAH_FORMAT": "docker",
@@ -208,6 +218,6 @@ def _cgroups_removed():
         finally:
             with suppress(OSError):
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                for parent in (*_CGROUPS.glob("libpod_parent"), *_CGROUPS.glob("*/libpod_parent")):
+                for parent in (*CGROUPS.glob("libpod_parent"), *CGROUPS.glob("*/libpod_parent")):
                     for group in (*parent.glob("conmon"), parent):
                         group.rmdir()

@@ -14,7 +14,6 @@ from tests.support.peers import require_peer
 from tests.support.processes import wait_until
 
 SERVICES = yaml.safe_load((ROOT / "compose.yaml").read_text())["services"]
-RESTRICTED = ("--read-only", "--read-only-tmpfs=false", "--tmpfs=/tmp", "--cap-drop=ALL")
 
 
 @pytest.mark.arm64
@@ -46,7 +45,8 @@ subprocess.run("cd /tmp && ls / >listing && tar -cf archive listing && cat listi
 assert locale.setlocale(locale.LC_ALL, "") == "C.UTF-8"
 zoneinfo.ZoneInfo("Europe/Berlin")
 """
-    done = engine.run("docker", "run", *RESTRICTED, "--entrypoint=python", "tidegate-server", "-vc", program)
+    restricted = (*engine.READ_ONLY, "--tmpfs=/tmp", "--cap-drop=ALL")
+    done = engine.run("docker", "run", *restricted, "--entrypoint=python", "tidegate-server", "-vc", program)
     assert re.findall(r"bytecode is stale.*", done.stderr) == []
 
 
@@ -106,7 +106,7 @@ def test_what_an_edge_took_alone_reaches_the_core_from_its_next_container(engine
     engine.shell(f"kill -STOP {state('edge')['Pid']}")
     wait_until(lambda: process_status("edge")["State"][0] == "T", DEADLINE_S, "the edge hangs")
     assert not engine.is_healthy("trial-test-edge-1")
-    engine.docker("rm", "--force", "--time=0", "trial-test-edge-1")
+    engine.shell("docker kill trial-test-edge-1; docker rm --force trial-test-edge-1")
 
     up()
     kcat = [require_peer("kcat"), "-b", "127.0.0.1:9092"]

@@ -3,12 +3,15 @@
 from tests.containers.engine import DEADLINE_S, NAMES
 from tests.support.processes import wait_until
 
-RUN = ("run", "--read-only", "--read-only-tmpfs=false", "--cap-drop=ALL", "--volume=data:/var/lib/postgresql")
 SOCKET = "--volume=socket:/var/run/postgresql"
 
 
+def run(engine):
+    return ("run", *engine.READ_ONLY, "--cap-drop=ALL", "--volume=data:/var/lib/postgresql")
+
+
 def start(engine):
-    engine.docker(*RUN, SOCKET, "--detach", "--name=postgres", "--publish=5432:5432", "tidegate-postgres")
+    engine.docker(*run(engine), SOCKET, "--detach", "--name=postgres", "--publish=5432:5432", "tidegate-postgres")
     engine.wait_until_healthy("postgres")
 
 
@@ -20,11 +23,13 @@ def psql(engine, query, login="user=postgres"):
 
 
 def on_volume(engine, script):
-    return engine.docker(*RUN, "--entrypoint=sh", "tidegate-postgres", "-ec", f"cd /var/lib/postgresql; {script}")
+    return engine.docker(
+        *run(engine), "--entrypoint=sh", "tidegate-postgres", "-ec", f"cd /var/lib/postgresql; {script}"
+    )
 
 
 def refusal(engine):
-    done = engine.run("docker", *RUN, "tidegate-postgres", check=False)
+    done = engine.run("docker", *run(engine), "tidegate-postgres", check=False)
     assert done.returncode == 2
     return done.stderr
 

@@ -20,6 +20,7 @@ STEPS = (
     "test-rest",
     "test-packages",
     "test-containers",
+    "test-docker",
     "test-pythons",
     "demo-lowest",
     "test-previous",

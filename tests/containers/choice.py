@@ -1,0 +1,10 @@
+"""Chooses the engine on which the tests run."""
+
+import os
+
+from tests.containers.docker_engine import DockerEngine
+from tests.containers.engine import Engine
+
+
+def chosen_engine(images):
+    return {"podman": Engine, "docker": DockerEngine}[os.environ.get("TIDEGATE_TEST_ENGINE") or "podman"](images)
