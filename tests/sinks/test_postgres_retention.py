@@ -60,11 +60,11 @@ def as_if_a_day_had_passed(dsn):
 
 
 @pytest.mark.parametrize("is_partitioned", [False, True])
-async def test_a_shorter_retention_waits_a_day_through_restarts_while_the_earlier_one_applies(dsn, is_partitioned):
+async def test_a_shorter_retention_waits_a_day_through_restarts(dsn, is_partitioned):
     await store(dsn, history(), values_retention_days=365, partition_tables=is_partitioned)
     for _ in range(2):
         notices = await run_sink(dsn, **ALL_TEN)
-        assert counts(dsn) == [7, 6, 7]
+        assert counts(dsn) == [7, 7, 7]
     assert notices.keys() == {("retention_waits", kind) for kind in ("events", "values", "hourly")}
     assert "deletes 5 of the stored hourly summaries. That begins in 2" in notices["retention_waits", "hourly"]
     as_if_a_day_had_passed(dsn)
@@ -80,6 +80,20 @@ async def test_a_corrected_typo_deletes_nothing_and_waits_anew_if_it_is_repeated
     assert counts(dsn) == [7, 7, 7]
 
 
+async def test_a_slow_clock_does_not_pass_a_retention_off_as_harmless(dsn):
+    await store(dsn, history([-300, -350, -400]))
+    (detail,) = (await run_sink(dsn, events_retention_days=9)).values()
+    assert "deletes 2 of" in detail
+
+
+async def test_a_confirmation_does_not_cover_the_same_number_a_second_time(dsn):
+    await store(dsn, history())
+    await keep_up(dsn, values_retention_days=150)
+    await run_sink(dsn)
+    query(dsn, "UPDATE readings_values SET event_time = 'epoch', receive_time = 'epoch'")
+    assert (bool(await run_sink(dsn, values_retention_days=150)), counts(dsn)) == (True, [7, 4, 7])
+
+
 async def test_sinks_with_different_retentions_do_not_restart_each_others_wait(dsn):
     await store(dsn, history())
     await run_sink(dsn, values_retention_days=36, service_name="short")
@@ -88,7 +102,7 @@ async def test_sinks_with_different_retentions_do_not_restart_each_others_wait(d
     assert (await run_sink(dsn, values_retention_days=36, service_name="short"), counts(dsn)) == ({}, [7, 3, 7])
 
 
-@pytest.mark.parametrize(("days", "waits", "left"), [(29, False, 2), (20, True, 3)])
+@pytest.mark.parametrize(("days", "waits", "left"), [(29, False, 2), (28, True, 3)])
 async def test_after_an_upgrade_only_a_retention_that_was_not_in_force_waits(dsn, days, waits, left):
     await store(dsn, history([30, 5, 0]))
     query(dsn, "TRUNCATE readings_repairs")  # as an earlier version leaves it
@@ -159,6 +173,12 @@ class TestCommands:
         assert "deletes 4 of" in in_process(*command.split()).stderr
         assert self.left_after_a_round(dsn) == 3
         assert "deletes" not in install().stderr
+
+    def test_the_remedy_for_one_retention_does_not_confirm_another(self, dsn, install):
+        install("--set=values_retention_days=36")
+        assert "stored values" not in install("--set=events_retention_days=7", "--yes").stderr
+        asyncio.run(keep_up(dsn, confirms=False, values_retention_days=36, events_retention_days=7))
+        assert counts(dsn) == [2, 7, 7]
 
     @pytest.mark.parametrize("agrees", [False, True])
     @pytest.mark.usefixtures("install")

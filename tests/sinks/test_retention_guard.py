@@ -22,7 +22,7 @@ def test_a_retention_that_is_no_shorter_applies_at_once_and_ends_the_wait(days):
     assert guard.reviewed(WAITING, days, at(0.5), None) == Standing(days=days)
 
 
-def test_a_shorter_retention_waits_a_day_and_the_earlier_one_stays_in_force():
+def test_a_shorter_retention_waits_a_day():
     assert guard.reviewed(WAITING, 36, at(0.999), None) == WAITING
     assert WAITING.days == 365
     assert guard.reviewed(WAITING, 36, at(1), None) == Standing(days=36)
@@ -48,6 +48,18 @@ def test_only_a_recent_confirmation_skips_the_wait(answer, days):
 @pytest.mark.parametrize("clock", [Clock(at(900).now_s, START_S), Clock(START_S, at(900).now_s), Clock(2e9, None)])
 def test_one_fast_clock_does_not_end_the_wait(clock):
     assert guard.reviewed(WAITING, 36, clock, None) == WAITING
+
+
+def test_a_wait_that_began_under_a_fast_clock_begins_anew():
+    assert guard.reviewed(WAITING, 36, at(-400), None) is None
+    assert guard.reviewed(WAITING, 36, Clock(at(-400).now_s, None, START_S), None) == WAITING
+
+
+@pytest.mark.parametrize("is_start", [False, True])
+def test_only_a_sink_that_starts_with_another_setting_overrules_a_confirmation(is_start):
+    answer = Answer(36, True, START_S)
+    standing = guard.spending(Standing(days=365), answer, 365, is_start=is_start)
+    assert (guard.reviewed(standing, 36, at(0), answer) is None) == is_start
 
 
 @pytest.mark.parametrize("seed", range(20))

@@ -160,7 +160,7 @@ def _of_retention(notice: SinkNotice, service: ServiceName) -> tuple[str, str] |
     if notice.kind == sink_report.RETENTION_WAITS:
         return "waits before it applies a shorter retention", (
             "If that is a mistake, correct the setting. "
-            f"To delete the rows now, run `{service.install_command} --yes`. "
+            f"To apply every waiting retention now, run `{service.install_command} --yes`. "
             "If you start the sink by hand, run `tidegate sink postgres retention` with its options instead."
         )
     return None

@@ -134,7 +134,7 @@ def install_postgres(
     from tidegate_admin.machine import sink
     from tidegate_cli.commands.sink_retention import RetentionQuestion
 
-    question, given = RetentionQuestion(installation, yes=yes), parse_settings(values)
+    question = RetentionQuestion(installation, given := parse_settings(values), yes=yes)
     show_notices(sink.install_sink(installation, given, create_database=create_database, check=question.ask))
     question.pass_on()
     start_service(installation)

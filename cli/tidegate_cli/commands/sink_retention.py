@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 
 from pydantic import BaseModel
@@ -36,8 +36,10 @@ def confirm_retention(settings: PostgresSettings, *, yes: bool) -> None:
 class RetentionQuestion:
     """The question during one installation. `ask` comes before the settings are saved, and `pass_on` after that."""
 
-    def __init__(self, sink: Installation, *, yes: bool) -> None:
+    def __init__(self, sink: Installation, given: Collection[str], *, yes: bool) -> None:
+        """If the settings in `given` include a retention, the answer holds for no other one that may be waiting."""
         self._sink = sink
+        self._asked = [kind for kind in guard.KINDS if f"{kind}_retention_days" in given] or list(guard.KINDS)
         self._yes = yes
         self._settings: PostgresSettings | None = None
         self._kinds: list[str] = []
@@ -55,6 +57,7 @@ class RetentionQuestion:
             if self._yes or any(guard.is_shorter(days, earlier_days.get(kind)) for kind, days in wanted_days.items()):
                 self._warn(error)
             return
+        counts = {kind: count for kind, count in counts.items() if kind in self._asked}
         self._settings, self._kinds = settings, [kind for kind, count in counts.items() if self._yes or count != "0"]
         self._is_confirmed = self._yes or sys.stdin.isatty()
         _ask(settings, counts, yes=self._yes or not self._is_confirmed or not self._kinds)

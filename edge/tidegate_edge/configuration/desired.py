@@ -247,14 +247,8 @@ class DesiredConfiguration:
         if self.unusable:
             log.error("settings.unusable", reason=self.unusable, hint="send a new document with tidegate config apply")
         self._publish(running, self.stored.device_versions)
-        if self.on_trial is not None:
-            try:
-                await self._try(self.on_trial, agent, vitals)
-            except RefusedError as error:
-                await self._go_back(str(error))
-                return
-            if self._passed and self._passed.rescued:  # only a new agent stops storing those topics
-                return
+        if self.on_trial is not None and await self._try(self.on_trial, agent, vitals):
+            return
         retry_at_s = time.monotonic() + (next(self._retry_delays_s, math.inf) if self._fallbacks else math.inf)
         while True:
             self._report(agent)
@@ -358,12 +352,18 @@ class DesiredConfiguration:
         self.on_trial = change
         log.info("settings.on_trial", version=document.version, attempt=attempts + 1, names=sorted(document.settings))
 
-    async def _try(self, change: SettingsChange, agent: Agent, vitals: Vitals) -> None:
+    async def _try(self, change: SettingsChange, agent: Agent, vitals: Vitals) -> bool:
+        """Keep the settings, or go back. Return whether the agent must be replaced."""
         if change.document.may_stop_readings:
             agent.silence.accept_silence()
-        if failure := await change.run(vitals, LOOK_INTERVAL_S):
-            raise RefusedError(failure)
-        await self._keep(change.document, vitals.running)
+        try:
+            if failure := await change.run(vitals, LOOK_INTERVAL_S):
+                raise RefusedError(failure)
+            await self._keep(change.document, vitals.running)
+        except RefusedError as error:
+            await self._go_back(str(error))
+            return True
+        return bool(change.rescued)  # only a new agent stops storing those topics
 
     async def _keep(self, document: Document, running: Running) -> None:
         await self._store(self.stored.keeping(document))

@@ -35,7 +35,7 @@ async def shorter_retentions(settings: PostgresSettings, earlier_days: Mapping[s
             is_new = all(guard.is_shorter(days, one) for one in in_force_days)
             is_changed = kind in earlier_days and guard.is_shorter(days, earlier_days[kind]) and len(standings) > 1
             if days and (is_waiting or is_new or is_changed):
-                counts[kind] = await count_expired(connection, schema, kind, clock.now_s - days * DAY_S)
+                counts[kind] = await count_expired(connection, schema, kind, clock.latest_s - days * DAY_S)
     return counts
 
 

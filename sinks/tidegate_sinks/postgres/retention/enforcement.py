@@ -16,7 +16,7 @@ from tidegate.sink_report import SinkNotice
 from tidegate_sinks.postgres.database import Connection, reason_of, transaction
 from tidegate_sinks.postgres.partitions.catalog import DAY_S
 from tidegate_sinks.postgres.retention import guard
-from tidegate_sinks.postgres.retention.expired import count_expired, oldest_expired_s, read_clock
+from tidegate_sinks.postgres.retention.expired import count_expired, oldest_expired_s, oldest_overdue_s, read_clock
 from tidegate_sinks.postgres.retention.expiry import Expiry
 from tidegate_sinks.postgres.retention.guard import Answer, Clock, Standing
 from tidegate_sinks.postgres.retention.records import read_records, store_standing
@@ -74,7 +74,9 @@ class Retention:
         for kind in guard.KINDS:
             earlier = records.standings.get((kind, self._sink)) if schema.version > 2 else self._standings.get(kind)
             async with transaction(connection):
-                standing = await self._reviewed(connection, schema, kind, earlier, records.answers.get(kind))
+                standing = await self._reviewed(connection, schema, kind, earlier, answer := records.answers.get(kind))
+                is_start = kind not in self._standings
+                standing = guard.spending(standing, answer, self._wanted_days[kind], is_start=is_start)
                 if standing != earlier:
                     await store_standing(connection, schema, kind, self._sink, standing)
             self._standings[kind] = standing
@@ -87,11 +89,13 @@ class Retention:
             return decided
         assert days is not None
         # Rows are counted from now, because they all go as soon as a new event arrives. An earlier version has left no
-        # record of its retention, but it has also left no overdue rows. So an upgrade alone starts no wait.
-        cutoff_s = clock.now_s - days * DAY_S
-        is_upgrade = earlier is None and not guard.is_about(answer, days, clock)
-        grace_s = guard.grace_days(days) * DAY_S if is_upgrade else 0
-        if await oldest_expired_s(connection, schema, kind, cutoff_s - grace_s) is None:
+        # record of its retention. But if it ran in the last day, it has left no overdue rows, so no wait begins.
+        cutoff_s = clock.latest_s - days * DAY_S
+        if earlier is None and not guard.valid_answer(standing, days, clock, answer):
+            oldest_s = await oldest_overdue_s(connection, schema, kind, days, clock.latest_s - DAY_S)
+        else:
+            oldest_s = await oldest_expired_s(connection, schema, kind, cutoff_s)
+        if oldest_s is None:
             return guard.in_force(standing, days)
         rows = await count_expired(connection, schema, kind, cutoff_s)
         hint = "correct the setting within a day, or confirm it with `tidegate sink postgres retention`"
@@ -102,7 +106,7 @@ class Retention:
         """Run one round. Dropping partitions comes first, because it gives room back at once."""
         if not await attempt(partial(self.review, schema=schema), "review_retention"):
             return
-        days = {kind: limit for kind, limit in self.days().items() if limit}
+        days = {kind: one.days for kind, one in self._standings.items() if one.days and one.waiting_days is None}
         now_s = self._clock.agreed_s
         deletions: dict[str, Step] = {}
         self._failures.clear()
@@ -121,10 +125,7 @@ class Retention:
             await attempt(partial(self._end, schema=schema, kind=kind), f"check_{kind}")
 
     async def _oldest_overdue_s(self, connection: Connection, schema: Schema, kind: str) -> float | None:
-        days = self._standings[kind].days or 0
-        return await oldest_expired_s(
-            connection, schema, kind, self._clock.agreed_s - (days + guard.grace_days(days)) * DAY_S
-        )
+        return await oldest_overdue_s(connection, schema, kind, self._standings[kind].days or 0, self._clock.agreed_s)
 
     async def _begin(self, connection: Connection, schema: Schema, kind: str) -> None:
         async with transaction(connection, is_long=True):
@@ -167,7 +168,8 @@ def _failure(error: psycopg.Error) -> str:
         return (
             f"{text} Have the owner run the SQL from `tidegate sink postgres schema --writer ROLE --events-retention`."
         )
-    return text
+    is_locked = isinstance(error, errors.LockNotAvailable | errors.DeadlockDetected)
+    return f"{text} Look for a long transaction in pg_stat_activity." if is_locked else text
 
 
 async def _obstacle(connection: Connection, schema: Schema, kind: str) -> str:

@@ -7,7 +7,9 @@ from typing import Final
 from psycopg import errors
 
 from tidegate_sinks.postgres.database import Connection, fetch
-from tidegate_sinks.postgres.retention.guard import Clock
+from tidegate_sinks.postgres.partitions.catalog import DAY_S, read_table
+from tidegate_sinks.postgres.partitions.layout import kept_whole_from
+from tidegate_sinks.postgres.retention.guard import OVERDUE_S, Clock
 from tidegate_sinks.postgres.retention.rows import CUTOFF, EVENT_IS_DUE, FAR_FUTURE, HOUR_IS_DUE
 from tidegate_sinks.postgres.tables.schema import Schema
 
@@ -18,14 +20,17 @@ COUNT_TIMEOUT_MS: Final = 10_000
 # just before now have it if a site's clock is ahead. A time in the far future is left out, because one site with a
 # wrong clock would otherwise agree with any clock of the server.
 _READ_CLOCK: Final = """
-    SELECT date_part('epoch', now()), date_part('epoch', max(received)) FROM (
+    SELECT date_part('epoch', now()), date_part('epoch', max(received)), (
+        SELECT date_part('epoch', percentile_disc(0.5) WITHIN GROUP (ORDER BY receive_time))
+        FROM (SELECT receive_time FROM {last} LIMIT 1000) AS sample
+    ) FROM (
         SELECT coalesce(receive_time, event_time) FROM {last} UNION ALL (
             SELECT coalesce(receive_time, event_time) FROM {events} WHERE event_time <= now()
             ORDER BY event_time DESC LIMIT 100
         )
     ) AS newest (received) WHERE received < now() + interval '1 day'
 """
-_RANGES: Final = (f"TIME < {CUTOFF}", FAR_FUTURE)
+_RANGES: Final = (f"TIME < {CUTOFF}", f"TIME >= {CUTOFF} AND {FAR_FUTURE}")
 _TABLES: Final = {
     "events": ("{events}", "event_time", EVENT_IS_DUE),
     "values": ("{values}", "event_time", EVENT_IS_DUE),
@@ -34,7 +39,7 @@ _TABLES: Final = {
 
 
 async def read_clock(connection: Connection, schema: Schema) -> Clock:
-    """Return the database's time, and the newest receive time in the tables."""
+    """Return the database's time, and the receive times in the tables."""
     return Clock(*(await fetch(connection, schema.statement(_READ_CLOCK)))[0])
 
 
@@ -46,6 +51,15 @@ async def oldest_expired_s(connection: Connection, schema: Schema, kind: str, cu
         if oldest_s is not None:
             return float(oldest_s)
     return None
+
+
+async def oldest_overdue_s(
+    connection: Connection, schema: Schema, kind: str, days: float, now_s: float
+) -> float | None:
+    """Return the time of the oldest row that a working retention would have deleted by `now_s`, or None."""
+    partitions = () if kind == "hourly" else (await read_table(connection, schema, kind)).partitions
+    cutoff_day = kept_whole_from(partitions, (now_s - OVERDUE_S) / DAY_S - days, days)
+    return await oldest_expired_s(connection, schema, kind, cutoff_day * DAY_S)
 
 
 async def count_expired(connection: Connection, schema: Schema, kind: str, cutoff_s: float) -> str:

@@ -2,8 +2,8 @@
 
 A mistyped retention deletes history that nothing brings back. A setting can come from a command, a file or a
 container's environment, so the guard is in the sink, which all of them reach. The sink records the retention that it
-applies. If its setting is shorter than that and would delete rows, it keeps applying the recorded one for a day, unless
-an operator has confirmed the new one.
+applies. If its setting is shorter than that and would delete rows, it deletes none of those rows for a day, unless an
+operator has confirmed the new one.
 
 No deletion rests on one clock. Ages count from `Clock.agreed_s`, and so does the end of the wait.
 """
@@ -25,6 +25,8 @@ Days: TypeAlias = dict[str, float | None]
 """A retention for each kind. None keeps all rows."""
 
 WAIT_S: Final = DAY_S
+OVERDUE_S: Final = DAY_S / 2
+"""A row is overdue this long after it, or the partition that it waits for, has expired."""
 CATCH_UP_S: Final = 3600
 """A retention that makes progress may have overdue rows for this long, as after it was shortened."""
 
@@ -35,6 +37,13 @@ class Clock(NamedTuple):
     now_s: float
     newest_received_s: float | None
     """None if the tables have no event."""
+    typical_received_s: float | None = None
+    """The median receive time of the sensors' last values."""
+
+    @property
+    def latest_s(self) -> float:
+        """The time that a slow clock of the database jumps to when it is corrected. A wait begins then."""
+        return max(self.now_s, self.typical_received_s or 0)
 
     @property
     def agreed_s(self) -> float:
@@ -57,10 +66,12 @@ class Standing:
     days: float | None = None
     """The retention in force. None keeps all rows."""
     waiting_days: float | None = None
-    """A shorter retention, which comes into force at `due_s`."""
+    """A shorter retention, which comes into force at `due_s`. No row is deleted meanwhile."""
     due_s: float = 0
     expired_rows: str = ""
     """How many rows that one would have deleted when the wait began, such as `1,587` or `about 2,000,000`."""
+    spent_answer_s: float | None = None
+    """The time of an answer that this sink has used, or that it has been started in spite of."""
     overdue_since_s: float | None = None
     """Since when every round has left overdue rows."""
     problem: str = ""
@@ -77,20 +88,31 @@ def is_shorter(days: float | None, than_days: float | None) -> bool:
     return (days or math.inf) < (than_days or math.inf)
 
 
-def grace_days(days: float) -> float:
-    """Return how long an expired row may wait for the rest of its partition. After that it is overdue."""
-    return max(1, days / 8) + 0.5
+def valid_answer(standing: Standing, days: float | None, clock: Clock, answer: Answer | None) -> Answer | None:
+    """Return the answer if it concerns this retention. It holds once and for a day, so it confirms no later mistake."""
+    if answer is None or answer.days != days or answer.time_s == standing.spent_answer_s:
+        return None
+    return answer if abs(clock.now_s - answer.time_s) < WAIT_S else None
 
 
-def is_about(answer: Answer | None, days: float | None, clock: Clock) -> bool:
-    """Whether an answer concerns this retention. It lapses after a day, so that it can't confirm a later mistake."""
-    return answer is not None and answer.days == days and abs(clock.now_s - answer.time_s) < WAIT_S
+def spending(standing: Standing, answer: Answer | None, days: float | None, *, is_start: bool) -> Standing:
+    """Note an answer that has done its job, or that a later setting has overruled.
+
+    A command stores its answer before it restarts the sink. So only a sink that starts overrules it.
+    """
+    if answer is not None and (standing.days == answer.days == days or (is_start and answer.days != days)):
+        return replace(standing, spent_answer_s=answer.time_s)
+    return standing
 
 
 def reviewed(standing: Standing, days: float | None, clock: Clock, answer: Answer | None) -> Standing | None:
-    """Return the state under the setting `days`, or None if that depends on whether the setting deletes any row."""
-    is_waiting = standing.waiting_days == days
-    is_confirmed = answer is not None and answer.is_confirmed and is_about(answer, days, clock)
+    """Return the state under the setting `days`, or None if that depends on whether the setting deletes any row.
+
+    A wait that would last more than two days has begun under a fast clock, and so it begins anew.
+    """
+    is_waiting = standing.waiting_days == days and standing.due_s < clock.latest_s + 2 * WAIT_S
+    answer = valid_answer(standing, days, clock, answer)
+    is_confirmed = answer is not None and answer.is_confirmed
     if not is_shorter(days, standing.days) or is_confirmed or (is_waiting and standing.due_s <= clock.agreed_s):
         return in_force(standing, days)
     return standing if is_waiting else None
@@ -98,14 +120,15 @@ def reviewed(standing: Standing, days: float | None, clock: Clock, answer: Answe
 
 def in_force(standing: Standing, days: float | None) -> Standing:
     """Return the state in which a retention applies, and no other one waits."""
-    return (
-        replace(standing, waiting_days=None, due_s=0, expired_rows="") if days == standing.days else Standing(days=days)
-    )
+    if days == standing.days and standing.waiting_days is None:
+        return standing
+    return Standing(days=days, spent_answer_s=standing.spent_answer_s)
 
 
 def waiting(standing: Standing, days: float, clock: Clock, expired_rows: str) -> Standing:
     """Return the state in which the wait for a shorter retention begins."""
-    return replace(standing, waiting_days=days, due_s=clock.now_s + WAIT_S, expired_rows=expired_rows)
+    earlier = Standing(days=standing.days, spent_answer_s=standing.spent_answer_s)
+    return replace(earlier, waiting_days=days, due_s=clock.latest_s + WAIT_S, expired_rows=expired_rows)
 
 
 def after_round(
