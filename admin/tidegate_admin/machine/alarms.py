@@ -92,6 +92,6 @@ def destinations(service: Installation, urls: Sequence[str]) -> list[dict[str, s
             load_settings(service.model, component=service.component, flags=flags, environment={}, file=None)
         except ConfigError as error:
             which = f"URL {number}" if tables[1:] else "the URL"
-            text = str(error).replace("--notify[0].url", f"{which} for alarms (--notify) is wrong")
+            text = str(error).replace("--notify[0].url", f"{which} for alarms (--notify) can't be used")
             raise ConfigError(text, hint="see `tidegate manual data/notifications`") from error
     return tables

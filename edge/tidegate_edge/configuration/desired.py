@@ -357,13 +357,13 @@ class DesiredConfiguration:
         if change.document.may_stop_readings:
             agent.silence.accept_silence()
         try:
-            if failure := await change.run(vitals, LOOK_INTERVAL_S):
-                raise RefusedError(failure)
-            await self._keep(change.document, vitals.running)
+            if not (failure := await change.run(vitals, LOOK_INTERVAL_S)):
+                await self._keep(change.document, vitals.running)
         except RefusedError as error:
-            await self._go_back(str(error))
-            return True
-        return bool(change.rescued)  # only a new agent stops storing those topics
+            failure = str(error)
+        if failure:
+            await self._go_back(failure)
+        return bool(failure or change.rescued)  # only a new agent stops storing the rescued topics
 
     async def _keep(self, document: Document, running: Running) -> None:
         await self._store(self.stored.keeping(document))

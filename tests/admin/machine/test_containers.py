@@ -68,7 +68,7 @@ def test_a_wrong_destination_ends_the_first_start_before_anything_is_installed(c
     done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
     assert (done.returncode, ServerLayout(tmp_path).record.exists()) == (2, False)
     status = subprocess.run([*TIDEGATE, "status"], capture_output=True, text=True, check=False).stderr
-    assert "last setup failed: URL 2 for alarms (--notify) is wrong" in status
+    assert "last setup failed: URL 2 for alarms (--notify) can't be used" in status
     assert "s3cret" not in done.stderr + status
 
 

@@ -18,12 +18,12 @@ from typing import Final, NoReturn
 
 from tidegate_admin.machine.containers.requests import Containers, Report, ServiceFiles
 from tidegate_admin.machine.installation import Installation
+from tidegate_runtime.first_process import hold_signals
 from tidegate_runtime.readiness import report_to
 from tidegate_wire.errors import ConfigError
 
 _POLL_S: Final = 0.25
 _WATCHDOG_S: Final = 120
-_STOP_TIMEOUT_S: Final = 60.0
 
 
 def enter(root: Path, ready_file: Path) -> None:
@@ -92,12 +92,11 @@ def _stop_on_change(files: ServiceFiles, request: str) -> None:
             if files.request() != request:
                 break
     os.kill(os.getpid(), signal.SIGTERM)
-    time.sleep(_STOP_TIMEOUT_S)
-    _start_anew()
 
 
 def _start_anew() -> NoReturn:
     """An exit would depend on the container's restart policy, and Kubernetes would delay it for up to five minutes."""
     sys.stdout.flush()
     sys.stderr.flush()
+    hold_signals()
     os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
