@@ -165,6 +165,7 @@ ENGINE ?= $(shell command -v docker || command -v podman)
 images:
 	@[ -n "$(ENGINE)" ] || { echo "error: make images needs Docker or Podman" >&2; \
 	  echo "hint: on Debian or Ubuntu, run: sudo apt install docker.io" >&2; exit 2; }
+	sh deploy/compose/keep-name.sh "$(ENGINE)"
 	version=$$($(PYTHON) packaging/commit_version.py) && for image in $(or $(ONLY),edge sink server postgres); do \
 	  BUILDAH_FORMAT=docker $(ENGINE) build $(OPTIONS) --build-arg TIDEGATE_BUILD_VERSION=$$version --target $$image \
 	    --tag tidegate-$$image --tag tidegate-$$image:$$(echo $$version | tr + -) . || exit; done

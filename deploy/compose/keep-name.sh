@@ -1,0 +1,23 @@
+#!/bin/sh
+# Writes the name of this folder's gateway into .env, if it was started without one. `make images` runs this.
+# Compose has labelled each container with its folder, so a copy of the folder never gets another gateway's name.
+#     sh keep-name.sh docker
+set -eu
+engine=$1
+cd "$(dirname "$0")"
+if [ ! -e .env ] || grep -Eq '^[[:space:]]*(export[[:space:]]+)?COMPOSE_PROJECT_NAME[[:space:]]*=' .env; then
+  exit 0
+fi
+label=com.docker.compose.project
+names=$(
+  for folder in "$(pwd)" "$(pwd -P)"; do
+    for container in $($engine ps --all --quiet --filter "label=$label.working_dir=$folder"); do
+      $engine inspect --format "{{index .Config.Labels \"$label\"}}" "$container"
+    done
+  done | sort -u
+)
+# Any other name came from `docker compose -p` or from the shell, and still does.
+if [ "$names" = tidegate ]; then
+  printf '\nCOMPOSE_PROJECT_NAME=tidegate\n' >> .env
+  echo "added COMPOSE_PROJECT_NAME=tidegate to $(pwd)/.env, because this folder's gateway has that name"
+fi
