@@ -79,6 +79,13 @@ async def test_harm_to_readings_from_before_a_restart_is_seen_in_advance_unless_
         assert (await source.outcome(send(source, settings, may_stop_readings=True))).ok
 
 
+async def test_a_forward_that_leaves_only_sparkplugs_will_is_refused(source, edge):
+    async with edge():
+        await publish(source, "spBv1.0/G1/NDEATH/N1", "spBv1.0/G1/DDATA/N1/D1")
+        outcome = await source.outcome(send(source, {"forward": ["spBv1.0/+/NDEATH/#", "spBv1.0/+/DDATA/+"]}))
+        assert "forward does not match spBv1.0/G1/DDATA/N1/D1, so" in outcome.reason
+
+
 async def test_a_change_that_stops_all_topics_of_its_trial_is_rolled_back_and_loses_nothing(source, edge):
     async with edge():
         command = await begin_trial(source, {"forward": ["sensor/#"], "metered": True}, hold_s=2)

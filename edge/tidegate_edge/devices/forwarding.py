@@ -14,8 +14,10 @@ TOPICS_BYTES_MAX: Final = 1024 * 1024
 """The memory of one set of topics. It holds about 8,000."""
 _ENTRY_BYTES: Final = 100
 _SHOWN_LENGTH_MAX: Final = 100
-_ABOUT_A_CONNECTION: Final = re.compile(r"(?i)(?:/(?:lwt|online|availability|\$state|bridge/state)|^edge/joined)$")
-"""Tasmota, Shelly, zigbee2mqtt, Homie and `edge join` publish on these topics when they connect."""
+_ABOUT_A_CONNECTION: Final = re.compile(
+    r"(?i)(?:/(?:lwt|online|availability|\$state|bridge/state)|^edge/joined)$|^spBv1\.0/(?:STATE|[^/]+/[ND]DEATH)/"
+)
+"""Tasmota, Shelly, zigbee2mqtt, Homie, Sparkplug and `edge join` publish on these topics when they connect or leave."""
 
 
 def is_reading(topic: str) -> bool:
