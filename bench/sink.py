@@ -1,7 +1,7 @@
 """The PostgreSQL sink draining a stream of flat JSON, beside a bare COPY of all the rows that it writes.
 
 100 sensors at four sites each send four numbers a minute. The stream has a tenth of TIDEGATE_BENCH_SINK_EVENTS.
-The tables already have an event for each day of the three years before, and so the partitions of those years.
+The tables already have an event for each day of the three years before.
 """
 
 from __future__ import annotations
