@@ -20,6 +20,7 @@ NOT_REPEATED: Final = (
     "group delete",
     "sink postgres remap",
     "sink postgres reload",
+    "sink postgres retention",
     "sink postgres retry",
 )
 """A restore prints these commands instead of repeating them."""
