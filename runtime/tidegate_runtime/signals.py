@@ -11,10 +11,10 @@ from __future__ import annotations
 import asyncio
 import faulthandler
 import os
+import select
 import signal
 import sys
 import threading
-import time
 from collections.abc import Coroutine, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -108,7 +108,7 @@ def _watch(pipe: int) -> None:
 
 
 def _report_at_deadline() -> None:
-    time.sleep(_stop.deadline_s)
+    select.select([], [], [], _stop.deadline_s)  # `time.sleep` fails under libfaketime, which would cut the stop short
     import structlog  # noqa: PLC0415 # commands that are no service do not load it
 
     from tidegate_runtime import pending_work  # noqa: PLC0415 # as above

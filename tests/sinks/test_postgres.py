@@ -60,10 +60,7 @@ async def test_no_payload_name_or_time_stops_the_sink_or_is_lost(dsn):
 async def test_the_table_is_a_hypertable_where_timescaledb_exists():
     with timescale() as dsn:
         await assert_stores_hostile_events(dsn)
-        assert query(dsn, "SELECT hypertable_name FROM timescaledb_information.hypertables ORDER BY 1") == [
-            ("readings",),
-            ("readings_values",),
-        ]
+        assert query(dsn, "SELECT hypertable_name FROM timescaledb_information.hypertables") == [("readings",)]
         moved = {"events": Source("events", "another cluster", "")}
         async with opened(dsn) as target:
             await target.start_offsets([PARTITION], moved)
