@@ -16,6 +16,7 @@ from tests.support.postgres import PASSWORD, query, row_count
 from tests.support.processes import mosquitto_broker, wait_until
 from tests.support.server import Machine
 from tidegate_sinks.parquet.files import encode_file
+from tidegate_sinks.postgres.retention.guard import consequence
 
 
 @pytest.fixture(scope="module")
@@ -63,7 +64,9 @@ def test_the_postgres_page(server, postgres):
     shell(server, f"{install.strip()} --set metrics_listen=127.0.0.1:0")
     wait_until(lambda: row_count(dsn, "readings_fields"), DEADLINE_S, "the reading is in the database")
     printed = [shell(server, psql), shell(server, remap)]
-    for output, shown in zip(printed, programs_of(text, "text"), strict=True):
+    *outputs, question = programs_of(text, "text")
+    assert consequence("values", 36, "1,587") in question  # test_postgres_retention.py answers it at a terminal
+    for output, shown in zip(printed, outputs, strict=True):
         assert " ".join(shown.split()) in " ".join(output.split())
     shell(server, retention)
     assert "grafana" in shell(server, schema)
