@@ -11,7 +11,7 @@ from contextlib import aclosing
 import pytest
 
 from tests.cli.commands.tidegate import in_process
-from tests.sinks.postgres_rig import DAY_MS, add_trigger, keep_up, opened, reading
+from tests.sinks.postgres_rig import DAY_MS, add_trigger, keep_up, opened, reading, wait_for_rows
 from tests.sinks.rig import DEADLINE_S, batch_of, create_stream, sink
 from tests.support.postgres import PASSWORD, query, row_count
 from tests.support.processes import wait_until
@@ -208,6 +208,7 @@ class TestCommands:
         create_stream(core, "guarded").produce("guarded", 1, partitions=1)
         options = ("--dsn", dsn, "--values-retention-days=36")
         with sink("postgres", core, "guarded", tmp_path, *options):
+            wait_for_rows(dsn, len(AGES_DAYS) + 1)  # the stream's event is years old, so it has expired too
             wait_until(
                 lambda: "That begins in 2" in " ".join(in_process("status", f"--core={core.address}").stdout.split()),
                 DEADLINE_S,
@@ -215,7 +216,7 @@ class TestCommands:
             )
         confirm = ("sink", "postgres", "retention", f"--core={core.address}", *options)
         assert in_process(*confirm).exit_code != 0
-        assert row_count(dsn, "readings_values WHERE event_time < now() - interval '36 days'") == 4
+        assert row_count(dsn, "readings_values WHERE event_time < now() - interval '36 days'") == 5
         assert in_process(*confirm, "--yes").exit_code == 0
         with sink("postgres", core, "guarded", tmp_path, *options, "--until-end", name="again") as process:
             assert process.wait(DEADLINE_S) == 0
