@@ -15,8 +15,8 @@ import select
 import signal
 import sys
 import threading
-from collections.abc import Coroutine, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Coroutine, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from types import FrameType
 from typing import Any, Final, NoReturn, TypeVar
@@ -38,9 +38,17 @@ class _Stop:
     """The state of this process's stop."""
 
     deadline_s: float = STOP_DEADLINE_S
+    signals: tuple[int, ...] = _SIGNALS
     is_watched: bool = False
     is_requested: bool = False
+    is_final: bool = False
+    """Whether SIGTERM or Ctrl-C has arrived, after which the process does not restart."""
     loop: asyncio.AbstractEventLoop | None = None
+
+    def request(self, number: int) -> None:
+        self.is_requested = True
+        if number in _SIGNALS:
+            self.is_final = True
 
 
 _stop: Final = _Stop()
@@ -60,7 +68,7 @@ def stop_deadline() -> Iterator[None]:
     os.set_blocking(writing, False)
     handlers = {number: signal.signal(number, lambda *_: os._exit(0)) for number in _SIGNALS}
     earlier = signal.set_wakeup_fd(writing, warn_on_full_buffer=False)
-    _stop.is_watched, _stop.is_requested = True, False
+    _stop.is_watched, _stop.is_requested, _stop.is_final = True, False, False
     threading.Thread(target=_watch, args=(reading,), name="stop-deadline", daemon=True).start()
     try:
         yield
@@ -78,23 +86,43 @@ def extend_stop_deadline(further_s: float) -> None:
     _stop.deadline_s = STOP_DEADLINE_S + max(further_s, 0.0)
 
 
+def stop_for_restart_after(wait: Callable[[], None]) -> None:
+    """Call `wait` on a thread, and then stop the service as SIGTERM does, so that the caller can `replace_process`.
+
+    The thread sends another signal than SIGTERM, because a real SIGTERM during the stop has to cancel the restart. A
+    service that is still starting gets `SystemExit`.
+    """
+
+    def wait_and_stop() -> None:
+        wait()
+        os.kill(os.getpid(), signal.SIGUSR1)
+
+    signal.signal(signal.SIGUSR1, lambda *_: sys.exit(0))
+    _stop.signals = (*_SIGNALS, signal.SIGUSR1)
+    threading.Thread(target=wait_and_stop, name="restart", daemon=True).start()
+
+
 def replace_process(variables: Mapping[str, str]) -> NoReturn:
-    """Run this process's command line again, with further variables. If a signal has asked it to stop, exit instead."""
+    """Run this process's command line again, with further variables. After SIGTERM or Ctrl-C, exit instead."""
     sys.stdout.flush()
     sys.stderr.flush()
     hold_signals()
-    if _stop.is_requested:
+    if _stop.is_final:
         os._exit(0)
     os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], {**os.environ, **variables})
 
 
 def _watch(pipe: int) -> None:
-    with open(pipe, "rb", buffering=0) as numbers:
-        while (number := numbers.read(1)) and number[0] not in _SIGNALS:
-            pass
+    """The pipe stays open during a stop, or else Python would print an error for each further signal."""
+    while (number := os.read(pipe, 1)) and number[0] not in _stop.signals:
+        pass
     if not number:  # the service has ended by itself
+        os.close(pipe)
         return
-    _stop.is_requested = True
+    _stop.request(number[0])
+    if _stop.loop:  # a signal that arrives just before the loop sleeps does not wake it, so its handler would wait
+        with suppress(RuntimeError):  # the loop is closed
+            _stop.loop.call_soon_threadsafe(lambda: None)
     # This timer needs no interpreter, so it also fires while C code holds the GIL, and late in Python's exit.
     faulthandler.dump_traceback_later(_stop.deadline_s + REPORT_S + 1, exit=True, file=2)
     reporting = threading.Thread(target=_report_at_deadline, name="stop-report", daemon=True)
@@ -140,18 +168,22 @@ async def _run_until_stopped(job: Coroutine[Any, Any, T]) -> T | None:
     stopping = False
 
     # Plain signal handlers, not the loop's: they also run while the loop is blocked in a write to a stalled pipe.
-    def stop(_number: int, _frame: FrameType | None) -> None:
+    def on_signal(number: int, _frame: FrameType | None) -> None:
+        _stop.request(number)
+        stop()
+
+    def stop() -> None:
         nonlocal stopping
         if not stopping:
-            stopping = _stop.is_requested = True
+            stopping = True
             signal.signal(signal.SIGINT, signal.SIG_DFL)
             if not loop.is_closed():
                 loop.call_soon_threadsafe(task.cancel)
 
-    for number in _SIGNALS:
-        signal.signal(number, stop)
+    for number in _stop.signals:
+        signal.signal(number, on_signal)
     if _stop.is_watched and _stop.is_requested:  # an import has swallowed the exit of an earlier handler
-        stop(signal.SIGTERM, None)
+        stop()
     try:
         return await task
     except asyncio.CancelledError:

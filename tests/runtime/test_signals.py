@@ -3,6 +3,7 @@
 import signal
 import subprocess
 import sys
+from subprocess import PIPE
 
 import pytest
 
@@ -49,26 +50,39 @@ async def restarts():
     finally:
         signals.replace_process({})
 
+async def has_begun_a_restart():
+    try:
+        is_running.set()
+        await asyncio.Event().wait()
+    finally:
+        ready()
+        sys.stdin.read()
+        signals.replace_process({})
+
 with signals.stop_deadline():
+    is_running = threading.Event()
+    signals.stop_for_restart_after(is_running.wait)
     if sys.argv[1] == "starts":
         ready()
-        time.sleep(600)
+        while True:
+            time.sleep(0.1)
     signals.run_until_stopped(globals()[sys.argv[1]]())
 """
 
 
 def stop(state, deadline_s):
     command = [sys.executable, "-c", _SERVICE, state, str(deadline_s)]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as service:
+    with subprocess.Popen(command, stdin=PIPE, stdout=PIPE, stderr=PIPE, text=True) as service:
         try:
             service.stdout.readline()
             service.send_signal(signal.SIGTERM)
+            service.stdin.close()
             return service.wait(60), service.stdout.read() + service.stderr.read()
         finally:
             service.kill()
 
 
-@pytest.mark.parametrize("state", ["starts", "stops", "restarts"])
+@pytest.mark.parametrize("state", ["starts", "stops", "restarts", "has_begun_a_restart"])
 def test_a_service_that_stops_in_time_exits_with_code_0(state):
     assert stop(state, 600) == (0, "")
 

@@ -52,6 +52,23 @@ def test_a_service_restarts_in_its_own_process_and_exits_when_it_fails(container
 
 
 @pytest.mark.slow
+def test_a_service_that_is_stopped_during_a_restart_exits(containers, tmp_path):
+    node = ServerLayout(tmp_path).installation("core")
+    with subprocess.Popen([*TIDEGATE, "service", "core", f"--ready-file={tmp_path}/ready.json"]) as process:
+        try:
+            node.install(node.settings_with({"listen": "127.0.0.1:0"}, {}))
+            node.start()
+            assert node.confirm_work() == []
+            process.send_signal(signal.SIGSTOP)
+            containers.files(node.unit.name).path("request").write_text("again")
+            process.send_signal(signal.SIGTERM)
+            process.send_signal(signal.SIGCONT)
+            assert process.wait(60) == 0
+        finally:
+            process.kill()
+
+
+@pytest.mark.slow
 def test_a_waiting_service_stops_at_a_signal(containers, tmp_path):
     command = [*TIDEGATE, "service", "alarms", f"--ready-file={tmp_path}/ready.json"]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:

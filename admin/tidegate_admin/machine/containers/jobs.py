@@ -6,6 +6,7 @@ Each job is the operator's own command, in a process of its own.
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 import sys
 import time
@@ -45,6 +46,7 @@ def run_jobs(layout: ServerLayout, ready_file: Path) -> int:
     After any other failure the container stays up, so that the backups go on and the operator can run commands in it.
     If PostgreSQL loses its volume, the engine does not restart this container, so the setup is run again from here.
     """
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))  # the exception makes `subprocess.run` end the current job
     is_set_up, next_backup_s, database = False, 0.0, DatabaseWatch(layout)
     while True:
         if not is_set_up:

@@ -1,25 +1,23 @@
 """Runs an installed service as a container's own process, and starts it anew when a command asks for that.
 
-A service that fails or hangs ends the process. Restarting it is the job of the container engine.
+A service that fails or hangs ends the process. Restarting it is the job of the container engine. A requested restart
+is no exit, because that would depend on the restart policy, and Kubernetes would delay it for up to five minutes.
 """
 
 from __future__ import annotations
 
 import faulthandler
 import os
-import signal
-import sys
-import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, NoReturn
+from typing import Final
 
 from tidegate_admin.machine.containers.requests import Containers, Report, ServiceFiles
 from tidegate_admin.machine.installation import Installation
-from tidegate_runtime.first_process import hold_signals
 from tidegate_runtime.readiness import report_to
+from tidegate_runtime.signals import replace_process, stop_for_restart_after
 from tidegate_wire.errors import ConfigError
 
 _POLL_S: Final = 0.25
@@ -27,8 +25,7 @@ _WATCHDOG_S: Final = 120
 
 
 def enter(root: Path, ready_file: Path) -> None:
-    """Prepare a container's first process, which ignores a signal that has no handler. Raises `ConfigError`."""
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+    """Mark the container as not ready, and create the folder for requests. Raises `ConfigError`."""
     ready_file.unlink(missing_ok=True)
     try:
         Containers(root).folder.mkdir(parents=True, exist_ok=True)
@@ -49,15 +46,15 @@ def run_on_request(service: Installation, run: Callable[[], None], on_waiting: C
         time.sleep(_POLL_S)
     with files.running():
         if not (request := files.request()):  # it was stopped before it had the lock
-            _start_anew()
+            replace_process({})
         report_to(_Reporter(files, request).receive)
         _provide_what_the_unit_does(service)
         try:
-            threading.Thread(target=_stop_on_change, args=(files, request), daemon=True).start()
+            stop_for_restart_after(lambda: _wait_for_change(files, request))
             run()
         finally:
             if files.request() != request:
-                _start_anew()
+                replace_process({})
 
 
 def _provide_what_the_unit_does(service: Installation) -> None:
@@ -85,18 +82,9 @@ class _Reporter:
             faulthandler.dump_traceback_later(_WATCHDOG_S, exit=True)
 
 
-def _stop_on_change(files: ServiceFiles, request: str) -> None:
+def _wait_for_change(files: ServiceFiles, request: str) -> None:
     while True:
         time.sleep(_POLL_S)
         with suppress(OSError):  # such as too many open files
             if files.request() != request:
-                break
-    os.kill(os.getpid(), signal.SIGTERM)
-
-
-def _start_anew() -> NoReturn:
-    """An exit would depend on the container's restart policy, and Kubernetes would delay it for up to five minutes."""
-    sys.stdout.flush()
-    sys.stderr.flush()
-    hold_signals()
-    os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
+                return
