@@ -11,7 +11,7 @@ import pytest
 import yaml
 from paho.mqtt import publish
 
-from tests.support.apache_kafka import DOWNLOAD_TIMEOUT_S, POM, RECOVERY_TIMEOUT_S, java_command
+from tests.support.apache_kafka import DOWNLOAD_TIMEOUT_S, POM, RECOVERY_TIMEOUT_S, java_command, kafka_jars
 from tests.support.netns import Network
 from tests.support.peers import require_peer
 from tests.support.processes import Process, TidegatePart, wait_until
@@ -67,6 +67,7 @@ def test_the_kafka_nodes_have_the_tested_version_and_the_safe_settings():
 @pytest.mark.timeout(DOWNLOAD_TIMEOUT_S + 300)
 def test_an_event_travels_through_the_kafka_profile(tmp_path):
     """Each service runs in a network namespace, and its address takes the place of its host name."""
+    kafka_jars()  # nothing can be downloaded inside the namespaces
     with Network(len(ON_KAFKA)) as network, network.inside(), ExitStack() as stack:
         places = {name: place for place, name in enumerate(ON_KAFKA, 1)}
         hosts = re.compile(rf"({'|'.join(ON_KAFKA)})(?=:\d)")
