@@ -52,7 +52,7 @@ def check_topic_filters(topics: tuple[str, ...]) -> tuple[str, ...]:
         try:
             check_topic_filter(topic_filter)
         except MqttError as error:
-            raise ValueError(f"{topic_filter!r} is not a topic filter: {error}") from error
+            raise ValueError(str(error)) from error
     return topics
 
 

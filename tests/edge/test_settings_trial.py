@@ -79,11 +79,31 @@ async def test_harm_to_readings_from_before_a_restart_is_seen_in_advance_unless_
         assert (await source.outcome(send(source, settings, may_stop_readings=True))).ok
 
 
-async def test_a_forward_that_leaves_only_sparkplugs_will_is_refused(source, edge):
+@pytest.mark.parametrize(
+    ("kept", "stopped", "is_refused"),
+    [
+        ("spBv1.0/G1/NDEATH/N1", "spBv1.0/G1/DDATA/N1/D1", True),
+        ("spBv1.0/G1/NDEATH/N1", "spBv1.0/G1/NBIRTH/N1", True),
+        ("spBv1.0/G1/DBIRTH/N1/D1", "spBv1.0/G1/DDATA/N1/D1", True),
+        ("spBv1.0/G1/NCMD/N1", "spBv1.0/G1/NDATA/N1", True),
+        ("STATE/scada", "spBv1.0/G1/NDATA/N1", True),
+        ("cmnd/plug/POWER", "tele/plug/SENSOR", True),
+        ("zigbee2mqtt/bridge/info", "zigbee2mqtt/kitchen", True),
+        ("spBv1.0/G1/NBIRTH/N1", "spBv1.0/G2/NBIRTH/N1", False),
+        ("spBv1.0/G1/NDATA/N1", "spBv1.0/G1/NDEATH/N1", False),
+        ("cmnd/plug/POWER", "tele/plug/LWT", False),
+        ("state/pump", "debug/1", False),
+        ("river/bridge/strain", "debug/1", False),
+    ],
+)
+async def test_a_stopped_topic_is_named_and_refused_if_no_readings_are_left(source, edge, kept, stopped, is_refused):
     async with edge():
-        await publish(source, "spBv1.0/G1/NDEATH/N1", "spBv1.0/G1/DDATA/N1/D1")
-        outcome = await source.outcome(send(source, {"forward": ["spBv1.0/+/NDEATH/#", "spBv1.0/+/DDATA/+"]}))
-        assert "forward does not match spBv1.0/G1/DDATA/N1/D1, so" in outcome.reason
+        await publish(source, "edge/joined", kept, stopped)
+        outcome = await source.outcome(send(source, {"forward": [kept]}))
+        if is_refused:
+            assert f"forward does not match {stopped}, so" in outcome.reason
+        else:
+            assert Document.decode(outcome.answer).notes[0] == f"it no longer forwards {stopped}"
 
 
 async def test_a_change_that_stops_all_topics_of_its_trial_is_rolled_back_and_loses_nothing(source, edge):
@@ -134,13 +154,13 @@ async def test_an_edit_at_the_site_is_reported_through_restarts_until_local_or_f
     async with edge(forward=["meters/#", "pcl/#"]):
         assert not report()
         await publish(source, "meters/1", "debug/1", "plc/rpm", "never/forwarded", "tele/plug/LWT")
-        assert report() == "debug/1, plc/rpm"
+        assert report() == "debug/1, plc/rpm, tele/plug/LWT"
     async with edge(forward=["meters/#", "pcl/#", "other/#"]):
-        assert report() == "debug/1, plc/rpm"
-    async with edge(forward=["meters/#", "pcl/#"], local=["debug/#"]):
+        assert report() == "debug/1, plc/rpm, tele/plug/LWT"
+    async with edge(forward=["meters/#", "pcl/#"], local=["debug/#", "tele/+/LWT"]):
         await publish(source, "debug/1")
         assert report() == "plc/rpm"
-    async with edge(forward=["meters/#", "plc/#"], local=["debug/#"]):
+    async with edge(forward=["meters/#", "plc/#"], local=["debug/#", "tele/+/LWT"]):
         assert not report()
 
 

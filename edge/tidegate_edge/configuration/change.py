@@ -87,13 +87,13 @@ class SettingsChange:
             if (obstacle := vitals.trial.obstacle(terms)) is None:
                 break
             if obstacle.is_final or time.monotonic() >= ends_s:
-                if self.rescued and not self._topics.forwards_some:
+                if self.rescued and self._topics.stops_all_readings:
                     break  # the wrong filter is the plainer reason
                 return self._in_words(obstacle, health)
             await asyncio.sleep(look_interval_s)
         stats = vitals.running.endpoint.stats
         if self._is_guarding and (harm := self._topics.harm()):
-            self._kept_local = 0 if self.rescued or self._topics.forwards_some else stats.messages_received
+            self._kept_local = stats.messages_received if self._topics.stops_all_readings and not self.rescued else 0
             return f"{harm}; {IF_MEANT}"
         self.is_tested = vitals.running.store.has_readings if self._is_guarding else stats.messages_received > 0
         self._has_passed, self._over_rate = True, vitals.running.store.screening.withheld.over_rate.total()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterable
+from enum import IntEnum
 from typing import Final
 
 from tidegate_edge.devices.router import Route, Router
@@ -14,15 +15,33 @@ TOPICS_BYTES_MAX: Final = 1024 * 1024
 """The memory of one set of topics. It holds about 8,000."""
 _ENTRY_BYTES: Final = 100
 _SHOWN_LENGTH_MAX: Final = 100
-_ABOUT_A_CONNECTION: Final = re.compile(
-    r"(?i)(?:/(?:lwt|online|availability|\$state|bridge/state)|^edge/joined)$|^spBv1\.0/(?:STATE|[^/]+/[ND]DEATH)/"
+_JOINED: Final = "edge/joined"
+"""`edge join` publishes its test message there, once."""
+_NO_READINGS: Final = re.compile(
+    r"(?i:/(?:lwt|online|availability|\$state|bridge/state))$|^cmnd/|^zigbee2mqtt/bridge/"
+    r"|^spBv1\.0/(?:STATE|[^/]+/[ND](?:DEATH|CMD))/|^STATE/[^/]+$"
 )
-"""Tasmota, Shelly, zigbee2mqtt, Homie, Sparkplug and `edge join` publish on these topics when they connect or leave."""
+"""The topics for connections and commands of Tasmota, Shelly, zigbee2mqtt, Homie and Sparkplug."""
+_BIRTH: Final = re.compile(r"spBv1\.0/[^/]+/[ND]BIRTH/")
+
+
+class _Content(IntEnum):
+    """What a topic may hold. A Sparkplug birth has readings, but only those from the moment of connecting."""
+
+    NO_READINGS = 0
+    BIRTH = 1
+    READINGS = 2
+
+
+def _content(topic: str) -> _Content:
+    if topic == _JOINED or _NO_READINGS.search(topic):
+        return _Content.NO_READINGS
+    return _Content.BIRTH if _BIRTH.match(topic) else _Content.READINGS
 
 
 def is_reading(topic: str) -> bool:
     """Whether a topic may hold readings."""
-    return not _ABOUT_A_CONNECTION.search(topic)
+    return _content(topic) > _Content.NO_READINGS
 
 
 class Topics(set[str]):
@@ -70,36 +89,44 @@ class ForwardingChange:
     def __init__(self, before: EdgeSettings, after: EdgeSettings) -> None:
         self._before, self._after, self._default_stream = Forwarding(before), Forwarding(after), after.default_stream
         self._new_filters = _filters(after) - _filters(before)
-        self.stopped, self._moved = Topics(), Topics()
-        self.forwards_some = False
+        self.stopped, self._stopped_readings, self._moved = Topics(), Topics(), Topics()
+        self._best_kept = self._best_stopped = _Content.NO_READINGS
         self.rerouted: set[str] = set()
         """Texts that name the previous and the new stream of some topic."""
 
     def take(self, topic: str) -> bool:
-        """Note a topic. Return whether the change stops forwarding its readings."""
-        was_event = self._before.is_event(topic) and is_reading(topic)
+        """Note a topic. Return whether the change stops forwarding it."""
+        was_event, content = self._before.is_event(topic) and topic != _JOINED, _content(topic)
         if self._after.is_event(topic):
-            self.forwards_some |= is_reading(topic)
+            self._best_kept = max(self._best_kept, content)
             old, new = self._before.router.stream_of(topic), self._after.router.stream_of(topic)
-            if was_event and old != new:
+            if was_event and is_reading(topic) and old != new:
                 self.rerouted.add(f"from {old} to {new}")
-            if was_event and old != new == self._default_stream:
-                self._moved.note(topic)
+                if new == self._default_stream:
+                    self._moved.note(topic)
         elif was_event:
+            self._best_stopped = max(self._best_stopped, content)
             self.stopped.note(topic)
+            if is_reading(topic):
+                self._stopped_readings.note(topic)
             return True
         return False
 
+    @property
+    def stops_all_readings(self) -> bool:
+        """Whether the change stops readings, and has kept no topic so far that holds as much."""
+        return self._best_stopped > self._best_kept
+
     def is_mismatch(self, topic: str) -> bool:
-        """Whether `forward` no longer matches this topic, and has matched no other reading so far."""
-        return not self.forwards_some and topic in self.stopped and self._after.is_unmatched(topic)
+        """Whether `forward` no longer matches this topic's readings, and has matched no others so far."""
+        return self.stops_all_readings and topic in self._stopped_readings and self._after.is_unmatched(topic)
 
     def harm(self) -> str:
         """Describe how the change stops the readings on the topics so far, or return an empty string."""
-        if self.stopped and not self.forwards_some:
-            if unmatched := list(filter(self.is_mismatch, self.stopped)):
+        if self.stops_all_readings:
+            if unmatched := list(filter(self.is_mismatch, self._stopped_readings)):
                 return f"forward does not match {some_topics(unmatched)}, so the site would forward no readings"
-            return f"local matches every topic that the site has forwarded so far: {some_topics(self.stopped)}"
+            return f"local matches every topic that has had readings so far: {some_topics(self._stopped_readings)}"
         for stream, unused in sorted(self._new_filters - self._after.router.matched):
             if moved := [topic for topic in self._moved if self._before.router.stream_of(topic) == stream]:
                 return f"the stream {stream} would no longer get {some_topics(moved)}, and {unused} matches no topic"

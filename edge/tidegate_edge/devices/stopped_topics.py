@@ -18,7 +18,7 @@ from typing import Final
 import structlog
 from pydantic import TypeAdapter
 
-from tidegate_edge.devices.forwarding import Forwarding, Topics, is_reading, some_topics
+from tidegate_edge.devices.forwarding import Forwarding, Topics, some_topics
 from tidegate_edge.event_log import EventLog
 from tidegate_edge.settings import EdgeSettings
 from tidegate_edge.trial.recent_topics import recent_topics
@@ -121,4 +121,4 @@ class StoppedTopics:
 
     def _is_stopped(self, topic: str) -> bool:
         """An empty `forward` declares that every topic stays at the site."""
-        return bool(self._settings.forward) and self._forwarding.is_unmatched(topic) and is_reading(topic)
+        return bool(self._settings.forward) and self._forwarding.is_unmatched(topic)
