@@ -19,9 +19,10 @@ _JOINED: Final = "edge/joined"
 """`edge join` publishes its test message there, once."""
 _NO_READINGS: Final = re.compile(
     r"(?i:/(?:lwt|online|availability|\$state|bridge/state))$|^cmnd/|^zigbee2mqtt/bridge/"
+    r"|^tasmota/discovery/|^homeassistant/(?:status|.+/config)$"
     r"|^spBv1\.0/(?:STATE|[^/]+/[ND](?:DEATH|CMD))/|^STATE/[^/]+$"
 )
-"""The topics for connections and commands of Tasmota, Shelly, zigbee2mqtt, Homie and Sparkplug."""
+"""The topics for connections, commands and discovery. docs/sites/stopped-readings.md lists them."""
 _BIRTH: Final = re.compile(r"spBv1\.0/[^/]+/[ND]BIRTH/")
 
 
