@@ -107,6 +107,8 @@ def replace_process(variables: Mapping[str, str]) -> NoReturn:
     sys.stdout.flush()
     sys.stderr.flush()
     hold_signals()
+    for number in _SIGNALS:  # a handler would take a signal after the check below, and the exec would forget it
+        signal.signal(number, signal.SIG_DFL)
     if _stop.is_final:
         os._exit(0)
     os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], {**os.environ, **variables})
@@ -114,6 +116,7 @@ def replace_process(variables: Mapping[str, str]) -> NoReturn:
 
 def _watch(pipe: int) -> None:
     """The pipe stays open during a stop, or else Python would print an error for each further signal."""
+    hold_signals()  # or the kernel would give this thread a signal that the main thread holds for an exec
     while (number := os.read(pipe, 1)) and number[0] not in _stop.signals:
         pass
     if not number:  # the service has ended by itself
