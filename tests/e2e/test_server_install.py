@@ -111,6 +111,13 @@ def test_a_reader_keeps_its_password_until_it_is_renewed_or_removed(server):
     assert "not a reader" in server.run("reader", "add", "bridge-1", "--stream", "events", "--renew").stderr
 
 
+def test_a_reader_is_added_after_an_attempt_that_left_only_its_denies(server):
+    server.must("acl", "add", "halfway", "--deny=read", "--stream=__*")
+    server.must("reader", "add", "halfway", "--stream=*")
+    assert FIRST_EVENT in server.must("tail", "events", "--client-properties=halfway.properties", *FROM_START).stdout
+    server.must("reader", "remove", "halfway")
+
+
 def test_a_reader_with_completeness_learns_how_far_a_site_is_complete_and_another_gets_the_option(server, caplog):
     def consumer_of(name):
         login = Login.from_properties(server.home / f"{name}.properties")

@@ -96,7 +96,8 @@ class ReaderRegistry:
         """
         pki.check_name(name)
         everyones = await list_acls(self._admin, AclFilter())
-        before = [acl for acl in everyones if acl.principal == principal(name)]
+        denies = exclusions([*everyones, *acls])  # an interrupted attempt may have added only these
+        before = [acl for acl in everyones if acl.principal == principal(name) and acl not in denies]
         has_password = name in await self._users()
         has_credentials = has_password or self._has_certificate(name)
         if name == self._operator.name() or ((before or has_credentials) and name not in readers_in(before)):
