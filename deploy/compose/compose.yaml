@@ -5,6 +5,7 @@
 name: >-
   ${COMPOSE_PROJECT_NAME:?this gateway needs a name, so that your commands reach no other one.
   If you started it with Tidegate 0.5.0, add the line COMPOSE_PROJECT_NAME=tidegate to .env, and it keeps its data.
+  If you have lost .env, `docker volume ls` shows the name before _gateway.
   For a new gateway, write .env as docs/install/containers.md shows}
 
 x-confined: &confined

@@ -2,6 +2,7 @@
 
 import shutil
 import subprocess
+import time
 
 from tests.containers.images import ROOT
 from tests.support.commits import V0_5_0
@@ -22,3 +23,9 @@ def test_only_the_folder_of_an_existing_gateway_gets_its_name(engine, tmp_path):
     assert (own / ".env").read_text().split() == ["TIDEGATE_HOST=gw.example.com", "COMPOSE_PROJECT_NAME=tidegate"]
     assert "needs a name" in engine.run("docker", "compose", "down", "--volumes", cwd=copy, check=False).stderr
     assert "tidegate-postgres-1" in engine.docker("compose", "ps", "--all", cwd=own)
+
+    own.rename(tmp_path / "moved")
+    time.sleep(1.1)  # the script compares whole seconds
+    shutil.copytree(copy, own)
+    engine.run("sh", own / "keep-name.sh", "docker")
+    assert (own / ".env").read_text() == "TIDEGATE_HOST=gw.example.com"

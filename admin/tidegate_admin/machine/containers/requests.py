@@ -122,7 +122,8 @@ class Containers:
         name = files.name.removeprefix("tidegate-")
         raise RefusedError(
             f"no container has started {files.name}",
-            hint=f"start one with the command `service {name}` on this volume (`tidegate manual install/containers`)",
+            hint=f"if its container is stopped, start it; otherwise run one with the command `service {name}` on this "
+            "volume (`tidegate manual install/containers`)",
         )
 
     def stop(self, unit: str) -> None:
