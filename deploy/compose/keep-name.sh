@@ -1,7 +1,7 @@
 #!/bin/sh
 # Writes the name of this folder's gateway into .env, if it was started without one. `make images` runs this.
 # Compose has labelled each container with its folder, so a copy of the folder never gets another gateway's name.
-# A container that is older than this folder belongs to an earlier folder of the same path, which may have moved.
+# A container that is older than .env proves nothing, because its folder may have moved and left this path to another.
 #     sh keep-name.sh docker
 set -eu
 engine=$1
@@ -9,13 +9,13 @@ cd "$(dirname "$0")"
 if [ ! -e .env ] || grep -Eq '^[[:space:]]*(export[[:space:]]+)?COMPOSE_PROJECT_NAME[[:space:]]*=' .env; then
   exit 0
 fi
-born=$(stat -c %W . 2>/dev/null) && [ "$born" -gt 0 ] || exit 0  # in doubt, Compose asks for the name
+born=$(stat -c %.3W .env 2>/dev/null | tr -cd 0-9) && [ "${born:-0}" -gt 0 ] || exit 0  # in doubt, Compose asks for the name
 label=com.docker.compose.project
 names=$(
   for folder in "$(pwd)" "$(pwd -P)"; do
     for container in $($engine ps --all --quiet --filter "label=$label.working_dir=$folder"); do
       created=$($engine inspect --format '{{json .Created}}' "$container" | tr -d '"')
-      [ "$(date -d "$created" +%s)" -ge "$born" ] || continue
+      [ "$(date -d "$created" +%s%3N)" -ge "$born" ] || continue
       $engine inspect --format "{{index .Config.Labels \"$label\"}}" "$container"
     done
   done | sort -u

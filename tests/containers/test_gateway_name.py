@@ -2,7 +2,6 @@
 
 import shutil
 import subprocess
-import time
 
 from tests.containers.images import ROOT
 from tests.support.commits import V0_5_0
@@ -25,7 +24,7 @@ def test_only_the_folder_of_an_existing_gateway_gets_its_name(engine, tmp_path):
     assert "tidegate-postgres-1" in engine.docker("compose", "ps", "--all", cwd=own)
 
     own.rename(tmp_path / "moved")
-    time.sleep(1.1)  # the script compares whole seconds
-    shutil.copytree(copy, own)
+    (copy / ".env").unlink()
+    (copy.rename(own) / ".env").write_text("TIDEGATE_HOST=other.example.com")
     engine.run("sh", own / "keep-name.sh", "docker")
-    assert (own / ".env").read_text() == "TIDEGATE_HOST=gw.example.com"
+    assert (own / ".env").read_text() == "TIDEGATE_HOST=other.example.com"
