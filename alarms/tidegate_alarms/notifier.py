@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import threading
 import time
 from collections.abc import Coroutine, Sequence
-from concurrent.futures import Future
 from datetime import UTC, tzinfo
 from typing import Final
 
@@ -25,6 +23,7 @@ from tidegate_alarms.destination import Destination
 from tidegate_alarms.journal import Journal
 from tidegate_alarms.notify import Notify
 from tidegate_alarms.rules import duration_ms
+from tidegate_runtime.daemon_threads import on_daemon_thread
 
 _TICK_S: Final = 1.0
 _LABELS_S: Final = 10.0
@@ -185,17 +184,7 @@ class Notifier:
 
     async def _send_on_thread(self, batch: Batch) -> Failure | None:
         """In the loop's pool, a destination that hangs would take a thread from others, and delay the exit."""
-        outcome: Future[Failure | None] = Future()
-        outcome.set_running_or_notify_cancel()
-
-        def send() -> None:
-            try:
-                outcome.set_result(self._destination.send(batch))
-            except Exception as error:
-                outcome.set_exception(error)
-
-        threading.Thread(target=send, name="tidegate-notify", daemon=True).start()
-        answer = asyncio.wrap_future(outcome)
+        answer = on_daemon_thread(lambda: self._destination.send(batch), "tidegate-notify")
         try:
             await asyncio.wait([answer], timeout=ANSWER_S)
             if not answer.done():

@@ -21,6 +21,7 @@ from dataclasses import dataclass
 from types import FrameType
 from typing import Any, Final, NoReturn, TypeVar
 
+from tidegate_runtime.daemon_threads import DaemonLookupLoop
 from tidegate_runtime.first_process import hold_signals
 
 T = TypeVar("T")
@@ -162,7 +163,8 @@ def run_until_stopped(job: Coroutine[Any, Any, T]) -> T | None:
     Returns:
         What `job` returned; None if a signal stopped it.
     """
-    return asyncio.run(_run_until_stopped(job))
+    with asyncio.Runner(loop_factory=DaemonLookupLoop if _stop.is_watched else None) as runner:
+        return runner.run(_run_until_stopped(job))
 
 
 async def _run_until_stopped(job: Coroutine[Any, Any, T]) -> T | None:

@@ -134,4 +134,4 @@ def test_what_an_edge_took_alone_reaches_the_core_from_its_next_container(engine
         assert engine.is_healthy(f"trial-test-{name}-1")
         assert set(process_status(name)["Uid"]) == {"1883"}
         compose("stop", name)
-        assert (state(name)["Running"], state(name)["ExitCode"]) == (False, 0)
+        assert (state(name)["Running"], state(name)["ExitCode"]) == (False, 0), engine.logs(f"trial-test-{name}-1")

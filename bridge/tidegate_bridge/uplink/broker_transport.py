@@ -21,6 +21,7 @@ import secrets
 import ssl
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -37,6 +38,7 @@ from tidegate_bridge.uplink.batch_intake import BridgeStopping
 from tidegate_bridge.uplink.service import UplinkService
 from tidegate_runtime.address import Address, MqttUrl
 from tidegate_runtime.backoff import Backoff
+from tidegate_runtime.daemon_threads import on_daemon_thread
 from tidegate_runtime.tls.identity import ClientTls, tls_failure
 from tidegate_wire.errors import ConfigError, UnreachableError
 from tidegate_wire.uplink.topics import FROM_EDGE, PREFIX, ROLL_CALL, UplinkKind, filter_for, parse_topic, topic
@@ -285,7 +287,8 @@ class _Connection:
             if tls is not None:
                 self._client.tls_set_context(tls.client_context())
                 self._has_tls = True
-            await asyncio.to_thread(self._client.connect, broker.host, broker.port, KEEP_ALIVE_S, **options)
+            connect = partial(self._client.connect, broker.host, broker.port, KEEP_ALIVE_S, **options)
+            await on_daemon_thread(connect, "broker-connect")
         except ConfigError as error:  # files that were changed since the start, and are wrong now
             raise BrokerUnreachable(str(error)) from error
         except ssl.SSLError as error:
@@ -353,7 +356,8 @@ class _Connection:
     async def close(self) -> None:
         """Disconnect, and wait for paho's thread to end."""
         self._client.disconnect()
-        await asyncio.to_thread(self._client.loop_stop)
+        with suppress(AttributeError):  # paho raises this if its thread ends during the call
+            await asyncio.to_thread(self._client.loop_stop)
         # paho closes its sockets when the client is freed, so no reference cycle may delay that.
         self._client.on_connect = self._client.on_disconnect = None
         self._client.on_subscribe = self._client.on_message = None

@@ -6,9 +6,7 @@ The checks belong to the `tidegate` command, which passes them in. They run on a
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import Future
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
@@ -18,6 +16,7 @@ from tidegate_edge.configuration.accounts import CentralAccounts, StoredAccounts
 from tidegate_edge.devices.policy_check import PolicyReport
 from tidegate_edge.metrics import EdgeMetrics
 from tidegate_edge.settings import EdgeSettings
+from tidegate_runtime.daemon_threads import on_daemon_thread
 from tidegate_runtime.observability.metric import Readiness, Reading
 from tidegate_wire.errors import RefusedError
 from tidegate_wire.uplink.commands import Command
@@ -52,7 +51,7 @@ class RemoteDoctor:
 
     def __init__(self, run_checks: RunChecks | None) -> None:
         self._run_checks = run_checks
-        self._thread: threading.Thread | None = None
+        self._checks: asyncio.Future[Sequence[Mapping[str, Any]]] | None = None
 
     def introduce(self, agent: Agent, settings: EdgeSettings, accounts: CentralAccounts) -> None:
         """Give an agent the command handler, before it starts."""
@@ -60,10 +59,10 @@ class RemoteDoctor:
             agent.handlers[DOCTOR_HANDLER] = partial(self._handle, agent, settings, accounts)
 
     async def _handle(self, agent: Agent, settings: EdgeSettings, accounts: CentralAccounts, _: Command) -> bytes:
-        if self._thread is not None and self._thread.is_alive():
+        assert self._run_checks is not None
+        if self._checks is not None and not self._checks.done():
             raise RefusedError("the previous checks are still running; the site's disk may be hanging")
-        metrics, result = EdgeMetrics(agent, settings), Future[Sequence[Mapping[str, Any]]]()
-        result.set_running_or_notify_cancel()
+        metrics = EdgeMetrics(agent, settings)
         try:
             async with asyncio.timeout(TIMEOUT_S):
                 state = EdgeState(
@@ -77,13 +76,11 @@ class RemoteDoctor:
                     readiness=await metrics.readiness(),
                     readings=await metrics.read(),
                 )
-                # A daemon thread, so that a check that hangs does not keep the process from exiting.
-                self._thread = threading.Thread(target=self._examine, args=(state, result), name="doctor", daemon=True)
-                self._thread.start()
-                findings = await asyncio.wrap_future(result)
+                self._checks = on_daemon_thread(partial(self._run_checks, state), "doctor")
+                findings = await asyncio.shield(self._checks)
         except TimeoutError:
             raise RefusedError(f"the checks took more than {TIMEOUT_S:g} s; the site's disk may be hanging") from None
-        self._thread = None
+        self._checks = None
         return Diagnostics.fitting(
             {
                 name: without_secrets(name, value, _TEXT_LENGTH_MAX) if isinstance(value, str) else value
@@ -91,10 +88,3 @@ class RemoteDoctor:
             }
             for finding in findings
         ).encode()
-
-    def _examine(self, state: EdgeState, result: Future[Sequence[Mapping[str, Any]]]) -> None:
-        assert self._run_checks is not None
-        try:
-            result.set_result(self._run_checks(state))
-        except Exception as error:
-            result.set_exception(error)

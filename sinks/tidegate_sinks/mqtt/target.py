@@ -12,7 +12,6 @@ at the end of the batch, so a busy topic that the ACL denies costs neither time 
 
 from __future__ import annotations
 
-import asyncio
 import random
 import threading
 import time
@@ -30,6 +29,7 @@ from tidegate.checkpoint import Checkpoint
 from tidegate.errors import RefusedError
 from tidegate.sink_report import SinkNotice
 from tidegate_runtime.address import MqttUrl
+from tidegate_runtime.daemon_threads import on_daemon_thread
 from tidegate_sinks.mqtt.connection import BROKER_TROUBLE, Connection, ConnectionLostError, ProtocolRefusedError
 from tidegate_sinks.mqtt.loops import LoopGuard
 from tidegate_sinks.mqtt.messages import Message, message_of, without_expired
@@ -121,7 +121,7 @@ class MqttTarget:
 
     async def open(self) -> None:
         """See `Target`."""
-        await asyncio.to_thread(self._flush)
+        await on_daemon_thread(self._flush, "mqtt-flush")
 
     async def start_offsets(
         self,
@@ -149,7 +149,7 @@ class MqttTarget:
         if expired:
             self._unacknowledged, self._refusals, self._trials = deque(current), 0, 0
             self.counts.outdated += expired
-        await asyncio.to_thread(self._flush)
+        await on_daemon_thread(self._flush, "mqtt-flush")
         self._batch = None
 
     def notices(self) -> Sequence[SinkNotice]:
@@ -159,7 +159,8 @@ class MqttTarget:
     async def close(self) -> None:
         """See `Target`."""
         self._closing.set()
-        await asyncio.to_thread(self._flush)
+        if self._connection is not None:  # an attempt to connect may hang in a name lookup, and disconnects by itself
+            await on_daemon_thread(self._flush, "mqtt-flush")
 
     def _without_looped(self, events: Sequence[Event]) -> Iterator[Event]:
         """Leave out the sink's own messages. Count each of them, and log the first on each topic."""
@@ -200,6 +201,8 @@ class MqttTarget:
             except TargetUnavailableError:
                 self._disconnect()
                 raise
+            if self._closing.is_set():
+                self._disconnect()
 
     def _connected(self) -> Connection:
         self._connection = self._connection or self._connect()
