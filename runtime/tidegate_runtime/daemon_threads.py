@@ -37,7 +37,7 @@ def on_daemon_thread(call: Callable[[], T], name: str) -> asyncio.Future[T]:
 
 
 class DaemonLookupLoop(asyncio.SelectorEventLoop):
-    """A service's event loop. It looks names up on daemon threads, also for the libraries that run on it."""
+    """An event loop that looks names up on daemon threads, also for the libraries that run on it."""
 
     def __init__(self) -> None:
         super().__init__()

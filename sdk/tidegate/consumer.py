@@ -35,6 +35,7 @@ from tidegate.reading.progress import lost_partition
 from tidegate.reading.reader_thread import NOT_OPEN, ReaderThread
 from tidegate.rollback.cluster_identity import ClusterIdentity
 from tidegate.watermarks.report_feed import ReportFeed
+from tidegate_runtime.daemon_threads import on_daemon_thread
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.kafka_client.topic_settings import has_device_events
 from tidegate_runtime.tls.identity import TlsIdentity
@@ -190,6 +191,7 @@ class Consumer:
         await kafka_settings.prepare_login(self._options)
         assert self._thread is None, "a consumer can be opened only once; create a new one"
         thread = self._thread = self._new_thread()
+        thread.after_leaving = self._identity.close
         self._committed_s = time.monotonic()
         try:
             await thread.open(deadline)
@@ -227,7 +229,6 @@ class Consumer:
                 raise self._commit_deadline().error()
         finally:
             sigterm.unregister(self._leave_at_sigterm)
-            self._identity.close()
             if self._completeness is not None:
                 await self._completeness.close()
 
@@ -595,7 +596,7 @@ class Consumer:
 
     async def _look_up(self, ask: Callable[[], T]) -> T:
         async with self._deadline().enforced():
-            return await asyncio.to_thread(ask)
+            return await on_daemon_thread(ask, "tidegate-cluster-identity")
 
     @property
     def mappings(self) -> TopicMappings | None:

@@ -47,6 +47,8 @@ class ReaderThread:
         self.executor = CallQueue("tidegate-consumer")
         self.suspicions: Callable[[], int] = lambda: 0
         """See `KafkaReader.check_positions`."""
+        self.after_leaving: Callable[[], None] = lambda: None
+        """Closes a further client on this thread, because a client that closes waits for its name lookups."""
         self._options = options
         self._needs_mappings = mappings == "required"
         self._overdue: asyncio.Future[Any] | None = None
@@ -125,6 +127,7 @@ class ReaderThread:
             self.reader.close()
             if self.follower is not None:
                 self.follower.close()
+            self.after_leaving()
 
         self.reader.stop.set()
         if self._leaving is None:

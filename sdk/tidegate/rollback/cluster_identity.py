@@ -23,9 +23,8 @@ class ClusterIdentity:
 
     def cluster_id(self) -> str:
         """The cluster's id."""
-        admin, timeout_s = self._client(), self._options.timeout_s
         with kafka_errors.translated(self._identity):
-            return admin.describe_cluster(request_timeout=timeout_s).result().cluster_id or ""
+            return self._client().describe_cluster(request_timeout=self._options.timeout_s).result().cluster_id or ""
 
     def stream_ids(self) -> dict[str, str]:
         """The topic id of each stream that exists. It is empty on Apache Kafka before 2.8."""
@@ -45,7 +44,7 @@ class ClusterIdentity:
         return self._client().describe_topics(topics, request_timeout=self._options.timeout_s)
 
     def close(self) -> None:
-        """Drop the client, which closes its connections."""
+        """Drop the client, which closes its connections. That blocks until its name lookups have ended."""
         self._admin = None
 
     def _client(self) -> AdminClient:

@@ -30,6 +30,7 @@ from tidegate.watermarks.report_feed import ReportFeed
 from tidegate.watermarks.report_follower import ReportFollower, as_datetimes
 from tidegate.watermarks.report_requests import FreshRequests, PeriodRequests
 from tidegate.watermarks.unread_times import UnreadTimes
+from tidegate_runtime.daemon_threads import DaemonLookupLoop
 
 T = TypeVar("T")
 
@@ -51,7 +52,7 @@ class CompletenessThread:
 
     def __init__(self, options: ReaderOptions, *, by_bridge_clock: bool, feed: ReportFeed | None = None) -> None:
         self._rounds = _Rounds(options, by_bridge_clock=by_bridge_clock, feed=feed)
-        self._loop = asyncio.new_event_loop()
+        self._loop = DaemonLookupLoop()
         self._called_s = 0.0
         self._timeout_s = options.timeout_s
         threading.Thread(target=self._run, name="tidegate-completeness", daemon=True).start()

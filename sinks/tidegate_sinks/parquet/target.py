@@ -23,6 +23,7 @@ from tidegate import Event, StreamPartition
 from tidegate.checkpoint import Checkpoint, Fingerprint
 from tidegate.errors import ConfigError, IntegrityError, RefusedError
 from tidegate.sink_report import SinkNotice
+from tidegate_runtime.daemon_threads import on_daemon_thread
 from tidegate_runtime.disks.usage import StoreUsage
 from tidegate_sinks.parquet.files import encode_file, row_count
 from tidegate_sinks.parquet.settings import ParquetSettings
@@ -169,7 +170,7 @@ class ParquetTarget:
 
     async def open(self) -> None:
         """See `Target`."""
-        await asyncio.to_thread(self._store.check)
+        await on_daemon_thread(self._store.check, "store-check")
 
     async def copies_all_streams(self) -> bool:
         """Whether no sink has used this place, or one without the setting `stream` was first. The answer is stored."""
