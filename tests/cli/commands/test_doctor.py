@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import itertools
 import json
 import os
 import socket
@@ -10,6 +12,7 @@ import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +23,8 @@ from tests.sdk.streams import Core
 from tests.support.ports import free_port
 from tests.support.processes import TidegatePart
 from tests.support.tmpfs import small_disk
+from tidegate.kafka_admin import KafkaAdmin
+from tidegate_admin.machine.doctor.core import judge_core, measure_core
 from tidegate_edge.configuration import desired
 from tidegate_wire.uplink.desired_config import Document
 
@@ -134,6 +139,24 @@ def test_a_web_server_is_no_core() -> None:
     with answering(b"HTTP/1.1 400 Bad Request\r\n\r\n") as port:
         found = examine("--core", f"127.0.0.1:{port}", exit_code=3)
     assert found[f"core 127.0.0.1:{port}"]["verdict"] == "failed"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("answers_without_leader", "verdict"), [(1, "ok"), (1_000, "failed")])
+async def test_a_new_partition_gets_a_moment_to_have_a_leader(core, monkeypatch, answers_without_leader, verdict):
+    stream, describe, answers = await asyncio.to_thread(core.new_stream), KafkaAdmin.describe_cluster, itertools.count()
+
+    async def as_during_its_creation(*arguments, **options):
+        cluster = await describe(*arguments, **options)
+        if next(answers) >= answers_without_leader or stream not in cluster.topics:
+            return cluster
+        topic = cluster.topics[stream]
+        partitions = tuple(replace(partition, leader=None) for partition in topic.partitions)
+        return replace(cluster, topics={**cluster.topics, stream: replace(topic, partitions=partitions)})
+
+    monkeypatch.setattr(KafkaAdmin, "describe_cluster", as_during_its_creation)
+    findings = judge_core(await measure_core(core.address))
+    assert [finding.verdict.value for finding in findings if finding.check == "partitions"] == [verdict]
 
 
 @pytest.mark.slow

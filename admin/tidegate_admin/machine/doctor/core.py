@@ -45,6 +45,7 @@ from tidegate_wire.uplink.event import BATCHES_STREAM, BRIDGES_STREAM, EDGES_STR
 from tidegate_wire.uplink.status_report import WATCHES_STREAM
 
 _HUNG_UP: Final = "closed by the core"
+_NEW_LEADER_S: Final = 3.0
 _READ, _WRITE, _DESCRIBE = 3, 4, 8
 _BRIDGE_STREAMS: Final = (PRODUCERS_STREAM, EDGES_STREAM, BRIDGES_STREAM, BATCHES_STREAM, LOSS_STREAM)
 _OWN_STREAMS: Final[Mapping[str | None, tuple[str, ...]]] = {
@@ -105,6 +106,7 @@ async def measure_core(core: str, login: Login | None = None, *, component: str 
         except CoreUnreachable as error:
             return CoreReach(core=core, problem=str(error), remedy=error.hint if error.is_diagnosed else "")
         took_ms = (time.monotonic() - began_s) * 1000
+        cluster = await _with_new_leaders(admin, cluster)
         nodes = list(cluster.nodes)
         answers = await asyncio.gather(*(admin.probe(node) for node in nodes), return_exceptions=True)
         allowed = await admin.allowed(_OWN_STREAMS.get(component, ()))
@@ -143,6 +145,18 @@ async def measure_core(core: str, login: Login | None = None, *, component: str 
         losses=losses,
         excess_rights=tuple(excess_rights(acls)),
     )
+
+
+async def _with_new_leaders(admin: KafkaAdmin, cluster: ClusterInfo) -> ClusterInfo:
+    """Ask again for a moment if a partition has no leader although its nodes run, as while a bridge creates it."""
+    with suppress(TimeoutError, CoreUnreachable):
+        async with asyncio.timeout(_NEW_LEADER_S):
+            while not cluster.missing_nodes and any(
+                partition.leader is None for topic in cluster.topics.values() for partition in topic.partitions
+            ):
+                await asyncio.sleep(0.2)
+                cluster = await admin.describe_cluster()
+    return cluster
 
 
 async def _loss_reading(admin: KafkaAdmin, cluster: ClusterInfo) -> LossReading | None:
