@@ -50,8 +50,11 @@ from tidegate_sinks.target import (
 )
 
 RETRY_DELAY_S: Final = Backoff(first=0.2, longest=5.0)
-STOP_TIMEOUT_S: Final = 15.0
-"""How long a stopping sink may take to write the events that it has read. The next start reads the rest again."""
+STOP_TIMEOUT_S: Final = 10.0
+"""How long a stopping sink may take to write the events that it has read. The next start reads the rest again.
+
+Closing the consumer can take another 10 s, and both must end well before the service's `STOP_DEADLINE_S`.
+"""
 
 REREAD_INTERVAL_S: Final = 45.0
 """How long the sink repeats a batch of which the destination accepts nothing, before it reads a longer one."""
