@@ -129,6 +129,22 @@ async def test_the_spelling_of_a_filter_that_matches_nothing_is_not_judged(sourc
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("published", "note"),
+    [
+        ("tele/plug/SENSOR", "it forwarded no reading during the trial, because all of them came on tele/plug/SENSOR"),
+        ("tele/plug/LWT", "no reading came during the trial"),
+    ],
+)
+async def test_the_answer_says_when_the_kept_topics_were_silent_during_the_trial(source, edge, published, note):
+    async with edge():
+        await publish(source, "stat/plug/RESULT", "tele/plug/SENSOR")
+        command = await begin_trial(source, {"forward": ["stat/#", "tele/+/SENSORS"], "metered": True}, hold_s=2)
+        await publish(source, published)
+        assert Document.decode((await source.outcome(command)).answer).notes[-1] == note
+
+
+@pytest.mark.slow
 async def test_the_topics_that_the_answer_lists_are_reported_once_devices_publish_to_them(source, edge):
     async with edge():
         command = await begin_trial(source, {"forward": ["meters/#"], "metered": True}, hold_s=2)

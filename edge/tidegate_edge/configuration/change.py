@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from typing import Final
 
-from tidegate_edge.devices.forwarding import ForwardingChange, some_topics
+from tidegate_edge.devices.forwarding import ForwardingChange, Topics, is_reading, some_topics
 from tidegate_edge.devices.stopped_topics import StoppedTopics
 from tidegate_edge.event_log.state import LogStats
 from tidegate_edge.settings import EdgeSettings
@@ -40,6 +40,8 @@ class SettingsChange:
         self.rescued: set[str] = set()
         """The topics that the trial's agent stores although `forward` does not match them."""
         self._topics = ForwardingChange(before, after)
+        self._left_out = Topics()
+        """The stopped topics on which readings have come during the trial."""
         self._is_guarding, self._has_passed = not document.may_stop_readings, False
         self._lost_before = self._kept_local = self._over_rate = 0
 
@@ -70,6 +72,8 @@ class SettingsChange:
         def take(topic: str) -> bool:
             if not self._has_passed and self._topics.take(topic):
                 stopped.add(topic)
+                if is_reading(topic):
+                    self._left_out.note(topic)
                 if self._is_guarding and self._topics.is_mismatch(topic):
                     self.rescued.add(topic)
             return topic in self.rescued
@@ -115,7 +119,12 @@ class SettingsChange:
             notes.append(f"readings that a rate limit has dropped during the trial: {self._over_rate:,}")
         if rerouted := self._topics.rerouted:
             notes.append(f"some readings change their stream: {some_topics(rerouted)}")
-        return notes if self.is_tested else [*notes, "no reading came during the trial"]
+        if self.is_tested:
+            return notes
+        if left_out := self._left_out:
+            topics = some_topics(left_out, is_partial=left_out.is_full)
+            return [*notes, f"it forwarded no reading during the trial, because all of them came on {topics}"]
+        return [*notes, "no reading came during the trial"]
 
     def _expected(self, vitals: Vitals, health: EdgeHealth, recent: Mapping[str, tuple[int, int]]) -> Expected:
         baseline, stats = vitals.trial.flow.baseline(), vitals.running.log.stats
