@@ -54,6 +54,10 @@ HISTORY_COUNT: Final = 100_000
 _POLL_S: Final = 0.1
 
 
+class _NotStoredInTimeError(UnreachableError, TimeoutError):
+    """A command's own timeout has ended while the core did not answer. A handler for either error catches it."""
+
+
 class Sent:
     """A command that the core has stored. It is delivered whether or not anyone waits for its outcome."""
 
@@ -233,6 +237,8 @@ class Gateway:
         Raises:
             TimeoutError: the command did not finish within `timeout_s`, which includes sending it. It stays queued
                 if the core has stored it.
+            UnreachableError: the core has not stored the command in time. If `timeout_s` ended that wait, the error is
+                a `TimeoutError` too.
         """
         if edge == ALL or edge != str(edge):
             raise ConfigError(
@@ -247,7 +253,7 @@ class Gateway:
             try:
                 await self._store(commands, timeout_s)
             except UnreachableError as error:
-                raise TimeoutError(f"{error}; {error.hint}") from error
+                raise _NotStoredInTimeError(str(error), hint=error.hint) from error
         return [outcome async for outcome in sent._outcomes(timeout_s, began_s)][-1]
 
     async def send(

@@ -76,7 +76,8 @@ async def test_a_consumer_outlives_the_calls_that_time_out(gateway):
             sender.command("plant-7", "valve", timeout_s=1),
         )
         assert all(isinstance(error, UnreachableError) for error in errors), errors
-        assert isinstance(of_command, TimeoutError)
+        assert (isinstance(of_command, TimeoutError), isinstance(of_command, UnreachableError)) == (True, True)
+        assert "send it again with the id" in of_command.hint
         stopping.stop()
         with pytest.raises((UnreachableError, CommitRefusedError)):
             await stopping.commit()
