@@ -41,9 +41,10 @@ def model(folder):
 
 
 def write_env(folder, page):
-    """Run the page's first commands that write .env."""
-    lines = re.search(r"(?m)(^.*> \.env.*\n)+", page.replace("\\\n", ""))[0]
-    subprocess.run(["sh", "-ec", lines.replace("server$ ", "")], cwd=folder, check=True)
+    """Run the page's first command that writes .env. Return the calls of Docker that it goes on to make."""
+    line = re.search(r"(?m)^.*> \.env.*", page.replace("\\\n", "").replace("&&\n", "&&"))[0]
+    script = f'docker() {{ echo "$@"; }}\n{line.replace("server$ ", "")}'
+    return subprocess.run(["sh", "-c", script], cwd=folder, capture_output=True, text=True, check=False).stdout
 
 
 def ports_on_all_addresses(folder):
@@ -56,11 +57,18 @@ def test_new_deployments_in_two_clones_share_nothing_and_open_one_port(page, tmp
     names = ["tidegate"]  # a gateway of 0.5.0
     for top in (clone(tmp_path / "first"), clone(tmp_path / "second")):
         write_env(top, manual("install/software", "Run in containers"))
-        write_env(top / GATEWAY, (ROOT / page).read_text())
+        assert "compose up" in write_env(top / GATEWAY, (ROOT / page).read_text())
         assert ports_on_all_addresses(top / GATEWAY) == {8883}
         for found in (model(top), model(top / GATEWAY)):
             names += [found["name"], *(volume["name"] for volume in found["volumes"].values())]
     assert len(names) == len(set(names))
+
+
+@pytest.mark.parametrize("page", ["README.md", "docs/install/containers.md"])
+def test_the_commands_for_a_new_gateway_do_not_reach_the_one_whose_folder_was_copied(page, tmp_path):
+    write_env(first := clone(tmp_path) / GATEWAY, text := (ROOT / page).read_text())
+    copy = shutil.copytree(first, tmp_path / "copy")
+    assert (write_env(copy, text), (copy / ".env").read_text()) == ("", (first / ".env").read_text())
 
 
 @pytest.mark.parametrize("folder", [".", GATEWAY])
