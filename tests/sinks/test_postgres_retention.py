@@ -152,6 +152,34 @@ async def test_a_role_that_may_not_delete_is_reported_before_any_row_is_overdue(
     assert "--events-retention`" in (await run_sink(limited, **ALL_TEN))["retention_fails", "events"]
 
 
+def limited_login(dsn, role):
+    query(dsn, f"CREATE USER {role} PASSWORD '{PASSWORD}'")
+    query(dsn, Schema("readings").script(writer=role, readers=(), deletes_events=True))
+    return dsn.replace("tidegate:", f"{role}:")
+
+
+async def test_a_foreign_key_of_a_table_that_the_role_may_not_read_is_reported_with_the_grant_that_helps(dsn):
+    await store(limited := limited_login(dsn, "no_reader"), history(), events_retention_days=10)
+    query(
+        dsn,
+        """CREATE TABLE notes (id text, event_time timestamptz, FOREIGN KEY (event_time, id) REFERENCES readings);
+        INSERT INTO notes SELECT id, event_time FROM readings ORDER BY 2 LIMIT 1""",
+    )
+    detail = (await run_sink(limited, events_retention_days=10))["retention_fails", "events"]
+    assert ("role SELECT on the referring table" in detail, row_count(dsn)) == (True, 7)
+    query(dsn, "GRANT SELECT ON notes TO no_reader")
+    await run_sink(limited, events_retention_days=10)
+    assert row_count(dsn) == 3
+
+
+def test_a_missing_right_is_named_instead_of_a_claim_that_no_retention_waits(dsn):
+    asyncio.run(store(limited := limited_login(dsn, "revoked"), history()))
+    query(dsn, "REVOKE DELETE ON readings_values FROM revoked")
+    options = ("--core=127.0.0.1:1", f"--dsn={limited}", "--values-retention-days=36", "--yes")
+    done = in_process("sink", "postgres", "retention", *options)
+    assert (done.exit_code, 'DELETE on "readings_values"' in done.stderr) == (4, True), done.stderr
+
+
 class TestCommands:
     @pytest.fixture
     def install(self, dsn, tmp_path, monkeypatch):

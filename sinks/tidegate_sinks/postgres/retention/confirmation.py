@@ -26,6 +26,8 @@ async def shorter_retentions(settings: PostgresSettings, earlier_days: Mapping[s
     counts: dict[str, str] = {}
     async with _transaction(settings) as (connection, schema):
         if not await schema.is_current(connection):
+            if schema.missing_right:
+                raise RefusedError(f"the sink's role lacks {schema.missing_right}", hint=schema.upgrade_advice)
             return counts
         records, clock = await read_records(connection, schema), await read_clock(connection, schema)
         for kind, days in guard.wanted_days(settings).items():

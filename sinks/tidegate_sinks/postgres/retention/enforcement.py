@@ -168,6 +168,8 @@ def _failure(error: psycopg.Error) -> str:
         return (
             f"{text} Have the owner run the SQL from `tidegate sink postgres schema --writer ROLE --events-retention`."
         )
+    if isinstance(error, errors.ForeignKeyViolation):
+        return f"{text} Grant the sink's role SELECT on the referring table, so that it keeps only those rows."
     is_locked = isinstance(error, errors.LockNotAvailable | errors.DeadlockDetected)
     return f"{text} Look for a long transaction in pg_stat_activity." if is_locked else text
 

@@ -44,12 +44,14 @@ _HAS_COLUMNS: Final = """
         AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass({values_name}) AND attname = 'sent_by'),
         to_regproc({convert_name}) IS NOT NULL
 """
-_UNUSABLE: Final = """
-    ARRAY(
-        SELECT name FROM unnest($1::text[], $2::text[]) AS needed (name, privileges),
-            unnest(string_to_array(privileges, ', ')) privilege
-        WHERE has_table_privilege(to_regclass(name), privilege) IS NOT TRUE
-    )
+_NEEDED: Final = """
+    unnest($1::text[], $2::text[]) AS needed (name, privileges), unnest(string_to_array(privileges, ', ')) privilege,
+    has_table_privilege(to_regclass(name), privilege) AS is_granted
+"""
+"""`is_granted` is null if the table does not exist."""
+_UNUSABLE: Final = f"""
+    ARRAY(SELECT name FROM {_NEEDED} WHERE is_granted IS NOT TRUE),
+    (SELECT min(privilege || ' on ' || name) FROM {_NEEDED} WHERE NOT is_granted)
 """
 _READS_TABLE: Final = """
     SELECT 1 FROM pg_rewrite AS r JOIN pg_depend AS d ON d.objid = r.oid AND d.classid = 'pg_rewrite'::regclass
@@ -75,6 +77,8 @@ class Schema:
         """The version of the tables that the role could write to, when `is_current` last checked."""
         self.upgrade_error: psycopg.Error | None = None
         """Why `create` last left earlier tables as they were."""
+        self.missing_right: str | None = None
+        """A right that the role lacked on an existing table when `is_current` last checked, such as `DELETE on x`."""
         *schema, name = table.split(".")
         self._schema = schema
         self._statements: dict[str, sql.Composed] = {}
@@ -193,7 +197,7 @@ class Schema:
         needed = ("complete", *ADDED_TABLES)
         statement = self.statement(f"{_HAS_COLUMNS}, {_UNUSABLE}")
         names, privileges = list(map(self.quoted, needed)), [PRIVILEGES[relation] for relation in needed]
-        ((has_gaps, has_sources, has_senders, has_functions, unusable),) = await fetch(
+        ((has_gaps, has_sources, has_senders, has_functions, unusable, self.missing_right),) = await fetch(
             connection, statement, names, privileges
         )
         if not has_gaps or any(self.quoted(relation) in unusable for relation in ("complete", *TABLES_2)):
@@ -210,6 +214,8 @@ class Schema:
     def upgrade_advice(self) -> str:
         """What earlier tables lack, and what to do about it, in whole sentences."""
         lack = _LACKS[min(self.version, VERSION - 1)]
+        if self.missing_right:
+            return f"The sink's tables do not grant its role {self.missing_right}, so {lack}. {_RUN_THE_SCRIPT}"
         start, error = f"The sink's tables are not upgraded, so {lack}.", self.upgrade_error
         if isinstance(error, errors.LockNotAvailable | errors.DeadlockDetected):
             return f"{start} A long query or transaction is using them. The sink tries again every minute."
