@@ -591,7 +591,9 @@ def test_nothing_acknowledged_is_lost_by_kill_9_and_groups_resume(tmp_path: Path
             acknowledged.append(value)
 
         producer = Producer({"bootstrap.servers": listen, "enable.idempotence": True, "linger.ms": 1})
-        member = GroupMember(listen, "g", "t")
+        # Before it joins, librdkafka 2.16 asks for its topics' metadata. If a kill takes that request with it, the
+        # client sends no JoinGroup until its next periodic refresh, which by default comes after five minutes.
+        member = GroupMember(listen, "g", "t", **{"topic.metadata.refresh.interval.ms": 1000})
         try:
             for number in range(3000):
                 producer.produce("t", b"%d" % number, partition=number % 2, on_delivery=on_delivery)
