@@ -51,9 +51,12 @@ class Container(Machine):
             self.process.kill()
         return self.log.read_text()
 
-    def logs(self, text):
-        wait_until(lambda: text in self.log.read_text() or self.process.poll() is not None, PATIENCE_S, text)
-        assert text in self.log.read_text()
+    def logs(self, text, times=1):
+        def is_logged():
+            return self.log.read_text().count(text) >= times
+
+        wait_until(lambda: is_logged() or self.process.poll() is not None, PATIENCE_S, text)
+        assert is_logged(), self.log.read_text()
 
 
 def send(site, topic, **login):
@@ -103,6 +106,7 @@ def test_a_volume_keeps_its_backlog_and_its_site_whatever_token_it_gets(server, 
         finally:
             subprocess.run([server.systemctl, "restart", "tidegate-bridge.service"], env=server.env, check=True)
         edge.logs("mill has joined")
+        edge.logs("edge.ready", times=2)  # it restarts after the join, and may connect with the new certificate first
         edge.logs("uplink.connected")
         assert "while/revoked" in events(server, "events", 2)
 
