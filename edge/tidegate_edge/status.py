@@ -85,9 +85,9 @@ class EdgeStatus:
         (free_bytes, total_bytes), certificate_ends_ms = await asyncio.to_thread(
             lambda: (self._disk_bytes(), self._certificate_ends_ms())
         )
-        age_ms = await self.log.backlog_age_ms()
         unstored_ms = _now_ms() - math.ceil(1000 * self._endpoint.unstored_for_s) - _ROUNDING_MS
         complete_ms, oldest_ms = await self.log.complete_times_ms()
+        age_ms = await self.log.backlog_age_ms()  # the last await, so that the age fits the counts below
         report, wear = self.offline(session), self.log.wear
         accounts, accounts_digest = self._accounts()
         policy = self._policy_report()

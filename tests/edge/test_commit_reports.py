@@ -1,6 +1,7 @@
 """What an edge reports while its commits wait: for more messages, for a write budget, or for a disk that hangs."""
 
 import asyncio
+import itertools
 import threading
 import time
 from contextlib import asynccontextmanager
@@ -8,6 +9,7 @@ from contextlib import asynccontextmanager
 import pytest
 from structlog.testing import capture_logs
 
+from tests.edge.courier import drained
 from tests.support.device import Device
 from tests.support.ports import free_port
 from tests.support.processes import wait_until
@@ -76,6 +78,24 @@ async def test_a_disk_that_hangs_is_reported_and_clients_connect_meanwhile(tmp_p
         await hanging
         await asyncio.to_thread(device.publish_acknowledged, [b"1"])
         assert not (await status.online("")).disk_trouble
+
+
+@pytest.mark.parametrize("reads", [1, 2])
+async def test_a_backlog_that_drains_while_a_report_is_assembled_has_no_age(tmp_path, monkeypatch, reads):
+    async with edge(tmp_path) as (device, status):
+        await asyncio.to_thread(device.connect)
+        await asyncio.to_thread(device.publish_acknowledged, [b"1"])
+        oldest_arrivals, counter = status.log._oldest_arrivals, itertools.count(1)
+
+        async def read_and_then_drain():
+            oldest = await oldest_arrivals()
+            if next(counter) == reads:
+                await drained(status.log)
+            return oldest
+
+        monkeypatch.setattr(status.log, "_oldest_arrivals", read_and_then_drain)
+        report = await status.online("")
+        assert (report.backlog_events, report.oldest_event_time_ms) == (0, None)
 
 
 async def test_an_evicted_session_is_reported_for_an_hour(tmp_path, monkeypatch):

@@ -384,6 +384,8 @@ class EventLog:
             EventLogFailed: the log can't be read.
         """
         oldest = await self._oldest_arrivals()
+        if not self.stats.events:  # the backlog may have drained during the read
+            return None
         return max((self._age_ms(name, *one) for name, one in oldest.items()), default=None)
 
     async def _oldest_arrivals(self) -> dict[str, tuple[int, int]]:
