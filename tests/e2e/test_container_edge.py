@@ -1,5 +1,6 @@
 """An edge runs with its image's variables and a folder as its volume, and joins a real gateway."""
 
+import json
 import shlex
 import socket
 import subprocess
@@ -67,6 +68,11 @@ def events(server, stream, count):
     return server.must("tail", stream, "--from", "earliest", "--count", count).stdout
 
 
+def is_online(server, site):
+    sites = json.loads(server.run("status", "--json").stdout)["sites"]
+    return any((one["name"], one["state"]) == (site, "online") for one in sites)
+
+
 @pytest.fixture(scope="module")
 def server(tmp_path_factory):
     with Machine(tmp_path_factory.mktemp("server")) as server:
@@ -86,9 +92,10 @@ def test_a_volume_keeps_its_backlog_and_its_site_whatever_token_it_gets(server, 
 
     added = server.must("site", "add", "mill")
     with edge.running(TOKEN=added.stdout + added.stderr):
-        edge.logs("uplink.connected")
+        edge.logs("uplink.producer_taken")  # the handshake has created the stream, for which `tail` does not wait
         edge.logs("devices need no password")
         assert "before/joining" in events(server, "events", 1)
+        wait_until(lambda: is_online(server, "mill"), PATIENCE_S, "the site is online, so a command waits for it")
         upgrade = server.run("site", "upgrade", "99.0.0", "mill")
         assert "it runs in a container" in upgrade.stdout + upgrade.stderr
     assert "tidegate site replace mill" in Container(tmp_path / "empty").refusal(TOKEN=added.stdout)
