@@ -12,6 +12,7 @@ from tests.sinks.rig import page
 from tests.support.forking.running import search_path
 from tests.support.gateway import Gateway
 from tests.support.markdown import programs_of
+from tests.support.processes import wait_until
 from tidegate_admin.contexts.store import Context, ContextFile
 
 
@@ -26,6 +27,8 @@ def test_metrics_have_names_before_and_after_the_births_are_deleted(tmp_path, mo
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     with Gateway(tmp_path) as gateway:
         gateway.start("core", "bridge", "edge")
+        # The recipe runs on `tidegate dev`, which has the stream from its start. Here the handshake creates it.
+        wait_until(lambda: "uplink.producer_taken" in gateway.part("edge").output(), 60, "the stream exists")
         core = gateway.address("core")
         addresses = {"127.0.0.1:11883": gateway.address("edge"), "127.0.0.1:19092": core}
         text = page("data/recipes", addresses, "Read Sparkplug B")
@@ -34,7 +37,8 @@ def test_metrics_have_names_before_and_after_the_births_are_deleted(tmp_path, mo
         for printed, line in zip(programs_of(text, "text")[0].splitlines(), lines, strict=False):
             assert printed.removeprefix("...").removesuffix("21.4") in line
         assert len(lines) == 4
-        gateway.wait_drained(30)
+        # The NDEATH has QoS 0, so the simulator may exit before the edge has stored it.
+        wait_until(lambda: any("/NDEATH/" in one.topic for one in gateway.read("events")), 60, "the NDEATH arrives")
 
         events, admin = gateway.read("events"), AdminClient({"bootstrap.servers": core})
         for deletion in admin.delete_records([TopicPartition("events", events[2].partition, 2)]).values():
