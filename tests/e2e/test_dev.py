@@ -170,7 +170,9 @@ def test_cut_uplink_that_is_interrupted_mends_the_uplink(dev: Dev) -> None:
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=dev.environment) as cutting:
         try:
             assert cutting.stdout is not None
-            wait_until(lambda: bool(dev.status()["uplink_cut"]), 30, "the uplink is cut")
+            # The status shows the outage before the command has read the supervisor's answer.
+            assert any("the uplink is down" in line for line in cutting.stdout)
+            assert dev.status()["uplink_cut"]
             cutting.send_signal(signal.SIGINT)
             assert cutting.wait(20) == 130
         finally:
