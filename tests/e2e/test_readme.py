@@ -12,6 +12,8 @@ from tests.support.markdown import manual, programs_of
 from tests.support.netns import Network
 from tests.support.peers import require_peer
 from tests.support.processes import Process, wait_until
+from tidegate_admin.contexts.running_dev import default_data_dir
+from tidegate_devtools.dev.data_dir import DataDir, EdgeLog
 
 ROOT = Path(__file__).parents[2]
 TEXT = (ROOT / "README.md").read_text(encoding="utf-8")
@@ -29,18 +31,22 @@ def test_the_tutorial_plots_readings_that_were_taken_during_an_outage(tmp_path):
     start, *steps = programs_of(page, "sh")
     (tmp_path / "examples").symlink_to(EXAMPLES)
     environment = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "XDG_STATE_HOME": str(tmp_path)}
+    edge_log = EdgeLog(DataDir(default_data_dir(environment)).edge_log)
+
+    def run(step):
+        command = ["bash", "-ec", step]
+        return subprocess.check_output(command, text=True, timeout=100, cwd=tmp_path, env=os.environ | environment)
+
     with (
         Network(0) as network,
         network.inside(),
         Process(shlex.split(start), tmp_path / "dev.log", environment) as dev,
     ):
         wait_printed(dev, "mosquitto_pub")
-        first, outage, plot, records = (
-            subprocess.check_output(
-                ["bash", "-ec", step], text=True, timeout=100, cwd=tmp_path, env=os.environ | environment
-            )
-            for step in (*steps, kcat)
-        )
+        first = run(steps[0])
+        # A consumer can read an event before its ack reaches the edge, which would count it in the outage's backlog.
+        wait_until(lambda: edge_log.read().committed == 3, 60, "the edge has the acks of the first readings")
+        outage, plot, records = map(run, (*steps[1:], kcat))
         dev.terminate()
     assert first.count("thermometer office/temperature") == outage.count("the edge has stored") == 3
     assert "the uplink is back: 3 events wait" in outage
