@@ -126,6 +126,8 @@ def test_the_gateways_own_streams_say_what_was_published_over_an_edges_death(tmp
         check_traces(gateway, first + second)
         report = check_reports(gateway, first + second)
         gateway.stop("bridge")
+        # The bridge waits only a second for the core to commit its last report.
+        wait_until(lambda: not last(gateway, BRIDGES_STREAM, "bridge-a")["online"], 20, "its last report is written")
         last_report = last(gateway, BRIDGES_STREAM, "bridge-a")
         assert last_report["online"] is False
         assert last_report["events"] == report["events"]
