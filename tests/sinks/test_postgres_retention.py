@@ -227,7 +227,8 @@ class TestCommands:
             dsn,
             "INSERT INTO readings_values SELECT series, event_time, n FROM readings_values, generate_series(1, 9999) n",
         )
-        query(dsn, "ANALYZE readings_values")
+        # With this target, ANALYZE reads all 70,000 rows. A random sample now and then gives 39,000 or 41,000.
+        query(dsn, "ALTER TABLE readings_values ALTER event_time SET STATISTICS 300; ANALYZE readings_values")
         monkeypatch.setattr(expired, "COUNT_TIMEOUT_MS", 1)
         assert "deletes about 40,000 of" in install("--set=values_retention_days=36").stderr
 
