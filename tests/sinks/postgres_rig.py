@@ -74,15 +74,15 @@ def add_trigger(dsn, condition, timing="BEFORE INSERT ON readings FOR EACH ROW",
     query(dsn, f"CREATE TRIGGER refuse {timing} EXECUTE FUNCTION refuse()")
 
 
-def take_too_long_above(dsn, count):
-    """A transaction hangs at that many values, on a machine of any speed."""
+def take_too_long_above(dsn, count, hang_s=None):
+    """At that many values, a transaction hangs for `hang_s`, or else gets the error of a statement timeout at once.
+
+    A real statement timeout that is short enough for a test would also cancel other statements on a busy machine.
+    """
     counted = "set_config('test.n', (coalesce(nullif(current_setting('test.n', true), ''), '0')::int + 1)::text, true)"
     each_value = "BEFORE INSERT ON readings_values FOR EACH ROW"
-    add_trigger(dsn, f"{counted}::int = {count}", each_value, "PERFORM pg_sleep(2)")
-
-
-def set_statement_timeout(dsn):
-    query(dsn, f"ALTER DATABASE {dsn.rpartition('/')[2]} SET statement_timeout = '1s'")
+    action = f"PERFORM pg_sleep({hang_s})" if hang_s else "RAISE query_canceled"
+    add_trigger(dsn, f"{counted}::int = {count}", each_value, action)
 
 
 def message(offset, document, mapping=None, **fields):

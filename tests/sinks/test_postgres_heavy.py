@@ -6,7 +6,7 @@ from dataclasses import replace
 import psycopg
 import pytest
 
-from tests.sinks.postgres_rig import add_trigger, opened, set_statement_timeout, take_too_long_above
+from tests.sinks.postgres_rig import add_trigger, opened, take_too_long_above
 from tests.sinks.rig import batch_of, copy_to_end, create_stream, event, tidegate
 from tests.support.postgres import query, row_count
 from tidegate_sinks.postgres.database import TimedOutError
@@ -32,8 +32,8 @@ def test_a_transaction_is_bounded_by_its_values_and_the_bound_recovers_after_a_t
 
 async def test_a_batch_whose_transaction_times_out_is_split_and_loses_no_value(dsn, monkeypatch):
     async with opened(dsn) as target:
-        take_too_long_above(dsn, 500)
-        monkeypatch.setattr("tidegate_sinks.postgres.database.TRANSACTION_TIMEOUT_S", 1.5)
+        take_too_long_above(dsn, 500, hang_s=7)
+        monkeypatch.setattr("tidegate_sinks.postgres.database.TRANSACTION_TIMEOUT_S", 6)
         await target.write(batch_of([*(spectrum(offset, 200) for offset in range(4)), event(4)]))
     assert (row_count(dsn), row_count(dsn, "readings_values"), target.counts.written) == (5, 801, 5)
 
@@ -41,7 +41,6 @@ async def test_a_batch_whose_transaction_times_out_is_split_and_loses_no_value(d
 async def test_events_that_are_too_heavy_are_stored_without_values_and_hold_up_no_other(dsn):
     async with opened(dsn):
         take_too_long_above(dsn, 150)
-    set_statement_timeout(dsn)
     batch = batch_of(
         [event(0), spectrum(1, 200), spectrum(2, 200), spectrum(3, 3), spectrum(4, 120, device="pump-0a7")]
     )
@@ -54,13 +53,16 @@ async def test_events_that_are_too_heavy_are_stored_without_values_and_hold_up_n
 
 
 async def test_a_locked_table_of_values_is_waited_for_and_costs_no_value(dsn):
-    set_statement_timeout(dsn)
+    alter = f"ALTER DATABASE {dsn.rpartition('/')[2]}"
     async with opened(dsn) as target:
-        with psycopg.connect(dsn) as administrator:
+        query(dsn, f"{alter} SET statement_timeout = '1s'")
+        await target.close()  # only a new connection gets the setting
+        with psycopg.connect(dsn, options="-c statement_timeout=0") as administrator:
             administrator.execute("LOCK readings_values IN SHARE MODE")
             for _ in range(2):
                 with pytest.raises(TimedOutError):
                     await target.write(batch_of([spectrum(0, 200)]))
+            administrator.execute(f"{alter} RESET statement_timeout")  # the sink reconnects after a timeout
         await target.write(batch_of([spectrum(0, 200)]))
     assert row_count(dsn, "readings_values") == 200
 

@@ -9,7 +9,7 @@ from dataclasses import replace
 import cbor2
 import pytest
 
-from tests.sinks.postgres_rig import expire, keep_up, opened, set_statement_timeout, take_too_long_above, wait_for_rows
+from tests.sinks.postgres_rig import expire, keep_up, opened, take_too_long_above, wait_for_rows
 from tests.sinks.postgres_rig import notices as all_notices
 from tests.sinks.rig import DEADLINE_S, PARTITION, batch_of, create_stream, event, hostile_events, sink, tidegate
 from tests.sinks.sparkplug_events import data
@@ -209,7 +209,6 @@ async def test_a_mapping_is_applied_to_the_selected_events_and_can_be_taken_back
 async def test_a_page_that_meets_the_statement_timeout_is_split(dsn):
     await write(dsn, [event(n, b'{"tag": "new", "v": 1}') for n in range(4)])
     take_too_long_above(dsn, 3)
-    set_statement_timeout(dsn)
     assert await remap(dsn, mapped(device="tag")) == RemapCounts(4, 4, 4, series_added=1, series_removed=1)
 
 
