@@ -205,10 +205,13 @@ def test_hanging_destinations_hold_up_neither_other_threads_nor_the_loops_end():
 
 def test_a_slow_webhook_gets_more_time_after_a_timeout():
     with webhook() as hook:
-        hook.before_answer = lambda: threading.Event().wait(0.5)
+        hook.before_answer = (answer := threading.Event()).wait
         destination = Destination(recipients_of(f"json://{hook.at}/?rto=0.05")[0])
         batch = Batch([Entry(raised=raised())], 1000)
-        assert "timed out" in destination.send(batch).reason
+        failure = destination.send(batch)
+        hook.before_answer = lambda: threading.Event().wait(0.5)
+        answer.set()
+        assert "timed out" in failure.reason
         assert any(destination.send(batch) is None for _ in range(8))
 
 
