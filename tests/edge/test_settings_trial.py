@@ -1,15 +1,18 @@
 """Tests the trial of settings on a real edge, to which devices publish."""
 
 import asyncio
-import socket
-from contextlib import suppress
+import time
+from contextlib import contextmanager, suppress
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
 from tests.edge.command_source import command_source, commanded_edge
 from tests.support.device import Device
+from tests.support.ports import free_port
 from tests.support.waiting import until
+from tidegate_edge.configuration import change
 from tidegate_edge.silence import rule, watch
 from tidegate_wire.uplink.desired_config import IF_MEANT, SETTINGS_HANDLER, Document
 
@@ -49,9 +52,24 @@ async def begin_trial(source, settings, **fields):
     return command
 
 
+@contextmanager
+def trial_clock_stopped():
+    """Keep a trial from running out of time during the block. The test may advance `now_s` of the yielded clock."""
+    clock = SimpleNamespace(now_s=int(time.monotonic()), monotonic=lambda: clock.now_s)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(change, "time", clock)
+        yield clock
+
+
+async def publish_during_trial(source, settings, *topics):
+    with trial_clock_stopped():
+        command = await begin_trial(source, settings, hold_s=2)
+        await publish(source, *topics)
+    return command
+
+
 def other_address():
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return f"127.0.0.1:{probe.getsockname()[1]}"
+    return f"127.0.0.1:{free_port()}"
 
 
 @pytest.mark.parametrize(
@@ -111,8 +129,7 @@ async def test_a_stopped_topic_is_named_and_refused_if_no_readings_are_left(sour
 
 async def test_a_change_that_stops_all_topics_of_its_trial_is_rolled_back_and_loses_nothing(source, edge):
     async with edge():
-        command = await begin_trial(source, {"forward": ["sensor/#"], "metered": True}, hold_s=2)
-        await publish(source, "sensors/pump")
+        command = await publish_during_trial(source, {"forward": ["sensor/#"], "metered": True}, "sensors/pump")
         reason = (await source.outcome(command)).reason
         assert "forward does not match sensors/pump" in reason
         assert (source.agent.running.log.stats.events, "not forwarded during" in reason) == (3, False)
@@ -139,16 +156,16 @@ async def test_the_spelling_of_a_filter_that_matches_nothing_is_not_judged(sourc
 async def test_the_answer_says_when_the_kept_topics_were_silent_during_the_trial(source, edge, published, note):
     async with edge():
         await publish(source, "stat/plug/RESULT", "tele/plug/SENSOR")
-        command = await begin_trial(source, {"forward": ["stat/#", "tele/+/SENSORS"], "metered": True}, hold_s=2)
-        await publish(source, published)
+        command = await publish_during_trial(
+            source, {"forward": ["stat/#", "tele/+/SENSORS"], "metered": True}, published
+        )
         assert Document.decode((await source.outcome(command)).answer).notes[-1] == note
 
 
 @pytest.mark.slow
 async def test_the_topics_that_the_answer_lists_are_reported_once_devices_publish_to_them(source, edge):
     async with edge():
-        command = await begin_trial(source, {"forward": ["meters/#"], "metered": True}, hold_s=2)
-        await publish(source, "debug/1", "meters/1")
+        command = await publish_during_trial(source, {"forward": ["meters/#"], "metered": True}, "debug/1", "meters/1")
         assert Document.decode((await source.outcome(command)).answer).notes == ("it no longer forwards debug/1",)
         stored = source.agent.running.log.stats.events
         await publish(source, "debug/new", "debug/1")
@@ -187,8 +204,7 @@ async def test_deliberate_filters_pass_and_the_answer_says_what_they_do(source, 
     async with edge(local=["lamps/#"], keepalive_s=9):
         await publish(source, "debug/1", "meters/1")
         settings = {"local": ["debug/#"], "keepalive_s": 9, "streams": [METERS | {"deadband": {"value": 5}}]}
-        command = await begin_trial(source, settings | {"metered": True}, hold_s=2)
-        await publish(source, "debug/1", "meters/1")
+        command = await publish_during_trial(source, settings | {"metered": True}, "debug/1", "meters/1")
         answer = Document.decode((await source.outcome(command)).answer)
         notes = (
             "it no longer forwards debug/1",
@@ -202,8 +218,7 @@ async def test_a_narrower_forward_and_a_rate_limit_pass_and_the_answer_says_what
     async with edge(streams=[METERS]):
         await publish(source, "debug/1", "meters/1")
         settings = {"forward": ["meters/#", "zigbee2mqtt/#"], "streams": [METERS | {"device_events_per_s_max": 0.001}]}
-        command = await begin_trial(source, settings, hold_s=2)
-        await publish(source, "debug/2", "meters/1")
+        command = await publish_during_trial(source, settings, "debug/2", "meters/1")
         assert Document.decode((await source.outcome(command)).answer).notes[:2] == (
             "it no longer forwards debug/1, debug/2",
             "readings that a rate limit has dropped during the trial: 2",
@@ -233,10 +248,11 @@ async def test_another_port_needs_a_device_even_if_the_sensors_are_slow(source, 
 
 
 async def test_a_trial_that_is_interrupted_still_waits_for_the_devices(source, edge):
-    async with edge():
-        with Device(source.port, "display") as device:
-            await asyncio.to_thread(device.connect)
-            command = await begin_trial(source, {"listen": other_address()}, trial_s=1.5)
+    with trial_clock_stopped():
+        async with edge():
+            with Device(source.port, "display") as device:
+                await asyncio.to_thread(device.connect)
+                command = await begin_trial(source, {"listen": other_address()}, trial_s=1.5)
     async with edge():
         assert "no device has connected" in (await source.outcome(command)).reason
         assert source.starts == 5
@@ -248,13 +264,15 @@ async def test_a_limit_that_locks_out_some_devices_is_rolled_back(source, edge):
             device.connect()
 
     async with edge():
-        command = await begin_trial(source, {"connections_max": 1}, hold_s=1.5, trial_s=2)
-        with Device(port := source.port, "first") as first:
-            await asyncio.to_thread(first.connect)
-            for _ in range(10):
-                await asyncio.to_thread(knock, port)
-                await asyncio.sleep(0.15)
-        assert "refused or closed connections" in (await source.outcome(command)).reason
+        with trial_clock_stopped() as clock:
+            command = await begin_trial(source, {"connections_max": 1}, hold_s=1.5, trial_s=2)
+            with Device(port := source.port, "first") as first:
+                await asyncio.to_thread(first.connect)
+                for _ in range(8):
+                    await asyncio.to_thread(knock, port)
+                    await asyncio.sleep(0.15)
+                    clock.now_s += 0.25
+            assert "refused or closed connections" in (await source.outcome(command)).reason
 
 
 @pytest.mark.parametrize("is_meant", [None, True])
