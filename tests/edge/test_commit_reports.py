@@ -63,17 +63,20 @@ async def test_a_budget_that_delays_a_device_is_logged_once_and_reported(tmp_pat
 
 async def test_a_disk_that_hangs_is_reported_and_clients_connect_meanwhile(tmp_path, monkeypatch):
     monkeypatch.setattr("tidegate_edge.event_log.writer.HUNG_S", 0.5)
-    returned = threading.Event()
+    hangs, returned = threading.Event(), threading.Event()
 
     class Hang(Change):
         def apply(self, transaction):
             assert transaction.connection  # so that it runs on the writer's thread
+            hangs.set()
             returned.wait(60)
 
     async with edge(tmp_path) as (device, status):
         hanging = asyncio.create_task(status.log.change(Hang()))
+        assert await asyncio.to_thread(hangs.wait, 60)
         await asyncio.to_thread(device.connect)
         assert "has not finished" in (await status.online("")).disk_trouble
+        monkeypatch.undo()  # on a busy machine, an ordinary write can take as long as the shortened limit
         returned.set()
         await hanging
         await asyncio.to_thread(device.publish_acknowledged, [b"1"])
