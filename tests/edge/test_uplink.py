@@ -24,6 +24,13 @@ from tidegate_wire.uplink.messages import AckError, Batch
 pytestmark = pytest.mark.peer("mosquitto")
 
 
+@pytest.fixture
+def no_hello_retransmission(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For tests that count handshakes. On a busy machine, the edge would send its `Hello` again."""
+    monkeypatch.setattr("tidegate_edge.uplink.window.HELLO_TIMEOUT_MS", 60_000)
+
+
+@pytest.mark.usefixtures("no_hello_retransmission")
 async def test_events_arrive_as_kafka_records_and_leave_the_log(tmp_path: Path, broker: int) -> None:
     async with open_log(tmp_path) as log, ScriptedBridge(broker) as bridge, running(log, options(broker)):
         await log.append([event(1), event(2, device="d\u00e9", headers=(("unit", "\u00b0C"),), payload=b"\x00\xff")])
@@ -70,6 +77,7 @@ async def test_a_stream_partitioned_by_device_keeps_each_device_in_one_partition
                     last[record.key] = sequence
 
 
+@pytest.mark.usefixtures("no_hello_retransmission")
 async def test_what_was_in_flight_is_sent_again_byte_for_byte_after_a_restart(tmp_path: Path, broker: int) -> None:
     async with ScriptedBridge(broker) as bridge:
 
