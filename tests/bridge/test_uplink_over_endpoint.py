@@ -15,16 +15,31 @@ from tests.bridge.fake_edge import FakeEdge
 from tests.core.server.harness import RawClient
 from tests.support.ports import free_port
 from tests.support.waiting import until
+from tidegate_bridge.kafka import send_queue
 from tidegate_bridge.uplink.admission import UplinkGate
 from tidegate_bridge.uplink.endpoint_transport import _EdgeAccess
 from tidegate_broker.access import Client
-from tidegate_core.log.producers import GAP_PATIENCE_MS
+from tidegate_core.log import producers as core_producers
 from tidegate_runtime.address import Address
 from tidegate_wire.mqtt import ProtocolVersion, encode
 from tidegate_wire.mqtt.packets import Connect, Publish
 from tidegate_wire.records import Compression, check_batch, read_records
 from tidegate_wire.uplink.event import EDGES_STREAM, PRODUCERS_STREAM
 from tidegate_wire.uplink.topics import UplinkKind
+
+
+@pytest.fixture
+def bridge_outwaits_the_core(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The bridge retries a batch after a gap until the core no longer treats that gap as temporary."""
+    missing_before = core_producers._missing_before
+
+    def end_retries_if_lasting(gap, now_ms, lasting):
+        if (error := missing_before(gap, now_ms, lasting)) is lasting:
+            monkeypatch.setattr(send_queue, "OUT_OF_ORDER_MS", 0)
+        return error
+
+    monkeypatch.setattr(send_queue, "OUT_OF_ORDER_MS", 60_000)
+    monkeypatch.setattr(core_producers, "_missing_before", end_retries_if_lasting)
 
 
 async def test_a_welcome_names_a_fresh_producer_id_the_streams_and_what_is_refused(stage: Stage) -> None:
@@ -136,9 +151,10 @@ async def test_each_wrong_batch_is_refused_and_the_good_one_after_it_is_taken(st
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("bridge_outwaits_the_core")
 async def test_a_gap_in_the_sequence_is_handed_back_to_be_rewound(stage: Stage) -> None:
     core = await stage.core()
-    port = await stage.bridge_port(core, retry_ms=GAP_PATIENCE_MS + 500)
+    port = await stage.bridge_port(core)
     async with FakeEdge("edge-1", port) as edge:
         producer_id = (await edge.say_hello("telemetry")).producer_id
         assert producer_id is not None
@@ -165,9 +181,10 @@ async def test_a_batch_that_overtook_its_producers_first_waits_for_it(stage: Sta
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("bridge_outwaits_the_core")
 async def test_a_batch_whose_producers_first_does_not_come_is_told_that_the_producer_is_unknown(stage: Stage) -> None:
     core = await stage.core()
-    port = await stage.bridge_port(core, retry_ms=GAP_PATIENCE_MS + 500)
+    port = await stage.bridge_port(core)
     async with FakeEdge("edge-1", port) as edge:
         producer_id = (await edge.say_hello("telemetry")).producer_id
         assert producer_id is not None
