@@ -155,7 +155,7 @@ async def test_what_is_no_request_is_refused_and_the_next_client_is_served(reque
 @settings(max_examples=25)
 def test_no_bytes_whatever_stop_the_server(pieces: list[bytes]) -> None:
     async def scenario() -> None:
-        async with serving(HttpLimits(request_timeout_s=0.2, idle_timeout_s=0.2)) as address:
+        async with serving() as address:
             async with connected(address) as (reader, writer):
                 for piece in pieces:
                     writer.write(piece)
