@@ -200,14 +200,13 @@ async def test_a_client_that_does_not_believe_us_is_told_of(authority: Authority
 
 
 async def test_a_handshake_that_stalls_ends(authority: Authority) -> None:
-    async with (
-        listening(authority.identity("server"), timeout_s=0.2) as listener,
-        connected(listener) as (silent, _),
-        connected(listener) as (slow, slow_writer),
-    ):
-        slow_writer.write(b"\x16\x03\x01")  # the beginning of a ClientHello
-        for reader in (silent, slow):
-            assert await reader.read() == b""
+    async with listening(authority.identity("server"), timeout_s=0.2) as listener:
+        address = "127.0.0.1", listener.port
+        with socket.create_connection(address) as silent, socket.create_connection(address) as slow:
+            slow.sendall(b"\x16\x03\x01")  # the beginning of a ClientHello, sent before the listener starts its timer
+            for client in (silent, slow):
+                client.setblocking(False)
+                assert await asyncio.get_running_loop().sock_recv(client, 1) == b""
         assert listener.refused == ["the handshake took too long"]
 
 
