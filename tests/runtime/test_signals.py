@@ -7,6 +7,8 @@ from subprocess import PIPE
 
 import pytest
 
+from tidegate_runtime.signals import REPORT_S
+
 pytestmark = pytest.mark.slow
 
 _SERVICE = """
@@ -14,7 +16,7 @@ import asyncio, signal, sys, threading, time
 from tidegate_runtime import signals
 from tidegate_runtime.observability.logs import LogSettings, configure_logs
 configure_logs(LogSettings())
-signals._stop.deadline_s = float(sys.argv[2])
+signals._stop.deadline_s, signals.REPORT_S = map(float, sys.argv[2:])
 
 def ready():
     print(flush=True)
@@ -70,8 +72,8 @@ with signals.stop_deadline():
 """
 
 
-def stop(state, deadline_s):
-    command = [sys.executable, "-c", _SERVICE, state, str(deadline_s)]
+def stop(state, deadline_s, report_s=REPORT_S):
+    command = [sys.executable, "-c", _SERVICE, state, str(deadline_s), str(report_s)]
     with subprocess.Popen(command, stdin=PIPE, stdout=PIPE, stderr=PIPE, text=True) as service:
         try:
             service.stdout.readline()
@@ -89,7 +91,7 @@ def test_a_service_that_stops_in_time_exits_with_code_0(state):
 
 @pytest.mark.parametrize("state", ["waits_in_its_cleanup", "blocks_the_loop", "leaves_a_thread"])
 def test_a_stop_that_hangs_fails_and_says_where(state):
-    code, log = stop(state, 0.5)
+    code, log = stop(state, 0.5, report_s=30)  # the process exits as soon as it has written the log line
     assert code == 1
     assert "stop_timed_out" in log
     assert state in log
