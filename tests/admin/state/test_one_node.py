@@ -187,7 +187,9 @@ async def test_a_groups_lag_is_shown_and_reset_but_only_while_it_has_no_members(
             ]
             wanted = TopicPartition(DEFAULT_STREAM, full.partition, 10)
             consumer.commit(offsets=[wanted], asynchronous=False)
-            picture = await see(feed, lambda seen: bool(seen.groups) and seen.groups[0].lag_events == published - 10)
+            # The feed reads a group's state and its offsets with separate requests, so the state can be the older one.
+            expected = ("Stable", published - 10)
+            picture = await see(feed, lambda seen: any((one.state, one.lag_events) == expected for one in seen.groups))
             (group,) = picture.groups
             assert (group.name, group.state, group.coordinator) == ("dashboards", "Stable", 1)
             (member,) = group.members
