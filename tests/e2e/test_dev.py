@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import signal
@@ -17,6 +18,7 @@ from tests.cli.commands.tidegate import tidegate
 from tests.e2e.dev_environment import Dev
 from tests.support.peers import require_peer
 from tests.support.processes import Process, wait_until
+from tidegate_devtools.dev import control, faults, remote
 from tidegate_devtools.dev.data_dir import EdgeLog
 from tidegate_sim.plant import equipment_at
 
@@ -177,6 +179,23 @@ def test_cut_uplink_that_is_interrupted_mends_the_uplink(dev: Dev) -> None:
             assert cutting.wait(20) == 130
         finally:
             cutting.kill()
+    assert not dev.status()["uplink_cut"]
+
+
+async def test_cut_uplink_that_is_interrupted_before_the_supervisors_answer_mends_the_uplink(dev: Dev, monkeypatch):
+    ask = remote.ask
+
+    async def interrupted(socket, command):
+        answer = await ask(socket, command)
+        if isinstance(command, control.CutUplink):
+            cutting.cancel()
+            await asyncio.sleep(0)
+        return answer
+
+    monkeypatch.setattr(remote, "ask", interrupted)
+    cutting = asyncio.create_task(faults.cut_uplink(dev.data_dir, 300))
+    with pytest.raises(asyncio.CancelledError):
+        await cutting
     assert not dev.status()["uplink_cut"]
 
 

@@ -377,7 +377,12 @@ class _CutUplink:
         narrator, verifier = self._narrator, self._verifier
         narrator.headline(f"an outage of the uplink of {verifier.edge}")
         async with counting(verifier, narrator):
-            answer = await remote.ask(DataDir(self._data_dir).socket, control.CutUplink(seconds=self._seconds))
+            socket = DataDir(self._data_dir).socket
+            try:
+                answer = await remote.ask(socket, control.CutUplink(seconds=self._seconds))
+            except asyncio.CancelledError:  # the supervisor may have begun the outage already
+                await remote.ask(socket, control.RestoreUplink())
+                raise
             self._cut_s, self._cut = float(answer["at_s"]), True
             length = f"while {self._during[0]} runs" if self._during else f"for {self._seconds:g} s"
             narrator.say(f"the uplink is down {length}; the edge stores new events on its disk", trouble=True)
@@ -386,7 +391,7 @@ class _CutUplink:
                 await verifier.look()
                 waiting = verifier.stored.buffered
             finally:
-                await remote.ask(DataDir(self._data_dir).socket, control.RestoreUplink())
+                await remote.ask(socket, control.RestoreUplink())
             self._cut = False
             mended_s = time.monotonic()
             narrator.say(f"the uplink is back: {waiting:,} events wait, and are forwarded oldest first")
