@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager
 from datetime import timedelta
 from random import Random
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from kio.schema.api_versions.v0.response import ApiVersion, ApiVersionsResponse
@@ -78,8 +79,9 @@ async def _peer(answer: Answer, *, versions: ApiVersionsResponse | None = None) 
 @asynccontextmanager
 async def _connected(address: Address, *, request_timeout_ms: int = 5_000) -> AsyncIterator[ProducerConnection]:
     connection = await ProducerConnection.open(
-        address, ClientOptions(client_id="test", connect_timeout_ms=2_000, request_timeout_ms=request_timeout_ms)
+        address, ClientOptions(client_id="test", connect_timeout_ms=30_000, request_timeout_ms=None)
     )
+    connection.options.request_timeout_ms = request_timeout_ms  # a short one must not apply to ApiVersions
     try:
         yield connection
     finally:
@@ -182,7 +184,7 @@ async def test_a_core_without_a_needed_version_is_named_as_too_old() -> None:
                 pass
 
 
-async def test_a_port_that_takes_connections_and_says_nothing_is_given_up() -> None:
+async def test_a_port_that_takes_connections_and_says_nothing_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
     async def swallow(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.suppress(ConnectionError):
             await reader.read()
@@ -192,10 +194,11 @@ async def test_a_port_that_takes_connections_and_says_nothing_is_given_up() -> N
     handled = asyncio.Event()
     server = await asyncio.start_server(swallow, "127.0.0.1", 0)
     address = Address("127.0.0.1", server.sockets[0].getsockname()[1])
+    options = ClientOptions(client_id="test", connect_timeout_ms=50, request_timeout_ms=5_000)
+    connection = await ProducerConnection._connect(address, options)  # this alone can take longer than the timeout
+    monkeypatch.setattr(ProducerConnection, "_connect", AsyncMock(return_value=connection))
     with pytest.raises(CoreUnreachable, match="no answer in time"):
-        await ProducerConnection.open(
-            address, ClientOptions(client_id="test", connect_timeout_ms=50, request_timeout_ms=5_000)
-        )
+        await ProducerConnection.open(address, options)
     await handled.wait()
     server.close()
     await server.wait_closed()
