@@ -17,6 +17,7 @@ from tests.support.ports import free_port
 from tests.support.waiting import until
 from tidegate_bridge.kafka import send_queue
 from tidegate_bridge.uplink.admission import UplinkGate
+from tidegate_bridge.uplink.authorization import BatchAuthorizer
 from tidegate_bridge.uplink.endpoint_transport import _EdgeAccess
 from tidegate_broker.access import Client
 from tidegate_core.log import producers as core_producers
@@ -245,7 +246,14 @@ async def test_a_core_that_restarts_takes_what_was_in_flight_once(stage: Stage) 
         assert [record.value for record in await stage.read(core, "telemetry")] == [b"event %d" % i for i in range(40)]
 
 
-async def test_without_a_core_batches_are_handed_back_and_an_edge_that_sends_too_many_is_told(stage: Stage) -> None:
+async def test_without_a_core_batches_are_handed_back_and_an_edge_that_sends_too_many_is_told(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def ask_after_the_first_ack(self, batch, ask=BatchAuthorizer._ask):
+        await edge.wait_for_acks(1)  # or the retries could end, and free the window, before the last batch arrives
+        return await ask(self, batch)
+
+    monkeypatch.setattr(BatchAuthorizer, "_ask", ask_after_the_first_ack)
     core = Address("127.0.0.1", free_port())
     port = await stage.bridge_port(core, window_batches_max=4, retry_ms=500)
     async with FakeEdge("edge-1", port) as edge:
