@@ -37,6 +37,8 @@ from tidegate_wire.mqtt.packets import (
 V311, V5 = ProtocolVersion.V311, ProtocolVersion.V5
 
 DEADLINE_S = 10.0
+CONNECT_TIMEOUT_MS = 1_500
+"""Short enough to wait for, and long enough for a client that does send CONNECT, even if this process is paused."""
 
 
 class Log:
@@ -331,7 +333,7 @@ async def test_garbage_closes_its_own_connection_only() -> None:
 
 async def test_a_socket_without_connect_is_closed_in_time() -> None:
     log = Log()
-    async with serve(log.append, EndpointLimits(connect_timeout_ms=300)) as served:
+    async with serve(log.append, EndpointLimits(connect_timeout_ms=CONNECT_TIMEOUT_MS)) as served:
         silent = await served.socket()
         dripping = await served.socket()
         dripping.writer.write(b"\x10")
@@ -343,7 +345,7 @@ async def test_a_socket_without_connect_is_closed_in_time() -> None:
 
 async def test_timeouts_reach_every_connection_when_they_are_checked_in_turns(monkeypatch) -> None:
     monkeypatch.setattr("tidegate_broker.listeners.endpoint._TICK_CONNECTIONS_MAX", 2)
-    async with serve(Log().append, EndpointLimits(connect_timeout_ms=100)) as served:
+    async with serve(Log().append, EndpointLimits(connect_timeout_ms=CONNECT_TIMEOUT_MS)) as served:
         staying = [await served.connect(name) for name in "abc"]
         for silent in [await served.socket() for _ in range(2)]:
             assert await silent.read_to_end() == []
