@@ -10,7 +10,7 @@ import pytest
 from tests.cli.commands.tidegate import tidegate
 from tests.sdk.streams import Core
 from tests.support.ports import free_port
-from tests.support.processes import TidegatePart
+from tests.support.processes import TidegatePart, wait_until
 
 UNREACHABLE = 3
 REFUSED = 4
@@ -22,12 +22,15 @@ def test_a_second_node_votes_and_votes_no_more(tmp_path: Path, core: Core) -> No
     where = ["--listen", f"127.0.0.1:{free_port()}", "--data-dir", str(tmp_path / "data")]
     with TidegatePart(["core", "--node-id", "2", *where, *told], tmp_path) as second:
         address = second.wait_ready()["listen"]
-        described = tidegate("quorum", "describe", "--core", core.address)
-        assert described.returncode == 0
-        assert [line.split() for line in described.stdout.splitlines()[1:]] == [
-            ["1", "leads", "0", core.address],
-            ["2", "no", "0", address],
-        ]
+
+        def rows() -> list[list[str]]:
+            described = tidegate("quorum", "describe", "--core", core.address)
+            assert described.returncode == 0
+            return [line.split() for line in described.stdout.splitlines()[1:]]
+
+        # The leader learns a node's position from that node's next fetch, which can come after the node is ready.
+        expected = [["1", "leads", "0", core.address], ["2", "no", "0", address]]
+        wait_until(lambda: rows() == expected, 60, f"the quorum is {expected}")
         added = tidegate("quorum", "add", "2", "--core", f"{core.address},{address}", "--json")
         assert added.returncode == 0, added.stderr
         assert {one["node"]: one["votes"] for one in json.loads(added.stdout)["replicas"]} == {1: True, 2: True}
