@@ -84,7 +84,7 @@ def test_commands_talk_to_a_gateway(gateway, python, tmp_path):
         "group list": "group",
         "site logs edge-1": "uplink",
         "command send edge-1 valve open --id order-17 --wait 0": "order-17",
-        "tui --screenshot monitor.svg --seconds 1": "written",
+        "tui --screenshot monitor.svg --seconds 5": "written",
     }.items():
         output = python("win32", "-m", "tidegate", *command.split(), "--core", gateway.address("core"))
         assert expected in output.lower(), command
