@@ -26,6 +26,7 @@ from tests.core.replication.wires import (
     read_request,
     serving,
 )
+from tests.support.ports import free_port
 from tests.support.waiting import until
 from tidegate_core.cluster.replication.transport.codec import encode
 from tidegate_core.cluster.replication.transport.messages import (
@@ -298,9 +299,10 @@ async def test_a_request_that_is_not_answered_in_time_ends_and_the_next_is_answe
     numbers = count()
 
     async def answer(sender: NodeId, message: PeerRequest) -> PeerResponse:
-        return await (done if next(numbers) else never)(sender, message)
+        return await (never if next(numbers) == 1 else done)(sender, message)
 
     async with pair(tmp_path, answer) as (network, node):
+        await network.request(NODE_2, Channel.FETCH, FETCH, LONG_S)  # connecting may take longer than SHORT_S
         with pytest.raises(PeerTimeout, match="node 2 did not answer within"):
             await network.request(NODE_2, Channel.FETCH, FETCH, SHORT_S)
         assert await network.request(NODE_2, Channel.FETCH, FETCH, LONG_S) == Done()
@@ -311,13 +313,14 @@ async def test_a_link_that_went_dead_is_left_for_a_new_one() -> None:
     connections = count()
 
     async def connected(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        is_dead = next(connections) == 0
-        while True:
+        goes_dead = next(connections) == 0
+        for answered in count():
             number, _ = await read_request(reader)
-            if not is_dead:
+            if not (goes_dead and answered):
                 writer.write(answer_frame(number, done_body()))
 
     async with bare_server(connected) as address, asking((2, address)) as network:
+        await network.request(NODE_2, Channel.CONTROL, Votes(()), LONG_S)  # connecting may take longer than SHORT_S
         with pytest.raises(PeerTimeout):
             await network.request(NODE_2, Channel.CONTROL, Votes(()), SHORT_S)
         assert await network.request(NODE_2, Channel.CONTROL, Votes(()), LONG_S) == Done()
@@ -335,7 +338,8 @@ async def test_requests_beside_one_that_takes_too_long_are_answered_on_their_con
                 writer.write(answer_frame(number, done_body()))
 
     async with bare_server(connected) as address, asking((2, address)) as network:
-        slow = asyncio.create_task(network.request(NODE_2, Channel.CONTROL, Leaderships(()), 10 * SHORT_S))
+        # A connection that is silent for half of this timeout is closed, also if this process was paused.
+        slow = asyncio.create_task(network.request(NODE_2, Channel.CONTROL, Leaderships(()), 2.5))
         while not slow.done():
             assert await network.request(NODE_2, Channel.CONTROL, Votes(()), LONG_S) == Done()
             await asyncio.sleep(SHORT_S / 2)
@@ -361,7 +365,7 @@ async def test_a_node_that_dies_is_told_from_one_that_is_silent(tmp_path: Path) 
 
 
 async def test_a_node_that_starts_again_is_reached_at_once(tmp_path: Path) -> None:
-    async with serving(tmp_path, done) as node:
+    async with serving(tmp_path, done, port=free_port()) as node:
         address = node.address
         async with asking((2, address)) as network:
             assert await network.request(NODE_2, Channel.CONTROL, Votes(()), LONG_S) == Done()

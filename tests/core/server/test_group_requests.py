@@ -77,8 +77,8 @@ async def test_a_member_whose_connection_is_gone_is_removed_in_the_end(tmp_path:
     ):
         await coordinated(stays)
         async with RawClient.connect(address) as goes:
-            await join_and_sync(goes, session_timeout=seconds(0.2))
-        joined = await join(stays, session_timeout=seconds(0.2))
+            await join_and_sync(goes, session_timeout=seconds(2))  # it also limits each step of joining
+        joined = await join(stays)
         assert (joined.error_code, joined.leader) == (ErrorCode.none, joined.member_id)
 
 

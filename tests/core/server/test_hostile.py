@@ -264,15 +264,18 @@ async def test_a_client_that_stops_in_the_middle_of_a_request_is_closed(tmp_path
 
 
 async def test_an_idle_client_is_closed_and_one_that_waits_for_records_is_not(tmp_path: Path) -> None:
-    async with (
-        running_core(tmp_path, connection_idle_s=0.3) as address,
-        RawClient.connect(address) as idle,
-        RawClient.connect(address) as waiting,
-    ):
-        await waiting.create_topic("t")
-        sent = waiting.send(Api.FETCH, 12, **fetch_fields("t", 0) | {"max_wait": seconds(1.5), "min_bytes": 1})
-        assert await idle.closed_by_peer()
-        assert (await waiting.receive(sent)).error_code is ErrorCode.none
+    async with running_core(tmp_path, connection_idle_s=1.5) as address:
+        async with RawClient.connect(address) as admin:
+            await admin.create_topic("t")
+        async with RawClient.connect(address) as waiting:
+            sent = waiting.send(Api.FETCH, 12, **fetch_fields("t", 0) | {"max_wait": seconds(60), "min_bytes": 1})
+            async with RawClient.connect(address) as idle:  # it is silent for less time than the waiting client
+                assert await idle.closed_by_peer()
+            async with RawClient.connect(address) as producer:
+                await producer.produce("t", batch_of(b"a"))
+            response = await waiting.receive(sent)
+            assert response.error_code is ErrorCode.none
+            assert values_of(response.responses[0].partitions[0].records) == [b"a"]
 
 
 def peers_of(address: Address) -> int:
