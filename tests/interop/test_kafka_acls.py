@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -20,12 +21,14 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]  # its documen
     ResourceType,
 )
 from confluent_kafka.cimpl import NewTopic
+from kio.schema.metadata.v9.request import MetadataRequest
 
 from tests.interop.kafka_clients import client_options, tidegate
 from tests.support.apache_kafka import KafkaTools
 from tests.support.certificates import Authority, tls_options
 from tests.support.cluster import Cluster
 from tests.support.processes import TidegatePart, wait_until
+from tidegate.kafka_admin import KafkaAdmin
 from tidegate_runtime.tls.identity import TlsIdentity
 
 TIMEOUT_S = 60.0
@@ -85,6 +88,19 @@ def refusal_of_produce(core: str, identity: TlsIdentity, value: str) -> KafkaErr
     return answers[0]
 
 
+def nodes_that_list_the_topic(cluster: Cluster, identity: TlsIdentity) -> set[int]:
+    """Each node applies its own copy of the ACLs, and lists a topic only to a client that has a right to it."""
+    request = MetadataRequest(
+        topics=None, include_cluster_authorized_operations=False, include_topic_authorized_operations=False
+    )
+
+    async def lists_topic(node: int) -> bool:
+        async with KafkaAdmin(cluster.addresses([node]), tls=identity) as client:
+            return any(topic.name == "events" for topic in (await client.call_node(node, request)).topics)
+
+    return {node for node in cluster.running() if asyncio.run(lists_topic(node))}
+
+
 def read(core: str, identity: TlsIdentity, count: int) -> list[bytes | None]:
     """So many events, as a member of the group; raises what the core has against it."""
     options: dict[str, Any] = {"bootstrap.servers": core, "group.id": GROUP, "auto.offset.reset": "earliest"}
@@ -117,10 +133,12 @@ def test_kafka_acls_gives_rights_and_takes_them_back_and_all_nodes_keep_to_them(
     with pytest.raises(KafkaException, match="GROUP_AUTHORIZATION_FAILED"):
         read(cluster.bootstrap, reader, 1)
 
-    added = kafka.run("kafka-acls", "--add", "--allow-principal", "User:writer", "--producer", "--topic", "events")
-    assert "principal=User:writer, host=*, operation=WRITE, permissionType=ALLOW" in added
     asked = ("--consumer", "--topic", "eve", "--resource-pattern-type", "prefixed", "--group", "read")
     kafka.run("kafka-acls", "--add", "--allow-principal", "User:reader", *asked)
+    added = kafka.run("kafka-acls", "--add", "--allow-principal", "User:writer", "--producer", "--topic", "events")
+    assert "principal=User:writer, host=*, operation=WRITE, permissionType=ALLOW" in added
+    # A node applies the changes in order, so a node that has the writer's ACLs also has the reader's.
+    wait_until(lambda: len(nodes_that_list_the_topic(cluster, writer)) == 3, TIMEOUT_S, "all nodes have the ACLs")
     assert refusal_of_produce(cluster.bootstrap, writer, "one") is None
     assert read(cluster.bootstrap, reader, 1) == [b"one"]
 
@@ -131,9 +149,8 @@ def test_kafka_acls_gives_rights_and_takes_them_back_and_all_nodes_keep_to_them(
     assert "User:writer" in listed
     assert "User:reader" in listed
     kafka.run("kafka-acls", "--remove", "--force", "--topic", "events")
-    wait_until(
-        lambda: refusal_of_produce(cluster.bootstrap, writer, "forged") is not None, TIMEOUT_S, "a right is taken back"
-    )
+    wait_until(lambda: not nodes_that_list_the_topic(cluster, writer), TIMEOUT_S, "no node has the writer's ACLs")
+    assert refusal_of_produce(cluster.bootstrap, writer, "forged") is not None
     cluster.start(killed)
     assert read(cluster.bootstrap, reader, 1) == [b"two"]
 
