@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from http import HTTPStatus
@@ -36,8 +37,14 @@ async def serving(limits: HttpLimits | None = None, body: bytes = BODY) -> Async
 
 
 @asynccontextmanager
-async def connected(address: Address) -> AsyncIterator[Streams]:
-    reader, writer = await asyncio.open_connection(address.host, address.port)
+async def connected(address: Address, first_bytes: bytes = b"") -> AsyncIterator[Streams]:
+    """`first_bytes` are sent without yielding to the event loop, so they arrive before the server's timer starts."""
+    if first_bytes:
+        connection = socket.create_connection((address.host, address.port))
+        connection.sendall(first_bytes)
+        reader, writer = await asyncio.open_connection(sock=connection)
+    else:
+        reader, writer = await asyncio.open_connection(address.host, address.port)
     try:
         yield reader, writer
     finally:
@@ -169,8 +176,8 @@ def test_no_bytes_whatever_stop_the_server(pieces: list[bytes]) -> None:
 
 
 async def test_a_slow_loris_is_told_so_and_closed() -> None:
-    async with serving(HttpLimits(request_timeout_s=0.3)) as address, connected(address) as (reader, writer):
-        writer.write(b"GET /page HTTP/1.1\r\nX: ")
+    limits, start = HttpLimits(request_timeout_s=0.3), b"GET /page HTTP/1.1\r\nX: "
+    async with serving(limits) as address, connected(address, start) as (reader, writer):
 
         async def drip() -> None:
             while True:
