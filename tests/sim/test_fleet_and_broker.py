@@ -91,6 +91,10 @@ class Subscriber:
 
         await asyncio.to_thread(wait_until, complete, 20, "everything arrives")
 
+    async def wait_for_newer(self, published: dict[str, set[int]]) -> None:
+        """Until each device has delivered an event that it published after these."""
+        await self.wait_for_all({device: {max(numbers) + 1} for device, numbers in published.items()})
+
     def first_arrivals(self) -> dict[str, list[int]]:
         return {device: list(dict.fromkeys(sequences)) for device, sequences in self.received.items()}
 
@@ -187,12 +191,14 @@ async def test_power_and_radio_losses_lose_nothing_and_keep_the_order(tmp_path: 
 
 @pytest.mark.peer("mosquitto")
 async def test_a_broker_that_restarts_gets_everything(tmp_path: Path, broker: Broker) -> None:
-    settings = sim_settings(tmp_path, broker, seconds=4)
+    settings = sim_settings(tmp_path, broker, seconds=8)
     with subscriber(broker) as subscribed:
         fleet = asyncio.create_task(run(settings))
-        for _ in range(2):
-            await subscribed.wait_for(100)
-            await asyncio.to_thread(broker.restart, signal.SIGTERM)
+        await subscribed.wait_for(100)
+        await asyncio.to_thread(broker.restart, signal.SIGTERM)
+        published, _ = ledger_sets(tmp_path / "ledger.jsonl")
+        await subscribed.wait_for_newer(published)  # so every device has a connection to lose again
+        await asyncio.to_thread(broker.restart, signal.SIGTERM)
         await fleet
         published, acknowledged = ledger_sets(tmp_path / "ledger.jsonl")
         assert published == acknowledged
