@@ -38,8 +38,8 @@ def command(name, core, stream, dsn, *options):
 
 
 @cache
-def edges_producer(core):
-    return create_stream(create_stream(core, "tidegate.losses"), "tidegate.edges").producer()
+def with_edge_streams(core):
+    return create_stream(create_stream(core, "tidegate.losses"), "tidegate.edges")
 
 
 @pytest.mark.parametrize("core", ["own"], indirect=True)  # without other tests' reports of plant-7
@@ -50,7 +50,7 @@ def test_expired_and_dropped_events_are_gaps_once_and_an_edge_has_one_complete_t
     copy_to_end("postgres", core, stream, "--dsn", dsn)
     core.produce(stream, 10, first=14, partitions=1)
     core.delete_before(stream, 0, 15)
-    producer = edges_producer(core)
+    producer = with_edge_streams(core).producer()
     loss = {"edge": "plant-7", "first_sequence": 11, "last_sequence": 13, "reason": "expired: \0", "time_ms": now_ms}
     for payload in ("not a record", json.dumps(loss | {"stream": stream}), json.dumps(loss | {"stream": "elsewhere"})):
         producer.produce("tidegate.losses", payload)
@@ -70,7 +70,7 @@ def test_expired_and_dropped_events_are_gaps_once_and_an_edge_has_one_complete_t
 
 def test_a_loss_in_the_core_is_a_gap_only_as_far_as_the_table_lacks_its_events(core, dsn):
     stream, now_ms = core.new_stream(1), round(time.time() * 1000)
-    producer = edges_producer(core)
+    producer = with_edge_streams(core).producer()
 
     def copy_with(*records):
         for first, last, fields in records:
