@@ -27,19 +27,19 @@ from itertools import count, cycle
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.admin.state.states import last_will, report, status_report
+from tests.admin.observe.states import last_will, report, status_report
 from tests.tui.pictures import CORE, edge, healthy_picture, hops, integrity, stream
 from tests.tui.tail.scripted import STREAM, ScriptedFeed, event, readings
 
 from bench.parts import cpu_seconds, resident_mib
 from bench.report import Measurement, print_table
 from tidegate.event import Event
-from tidegate_admin.state.feed import TailFrom
-from tidegate_admin.state.integrity import AuditResult
-from tidegate_admin.state.kafka_feed import KafkaFeed
-from tidegate_admin.state.model import Snapshot
-from tidegate_admin.state.poller import wall_ms
-from tidegate_admin.state.readers import TAIL_LIMITS
+from tidegate_admin.observe.state.feed import TailFrom
+from tidegate_admin.observe.state.integrity import AuditResult
+from tidegate_admin.observe.state.kafka_feed import KafkaFeed
+from tidegate_admin.observe.state.model import Snapshot
+from tidegate_admin.observe.state.poller import wall_ms
+from tidegate_admin.observe.state.readers import TAIL_LIMITS
 from tidegate_tui.app import MonitorApp
 from tidegate_tui.gc_schedule import SEARCH_MS_MAX
 from tidegate_tui.symbols import UNICODE

@@ -52,9 +52,9 @@ WAITING = {
     "tests/sim/test_fleet_and_endpoint.py",
     "tests/sinks/test_mqtt.py",
     "tests/sinks/test_postgres.py",
-    "tests/admin/state/test_audit.py",
-    "tests/admin/state/test_cluster.py",
-    "tests/admin/state/test_one_node.py",
+    "tests/admin/observe/test_audit.py",
+    "tests/admin/observe/test_cluster.py",
+    "tests/admin/observe/test_one_node.py",
     "tests/tui/tail/test_stories.py",
 }
 """They wait for elections, rebalances and timeouts, and compute for a fifth of their time."""

@@ -9,7 +9,7 @@ from datetime import tzinfo
 from tidegate.alarms import ALARMS_STATE_STREAM, Alarm
 from tidegate.kafka_admin.stream_tail import StreamTail
 from tidegate_admin.cluster.stream_append import append_records
-from tidegate_admin.sites.labels import nearest
+from tidegate_admin.fleet.sites.labels import nearest
 from tidegate_alarms.cluster import Cluster, wall_ms
 from tidegate_alarms.journal import create_streams, is_service_running, read_open
 from tidegate_alarms.mutes import Changes, Target, with_mute

@@ -11,7 +11,7 @@ from tidegate.event import has_optional_headers, origin_and_position
 from tidegate.mappings import TopicMappings
 from tidegate.sensors import Doubt
 from tidegate.values import Value, read_values
-from tidegate_admin.sites.labels import Labels
+from tidegate_admin.fleet.sites.labels import Labels
 from tidegate_alarms.clocks import by_bridge_clock
 from tidegate_alarms.mutes import Retirement
 from tidegate_alarms.plan import with_doubts

@@ -16,7 +16,7 @@ from tidegate.mapping_store import read_mappings
 from tidegate.sensors import Doubt
 from tidegate.watermarks.report_feed import ReportFeed
 from tidegate_admin.cluster.stream_selection import StreamSelection
-from tidegate_admin.state.followed_edges import FollowedEdges
+from tidegate_admin.observe.state.followed_edges import FollowedEdges
 from tidegate_alarms.cluster import Cluster, wall_ms
 from tidegate_alarms.delivery.routing import routing_gaps
 from tidegate_alarms.episodes import Change, alarm_id

@@ -9,15 +9,15 @@ from typing import Final, NamedTuple
 
 from tidegate.alarms import STATUS_RULE, Alarm
 from tidegate_admin.cluster.stream_catalog import read_returned
-from tidegate_admin.machine.backup.report import backup_alerts
-from tidegate_admin.machine.containers.failure import setup_alerts
-from tidegate_admin.state.alarm_causes import SERVICE_STUCK
-from tidegate_admin.state.alerts import all_findings
-from tidegate_admin.state.disks.findings import doubtful_disks
-from tidegate_admin.state.disks.full import DISK_FULL, are_reports_refused
-from tidegate_admin.state.followed_edges import FollowedEdges
-from tidegate_admin.state.model import Alert, Health, LinkState, Snapshot
-from tidegate_admin.state.once import take_snapshot
+from tidegate_admin.install.containers.failure import setup_alerts
+from tidegate_admin.observe.state.alarm_causes import SERVICE_STUCK
+from tidegate_admin.observe.state.alerts import all_findings
+from tidegate_admin.observe.state.disks.findings import doubtful_disks
+from tidegate_admin.observe.state.disks.full import DISK_FULL, are_reports_refused
+from tidegate_admin.observe.state.followed_edges import FollowedEdges
+from tidegate_admin.observe.state.model import Alert, Health, LinkState, Snapshot
+from tidegate_admin.observe.state.once import take_snapshot
+from tidegate_admin.recovery.backup.report import backup_alerts
 from tidegate_alarms.cluster import Cluster, wall_ms
 from tidegate_alarms.engine import Engine
 from tidegate_alarms.episodes import alarm_id

@@ -10,7 +10,7 @@ from typing import Final
 from pydantic import BaseModel, ConfigDict, ValidationError
 
 from tidegate.alarms import Alarm
-from tidegate_admin.sites.labels import nearest
+from tidegate_admin.fleet.sites.labels import nearest
 from tidegate_wire.errors import RefusedError
 
 MUTES_MAX: Final = 5_000

@@ -12,7 +12,7 @@ import structlog
 
 from tidegate.alarms import STATUS_RULE, Alarm
 from tidegate.errors import UnreachableError
-from tidegate_admin.desired.label_reader import LabelReader
+from tidegate_admin.fleet.desired.label_reader import LabelReader
 from tidegate_alarms.cluster import Cluster, wall_ms
 from tidegate_alarms.delivery.outbox import Batch, Entry, Outbox
 from tidegate_alarms.delivery.outbox_store import PARTITION, Saved, Slot, hand_over, reader, records_in

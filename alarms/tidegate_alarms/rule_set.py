@@ -8,7 +8,7 @@ from typing import Final
 from tidegate.sensors import Sensor
 from tidegate.sensors.sender import prefixes_in
 from tidegate.values import Value
-from tidegate_admin.sites.labels import Labels
+from tidegate_admin.fleet.sites.labels import Labels
 from tidegate_alarms.plan import Plan
 from tidegate_alarms.rules import Rule
 from tidegate_alarms.topic_index import TopicIndex

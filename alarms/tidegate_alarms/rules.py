@@ -13,8 +13,8 @@ from tidegate.alarms import STATUS_RULE
 from tidegate.errors import ConfigError
 from tidegate.values import WHOLE_PAYLOAD
 from tidegate.values.scalars import number_of
+from tidegate_admin.fleet.sites.labels import Labels, Selector
 from tidegate_admin.settings.reader_settings import checked_topic_filter
-from tidegate_admin.sites.labels import Labels, Selector
 from tidegate_admin.units import parse_duration_ms
 from tidegate_runtime.desired.scope import Match
 

@@ -12,8 +12,8 @@ from pydantic import Field, SecretStr, field_validator, model_validator
 
 from tidegate.alarms import STATUS_RULE
 from tidegate.errors import ConfigError
+from tidegate_admin.fleet.sites.labels import nearest
 from tidegate_admin.settings.reader_settings import ALL_STREAMS, ReaderSettings
-from tidegate_admin.sites.labels import nearest
 from tidegate_alarms.heartbeat import Heartbeat
 from tidegate_alarms.notify import Notify, is_named
 from tidegate_alarms.rules import Duration, Rule, duration_ms

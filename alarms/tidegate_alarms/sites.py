@@ -20,8 +20,8 @@ from tidegate.watches import write_watch
 from tidegate.watermarks.complete_times import changed_edges
 from tidegate.watermarks.lost_periods import reported_ms
 from tidegate.watermarks.report_feed import ReportRecord
-from tidegate_admin.desired.label_reader import LabelReader
-from tidegate_admin.sites.labels import Labels
+from tidegate_admin.fleet.desired.label_reader import LabelReader
+from tidegate_admin.fleet.sites.labels import Labels
 from tidegate_alarms.due_requests import RARE_PAUSE_MS, DueRequests, Link
 from tidegate_alarms.engine import Engine
 from tidegate_alarms.episodes import Change

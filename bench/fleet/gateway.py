@@ -22,8 +22,8 @@ from tests.support.processes import Process, TidegatePart, wait_until
 from bench.apache_kafka import SERVER_OPTIONS, require_java
 from bench.fleet.key_exchange import only_x25519
 from bench.parts import resident_mib
-from tidegate_admin.ca.authority import read_authority
-from tidegate_admin.sites.registry import SiteRegistry
+from tidegate_admin.fleet.sites.registry import SiteRegistry
+from tidegate_admin.trust.ca.authority import read_authority
 from tidegate_bridge.settings import BridgeSettings
 from tidegate_devtools.local import topology
 from tidegate_devtools.local.processes import TIDEGATE

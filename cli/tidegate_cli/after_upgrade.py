@@ -7,7 +7,7 @@ import sys
 
 import typer
 
-from tidegate_admin.machine.upgrade import upgrade_services
+from tidegate_admin.install.upgrade import upgrade_services
 from tidegate_wire.errors import TidegateError
 
 

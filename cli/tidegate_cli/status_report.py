@@ -8,12 +8,12 @@ from typing import Any, Final
 
 from tidegate.site_state import SiteState
 from tidegate_admin.cluster.stream_changes import is_internal
-from tidegate_admin.machine.backup.report import BackupReport
-from tidegate_admin.state.desired_causes import under_way
-from tidegate_admin.state.disks.full import are_reports_refused
-from tidegate_admin.state.model import EdgeView, Health, RepairView, Snapshot, Source, StreamView, worst_edges
-from tidegate_admin.state.resends import missing_text, progress_text
-from tidegate_admin.state.upgrades import upgrade_progress
+from tidegate_admin.observe.state.desired_causes import under_way
+from tidegate_admin.observe.state.disks.full import are_reports_refused
+from tidegate_admin.observe.state.model import EdgeView, Health, RepairView, Snapshot, Source, StreamView, worst_edges
+from tidegate_admin.observe.state.resends import missing_text, progress_text
+from tidegate_admin.observe.state.upgrades import upgrade_progress
+from tidegate_admin.recovery.backup.report import BackupReport
 from tidegate_admin.units import age, number_of, size, span
 from tidegate_cli.commands.terminal import number, printable, table
 from tidegate_runtime.hints import reworded

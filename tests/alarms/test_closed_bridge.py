@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tidegate_admin.state.causes import refusing_bridges
+from tidegate_admin.observe.state.causes import refusing_bridges
 from tidegate_alarms.findings import Problems, problems_in
 from tidegate_alarms.messages import compose
 from tidegate_runtime.enrolment import SYNC_HINT

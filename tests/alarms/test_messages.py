@@ -7,7 +7,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from tidegate.alarms import Alarm
-from tidegate_admin.state.resends import period_text
+from tidegate_admin.observe.state.resends import period_text
 from tidegate_admin.units import when
 from tidegate_alarms.messages import BODY_BYTES_MAX, compose
 from tidegate_alarms.wording import describe

@@ -5,7 +5,7 @@ import pytest
 from tests.bridge.latest_value_checks import check_latest_values
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate.latest import Arrival
-from tidegate_admin.sites.events import delete_events, with_side_streams
+from tidegate_admin.fleet.sites.events import delete_events, with_side_streams
 
 
 @pytest.mark.slow

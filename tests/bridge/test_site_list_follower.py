@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.certificates import Authority
 from tests.support.ports import free_port
-from tidegate_admin.ca.authority import read_authority
+from tidegate_admin.trust.ca.authority import read_authority
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.sites import follower as module
 from tidegate_bridge.sites.follower import SiteListFollower

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from tests.support.certificates import Authority
-from tidegate_admin.ca.authority import read_authority
+from tidegate_admin.trust.ca.authority import read_authority
 from tidegate_bridge.sites.superseded import ALONE_S, SupersededCertificates
 from tidegate_bridge.status.edge_roster import EdgeRoster
 from tidegate_runtime.enrolment.signing import Statement

@@ -19,7 +19,7 @@ from tests.containers.images import ROOT
 from tests.support.markdown import manual, programs_of
 from tests.support.peers import require_peer
 from tests.support.processes import wait_until
-from tidegate_admin.machine.backup.last import LastBackup
+from tidegate_admin.recovery.backup.last import LastBackup
 
 pytestmark = pytest.mark.timeout(1800)
 

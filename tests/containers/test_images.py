@@ -33,7 +33,7 @@ def test_the_server_image_has_what_the_commands_of_an_operator_need(engine):
     program = """
 import importlib, locale, pathlib, pkgutil, subprocess, zoneinfo
 import aiohttp, apprise, pyarrow.parquet, textual_serve.server, tidegate_cli.commands, tidegate_tui.app
-from tidegate_admin.machine.backup.database.programs import find_program
+from tidegate_admin.recovery.backup.database.programs import find_program
 
 for module in pkgutil.iter_modules(tidegate_cli.commands.__path__, "tidegate_cli.commands."):
     importlib.import_module(module.name)

@@ -7,10 +7,10 @@ from copy import deepcopy
 from dataclasses import dataclass, field, replace
 
 from tests.desired.model_edge import ModelEdge
-from tidegate_admin.accounts.changes import AccountEditor
-from tidegate_admin.ca import inventory as inventory_module
-from tidegate_admin.ca.inventory import Inventory
-from tidegate_admin.desired.folder_records import AccountChange, folder_records
+from tidegate_admin.fleet.accounts.changes import AccountEditor
+from tidegate_admin.fleet.desired.folder_records import AccountChange, folder_records
+from tidegate_admin.trust.ca import inventory as inventory_module
+from tidegate_admin.trust.ca.inventory import Inventory
 from tidegate_runtime.desired.declarations import DeclaredSettings, DeclaredVersion, id_at
 from tidegate_runtime.desired.judgement import Pages
 from tidegate_runtime.desired.progress import SiteProgress

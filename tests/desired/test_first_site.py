@@ -6,7 +6,7 @@ import pytest
 
 from tests.desired.model_edge import BAD_SETTING, TRIAL_MS, Card
 from tests.desired.model_gateway import ModelGateway
-from tidegate_admin.configuration.history import History
+from tidegate_admin.fleet.configuration.history import History
 from tidegate_runtime.desired.declarations import ALL_AT_ONCE, DeclaredSettings, Layer, Waves, id_at
 from tidegate_runtime.desired.scope import EVERY_SITE, Scope
 from tidegate_wire.errors import RefusedError

@@ -6,9 +6,9 @@ import pytest
 
 from tests.desired.model_edge import BAD_SETTING, Card
 from tests.desired.model_gateway import ModelGateway, will_of
-from tidegate_admin.accounts.changes import Target
-from tidegate_admin.ca.inventory import Inventory
-from tidegate_admin.desired.folder_records import AccountChange
+from tidegate_admin.fleet.accounts.changes import Target
+from tidegate_admin.fleet.desired.folder_records import AccountChange
+from tidegate_admin.trust.ca.inventory import Inventory
 from tidegate_runtime.desired.declarations import Layer, Waves, id_at
 from tidegate_runtime.desired.lease import EXPIRES_MS, HELD_MS, RENEW_MS, Lease
 from tidegate_runtime.desired.progress import State

@@ -13,7 +13,7 @@ import pytest
 
 from tests.desired.model_edge import BAD_SETTING, BAD_SUFFIX, Card
 from tests.desired.model_gateway import START_MS, ModelGateway
-from tidegate_admin.accounts.changes import Target
+from tidegate_admin.fleet.accounts.changes import Target
 from tidegate_runtime.desired.declarations import Layer, Waves
 from tidegate_runtime.desired.progress import State
 from tidegate_runtime.desired.scope import EVERY_SITE, Match, Scope

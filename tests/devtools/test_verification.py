@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tidegate_admin.state.sequences import SequenceSet
+from tidegate_admin.observe.state.sequences import SequenceSet
 from tidegate_devtools.verify.verification import (
     EXAMPLES_MAX,
     DuplicatedEvent,

@@ -6,8 +6,8 @@ import json
 
 from tests.cli.commands.tidegate import in_process
 from tests.support.certificates import tls_options
-from tidegate_admin.machine.first_boot import join_at_boot
-from tidegate_admin.machine.installation import Installation
+from tidegate_admin.install.first_boot import join_at_boot
+from tidegate_admin.install.installation import Installation
 from tidegate_edge.settings import EdgeSettings
 
 SETTINGS = "listen=127.0.0.1:0\nmetrics_listen = '127.0.0.1:0'\ndisk-free-bytes-min=0\nretain_available=true\n"

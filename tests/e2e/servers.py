@@ -10,7 +10,7 @@ import signal
 from contextlib import suppress
 
 from tests.support.server import Machine
-from tidegate_admin.machine.server.invitation import invite
+from tidegate_admin.install.server.invitation import invite
 
 
 class Gateway:

@@ -13,8 +13,8 @@ from tests.support.server import PATIENCE_S, Machine
 from tidegate import Login
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate_admin.cluster.access import ALARMS_WRITES
-from tidegate_admin.desired.label_reader import LabelReader
-from tidegate_admin.machine.backup.last import LastBackup
+from tidegate_admin.fleet.desired.label_reader import LabelReader
+from tidegate_admin.recovery.backup.last import LastBackup
 from tidegate_admin.settings.loading import read_toml
 from tidegate_runtime.tls.identity import TlsIdentity
 from tidegate_wire.errors import RefusedError

@@ -22,8 +22,8 @@ from tests.support.commits import V0_2_0, V0_3_0
 from tests.support.processes import wait_until
 from tests.support.server import PATIENCE_S, Machine
 from tidegate import Consumer, Login
-from tidegate_admin.ca.authority import make_authority
-from tidegate_admin.machine.server.rotation import Rotation
+from tidegate_admin.trust.ca.authority import make_authority
+from tidegate_admin.trust.server.rotation import Rotation
 from tidegate_runtime.enrolment.signing import new_key, pem
 from tidegate_runtime.tls.identity import TlsIdentity, read_certificate
 from tidegate_runtime.tls.rotations import read_steps, steps_file

@@ -18,7 +18,7 @@ from tests.support.peers import require_peer
 from tests.support.ports import free_port
 from tests.support.processes import wait_until
 from tests.support.server import PATIENCE_S, Machine
-from tidegate_admin.ca.folder import CaFolder
+from tidegate_admin.trust.ca.folder import CaFolder
 from tidegate_runtime.enrolment.renewal import asking
 from tidegate_runtime.enrolment.signing import Signer, new_key, pem, read_key, read_pem
 from tidegate_runtime.tls.identity import TlsIdentity

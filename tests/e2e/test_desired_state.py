@@ -14,7 +14,7 @@ from tests.support.processes import wait_until
 from tests.support.site_gateway import PATIENCE_S, Gateway
 from tidegate.kafka_admin import KafkaAdmin, RequestRefused
 from tidegate_admin.cluster.stream_catalog import read_newest
-from tidegate_admin.desired.store import DesiredStore
+from tidegate_admin.fleet.desired.store import DesiredStore
 from tidegate_edge.configuration.accounts import StoredAccounts
 from tidegate_edge.configuration.desired import FILE_NAME
 from tidegate_edge.configuration.stored import Stored

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.admin.state.looking import see, watching
+from tests.admin.observe.looking import see, watching
 from tests.cli.commands.tidegate import tidegate
 from tests.e2e.dev_environment import Dev
 from tests.support.peers import require_peer

@@ -25,7 +25,7 @@ from tests.support.machines import is_quoted, steps_of
 from tests.support.markdown import manual, programs_of
 from tests.support.peers import require_peer
 from tests.support.tmpfs import small_disk
-from tidegate_admin.ca.authority import certify, issue, read_authority
+from tidegate_admin.trust.ca.authority import certify, issue, read_authority
 from tidegate_runtime.enrolment.signing import hosts_of, read_pem
 from tidegate_runtime.files import replace_file
 from tidegate_runtime.tls.certificates import pem_blocks

@@ -23,8 +23,8 @@ from tests.support.peers import require_peer
 from tests.support.ports import free_port
 from tests.support.processes import wait_until
 from tests.support.site_gateway import PATIENCE_S, Gateway
-from tidegate_admin.contexts.store import Context, ContextFile
-from tidegate_admin.sites.enrolment import enrol
+from tidegate_admin.trust.contexts.store import Context, ContextFile
+from tidegate_admin.trust.enrolment import enrol
 from tidegate_bridge.commands.outcome_shares import ALLOWANCE_BYTES
 from tidegate_runtime.tls.identity import TlsIdentity
 from tidegate_wire.mqtt.packets import Publish, Suback, Subscribe, Subscription

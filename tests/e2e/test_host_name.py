@@ -7,7 +7,7 @@ from tests.e2e.servers import lose
 from tests.support.commits import V0_4_0
 from tests.support.processes import wait_until
 from tests.support.server import PATIENCE_S, Machine
-from tidegate_admin.ca.authority import read_certificates
+from tidegate_admin.trust.ca.authority import read_certificates
 from tidegate_runtime.enrolment.signing import Statement
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -78,7 +78,7 @@ def test_another_gateways_name_is_refused_and_a_failed_start_is_undone(tmp_path,
         before = files()
         assert "does not arrive at this server" in server.run("server", "install", "--host", NEW).stderr
         other.kill()
-        monkeypatch.setattr("tidegate_admin.machine.server.install._READY_TIMEOUT_S", 2.0)
+        monkeypatch.setattr("tidegate_admin.install.server.install._READY_TIMEOUT_S", 2.0)
         (blocked := tmp_path / "file").touch()
         done = server.run("server", "install", "--host=localhost", f"--set=bridge.ready_file={blocked / 'ready'}")
         assert "the installation was undone" in done.stderr

@@ -6,7 +6,7 @@ import shutil
 import pytest
 
 from tests.support.server import Machine
-from tidegate_admin.ca.inventory import Inventory
+from tidegate_admin.trust.ca.inventory import Inventory
 
 pytestmark = pytest.mark.slow
 

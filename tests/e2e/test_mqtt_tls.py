@@ -16,7 +16,7 @@ from tests.support.certificates import Authority, tls_options
 from tests.support.forking.client import COMMAND
 from tests.support.peers import require_peer
 from tests.support.processes import TidegatePart, mosquitto_broker, wait_until
-from tidegate_admin.ca.authority import issue
+from tidegate_admin.trust.ca.authority import issue
 from tidegate_broker.password_file import PasswordHash
 from tidegate_runtime.tls.identity import TlsIdentity
 

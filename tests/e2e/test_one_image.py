@@ -21,8 +21,8 @@ from tests.support.processes import wait_until
 from tests.support.server import Machine
 from tests.support.site_gateway import ACCEPTED, CONNECT, PATIENCE_S, Gateway, heard, wait_for
 from tests.support.tmpfs import small_disk
-from tidegate_admin.ca.inventory import Inventory
-from tidegate_admin.sites.bridge_client import BridgeClient
+from tidegate_admin.fleet.sites.bridge_client import BridgeClient
+from tidegate_admin.trust.ca.inventory import Inventory
 from tidegate_edge.configuration.accounts import StoredAccounts
 from tidegate_edge.configuration.stored import Stored
 from tidegate_edge.event_log.recovery.backup import back_up
@@ -122,7 +122,7 @@ def test_a_token_takes_over_no_site(gateway, tmp_path):
 
 
 @pytest.mark.parametrize(
-    "step", ["tidegate_admin.sites.enrolment.steps_file", "tidegate_admin.machine.first_boot._erase"]
+    "step", ["tidegate_admin.trust.enrolment.steps_file", "tidegate_admin.install.first_boot._erase"]
 )
 def test_an_interrupted_join_is_completed_at_the_next_boot(gateway, tmp_path, monkeypatch, step):
     def cut_power(*_):
@@ -228,7 +228,7 @@ def test_a_power_cut_does_not_mix_a_copy_with_the_first_site(gateway, used_card,
     name = f"copy-{len(step)}"
     copy = save(copy_of(used_card, tmp_path / "copy"), new_token(gateway, "--uses", "1"), name, "")
     with monkeypatch.context() as patch:
-        patch.setattr(f"tidegate_admin.machine.{step}", cut_power)
+        patch.setattr(f"tidegate_admin.install.{step}", cut_power)
         with pytest.raises(SystemExit):
             boot(copy)
     assert (boot(copy), settings_of(copy)["id"], is_admitted(gateway, copy)) == (name, name, True)

@@ -19,9 +19,9 @@ from tests.support.processes import wait_until
 from tests.support.proxies import tinyproxy
 from tests.support.server import PATIENCE_S, Machine
 from tests.support.site_gateway import ACCEPTED, CONNECT, answer, connect, heard
-from tidegate_admin.ca.authority import issue, issue_for_device, make_authority, read_authority
-from tidegate_admin.ca.folder import CaFolder
-from tidegate_admin.machine.server.layout import ServerLayout
+from tidegate_admin.install.server.layout import ServerLayout
+from tidegate_admin.trust.ca.authority import issue, issue_for_device, make_authority, read_authority
+from tidegate_admin.trust.ca.folder import CaFolder
 from tidegate_runtime.enrolment.signing import Statement
 from tidegate_runtime.tls.identity import TlsCertificate, TlsIdentity, TlsTrust
 from tidegate_runtime.toml_text import with_values
@@ -168,7 +168,7 @@ def inspecting_proxy(directory):
 
 
 def test_doctor_and_join_report_a_proxy_that_inspects_tls(gateway, tmp_path, monkeypatch):
-    monkeypatch.setattr("tidegate_admin.sites.bridge_client.time", SimpleNamespace(sleep=lambda _: None))
+    monkeypatch.setattr("tidegate_admin.fleet.sites.bridge_client.time", SimpleNamespace(sleep=lambda _: None))
     with inspecting_proxy(tmp_path / "ca") as url, Machine(tmp_path / "plant-2") as new:
         file = tmp_path / "edge.toml"
         file.write_text(with_values((gateway.plant.etc / "edge.toml").read_text(), {"proxy": url}))

@@ -12,7 +12,7 @@ from tests.support.markdown import manual, programs_of
 from tests.support.netns import Network
 from tests.support.peers import require_peer
 from tests.support.processes import Process, wait_until
-from tidegate_admin.contexts.running_dev import default_data_dir
+from tidegate_admin.trust.contexts.running_dev import default_data_dir
 from tidegate_devtools.dev.data_dir import DataDir, EdgeLog
 
 ROOT = Path(__file__).parents[2]

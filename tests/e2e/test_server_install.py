@@ -21,7 +21,7 @@ from tests.support.processes import wait_until
 from tests.support.server import PATIENCE_S, Machine
 from tidegate import BlockingConsumer, Consumer, Login
 from tidegate.errors import RefusedError
-from tidegate_admin.machine import systemd
+from tidegate_admin.install import systemd
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 

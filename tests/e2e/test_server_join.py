@@ -13,12 +13,12 @@ from tests.e2e.servers import Gateway, added, free_settings, joined
 from tests.support import site_gateway
 from tests.support.processes import TidegatePart, wait_until
 from tests.support.server import PATIENCE_S, Machine
-from tidegate_admin.machine.server import join
-from tidegate_admin.machine.server.invitation import invite
-from tidegate_admin.machine.server.layout import ServerLayout
-from tidegate_admin.machine.server.token import ServerToken
-from tidegate_admin.sites.enrolment import enrol
-from tidegate_admin.sites.registry import SiteRegistry
+from tidegate_admin.fleet.sites.registry import SiteRegistry
+from tidegate_admin.install.server import join
+from tidegate_admin.install.server.invitation import invite
+from tidegate_admin.install.server.layout import ServerLayout
+from tidegate_admin.trust.enrolment import enrol
+from tidegate_admin.trust.server.token import ServerToken
 from tidegate_runtime.enrolment.signing import pem, read_key, read_pem
 from tidegate_wire.errors import ConfigError, RefusedError, TidegateError, UnreachableError
 from tidegate_wire.records import read_fetched_records

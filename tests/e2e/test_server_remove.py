@@ -10,7 +10,7 @@ from tests.e2e.servers import Gateway, joined
 from tests.support.markdown import manual
 from tests.support.processes import wait_until
 from tests.support.server import PATIENCE_S
-from tidegate_admin.sites.registry import SiteRegistry
+from tidegate_admin.fleet.sites.registry import SiteRegistry
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 

@@ -13,7 +13,7 @@ from tests.support.markdown import manual
 from tests.support.postgres import Postgres
 from tests.support.processes import wait_until
 from tests.support.server import PATIENCE_S
-from tidegate_admin.sites.registry import SiteRegistry
+from tidegate_admin.fleet.sites.registry import SiteRegistry
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 

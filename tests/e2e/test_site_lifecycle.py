@@ -12,10 +12,10 @@ from tests.support.commits import V0_2_0_PREVIEW, V0_4_0, every_release
 from tests.support.processes import wait_until
 from tests.support.server import PATIENCE_S, Machine
 from tests.support.site_gateway import ACCEPTED, CONNECT, heard
-from tidegate_admin.accounts.password_file import set_password
-from tidegate_admin.ca.inventory import Inventory
-from tidegate_admin.machine.edge import join_site
-from tidegate_admin.machine.installation import Installation
+from tidegate_admin.fleet.accounts.password_file import set_password
+from tidegate_admin.install.edge import join_site
+from tidegate_admin.install.installation import Installation
+from tidegate_admin.trust.ca.inventory import Inventory
 from tidegate_edge import last_backlog
 from tidegate_edge.settings import EdgeSettings
 from tidegate_runtime.tls.identity import TlsIdentity
@@ -92,7 +92,7 @@ def test_a_replacement_needs_the_inherited_ports_and_not_the_default_ones(server
     token, new = replace(server, "weir")[0], Installation("edge", EdgeSettings, tmp_path / "new")
     with socket.create_server(("127.0.0.1", 0)) as other_program:
         taken = f"127.0.0.1:{other_program.getsockname()[1]}"
-        monkeypatch.setattr("tidegate_admin.machine.edge._METRICS_LISTEN", taken)
+        monkeypatch.setattr("tidegate_admin.install.edge._METRICS_LISTEN", taken)
         with pytest.raises(RefusedError, match="the token still works"):
             join_site(new, token, {"listen": taken})
         join_site(new, token, {})

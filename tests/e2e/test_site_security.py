@@ -12,9 +12,9 @@ from tests.cli.commands.tidegate import tidegate
 from tests.support.certificates import Authority
 from tests.support.processes import wait_until
 from tests.support.site_gateway import ACCEPTED, API_VERSIONS, CONNECT, PATIENCE_S, Gateway, heard, local, wait_for
-from tidegate_admin.machine.doctor.findings import CheckResult
-from tidegate_admin.machine.doctor.site_list import check_against_folder, check_at_bridge
-from tidegate_admin.sites.registry import SiteRegistry
+from tidegate_admin.fleet.sites.registry import SiteRegistry
+from tidegate_admin.observe.doctor.findings import CheckResult
+from tidegate_admin.observe.doctor.site_list import check_against_folder, check_at_bridge
 from tidegate_core.cluster.replication.transport.messages import PEER_API
 from tidegate_runtime.address import Address
 from tidegate_runtime.enrolment.signing import new_key, pem

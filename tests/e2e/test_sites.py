@@ -36,8 +36,8 @@ from tests.support.site_gateway import (
     wait_for,
 )
 from tidegate import Consumer
-from tidegate_admin.sites.enrolment import enrol
-from tidegate_admin.sites.registry import SiteRegistry
+from tidegate_admin.fleet.sites.registry import SiteRegistry
+from tidegate_admin.trust.enrolment import enrol
 from tidegate_runtime.enrolment.renewal import successors_in
 from tidegate_runtime.enrolment.signing import Signer, new_key, pem, read_key
 from tidegate_runtime.tls.identity import TlsIdentity, TlsTrust

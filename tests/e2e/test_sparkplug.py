@@ -13,7 +13,7 @@ from tests.support.forking.running import search_path
 from tests.support.gateway import Gateway
 from tests.support.markdown import programs_of
 from tests.support.processes import wait_until
-from tidegate_admin.contexts.store import Context, ContextFile
+from tidegate_admin.trust.contexts.store import Context, ContextFile
 
 
 def run(*command):

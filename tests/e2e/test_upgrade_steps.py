@@ -15,7 +15,7 @@ from tests.support.commits import V0_3_0, V0_4_0, V0_5_0, every_release
 from tests.support.postgres import Postgres, query, row_count
 from tests.support.processes import wait_until
 from tests.support.server import PATIENCE_S, Machine
-from tidegate_admin.machine.installation import shipped
+from tidegate_admin.install.installation import shipped
 
 VALUES = "SELECT field, value FROM readings_fields WHERE topic = 'tags' ORDER BY value"
 RULE = '[[alarm]]\nname = "hot oven"\ntopic = "tags"\nfield = "values.oven"\nabove = 4\n'

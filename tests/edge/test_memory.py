@@ -16,7 +16,7 @@ import pytest
 from tests.edge.raw_devices import TIDEGATE, connect, packet, publish, receive, running, text, wait_for
 from tests.support.markdown import manual
 from tests.support.ports import free_port
-from tidegate_admin.machine.doctor.checks import make_plan
+from tidegate_admin.observe.doctor.checks import make_plan
 from tidegate_broker.password_file import PasswordHash
 from tidegate_edge.configuration.accounts import StoredAccounts
 from tidegate_edge.memory import DEFAULT_PEAK_BYTES

@@ -7,7 +7,7 @@ from contextlib import closing
 import confluent_kafka
 from confluent_kafka import Producer, TopicPartition
 
-from tests.admin.state.looking import see, watching
+from tests.admin.observe.looking import see, watching
 from tests.faults.damage import flip
 from tests.support.cluster import Cluster
 from tests.support.processes import wait_until

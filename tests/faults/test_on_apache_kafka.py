@@ -20,7 +20,7 @@ import pytest
 from confluent_kafka.admin import AdminClient
 from confluent_kafka.cimpl import NewTopic
 
-from tests.admin.state.looking import see, watching
+from tests.admin.observe.looking import see, watching
 from tests.cli.commands.tidegate import in_process
 from tests.support.apache_kafka import DOWNLOAD_TIMEOUT_S, RECOVERY_TIMEOUT_S, ApacheKafkaCluster
 from tests.support.gateway import Gateway, Wiring

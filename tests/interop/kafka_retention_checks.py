@@ -24,7 +24,7 @@ from tests.support.waiting import until
 from tidegate.kafka_admin import KafkaAdmin, stream_safety, streams
 from tidegate.kafka_admin.access import add_acls, remove_acls
 from tidegate.kafka_admin.errors import RequestRefused
-from tidegate_admin.machine.doctor.core import judge_core, measure_core
+from tidegate_admin.observe.doctor.core import judge_core, measure_core
 from tidegate_bridge.errors import CoreUnreachable
 from tidegate_bridge.kafka import api, retention_store
 from tidegate_bridge.kafka.client import KafkaClient

@@ -16,7 +16,7 @@ import confluent_kafka.admin
 import pytest
 from confluent_kafka.admin import AdminClient
 
-from tests.admin.state.looking import see, watching
+from tests.admin.observe.looking import see, watching
 from tests.bridge.batches import cut
 from tests.bridge.birth_checks import check_aliases_resolve
 from tests.bridge.conftest import Stage
@@ -31,8 +31,8 @@ from tests.support.peers import require_peer
 from tests.support.processes import wait_until
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate.kafka_admin.streams import create_stream
-from tidegate_admin.machine.doctor.core import measure_core
-from tidegate_admin.state.model import Snapshot
+from tidegate_admin.observe.doctor.core import measure_core
+from tidegate_admin.observe.state.model import Snapshot
 
 of_admin: Any = confluent_kafka.admin  # its stubs do not export what stands in it
 

@@ -10,7 +10,7 @@ from kafka import KafkaConsumer
 
 from tests.interop.kafka_clients import start_core
 from tidegate.kafka_admin import KafkaAdmin
-from tidegate_admin.sites import events as site_events
+from tidegate_admin.fleet.sites import events as site_events
 
 SITES = ["west"] * 3 + ["east"] + ["west"] * 40 + ["east", "west", "east"]
 FETCH_BYTES = 1_000

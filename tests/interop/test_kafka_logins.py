@@ -16,7 +16,7 @@ import pytest
 from kio.schema.alter_client_quotas.v0.request import AlterClientQuotasRequest
 from structlog.testing import capture_logs
 
-from tests.admin.state.looking import see
+from tests.admin.observe.looking import see
 from tests.cli.commands.tidegate import tidegate
 from tests.core.server.guarded import OFFICE, admin_at, cluster_at, listener
 from tests.core.server.harness import batch_of, running_core
@@ -28,7 +28,7 @@ from tests.support.token_server import TokenServer
 from tidegate import Consumer
 from tidegate.errors import RefusedError
 from tidegate.kafka_admin.access import add_acls, list_acls, list_users, remove_acls, remove_user, set_password
-from tidegate_admin.state.kafka_feed import KafkaFeed
+from tidegate_admin.observe.state.kafka_feed import KafkaFeed
 from tidegate_bridge.kafka.api import TopicSpec
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_core.protocol.translate import compose

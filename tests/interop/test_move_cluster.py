@@ -16,7 +16,7 @@ from tests.support.processes import wait_until
 from tests.support.server import Machine
 from tests.support.site_gateway import ACCEPTED, CONNECT, heard
 from tidegate import Consumer, Gateway, Login
-from tidegate_admin.sites.enrolment import enrol
+from tidegate_admin.trust.enrolment import enrol
 from tidegate_runtime.tls.identity import TlsIdentity
 
 pytestmark = [pytest.mark.long, pytest.mark.peer("java"), pytest.mark.timeout(600)]

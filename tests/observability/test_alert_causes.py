@@ -21,8 +21,8 @@ from confluent_kafka import Consumer, Producer, TopicPartition
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 
-from tests.admin.rollout.redirection import REDIRECTION
-from tests.admin.state.looking import see, watching
+from tests.admin.fleet.redirection import REDIRECTION
+from tests.admin.observe.looking import see, watching
 from tests.cli.commands.tidegate import in_process, tidegate
 from tests.e2e.cards import boot, card, new_token
 from tests.e2e.troubles import TROUBLES
@@ -40,8 +40,8 @@ from tests.support.processes import TidegatePart, mosquitto_broker, wait_until
 from tests.support.relay import Relay
 from tests.support.tmpfs import small_disk
 from tidegate import Gateway
-from tidegate_admin.ca.authority import issue
-from tidegate_admin.state.causes import NEEDED
+from tidegate_admin.observe.state.causes import NEEDED
+from tidegate_admin.trust.ca.authority import issue
 from tidegate_devtools.alert_rules import TEMPLATE
 from tidegate_devtools.local import topology
 from tidegate_runtime.kafka_client.login import Login

@@ -6,14 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.admin.state.states import NOW_MS, NOW_S, report
+from tests.admin.observe.states import NOW_MS, NOW_S, report
 from tests.observability.scrape import values_in
 from tests.observability.time_lapse import RULES, Camera, Scene
-from tidegate_admin.machine.doctor.data_dir import DataDir, judge_room
-from tidegate_admin.machine.doctor.findings import CheckResult
-from tidegate_admin.machine.doctor.running import Running, judge_card, judge_running
-from tidegate_admin.state.model import Health
-from tidegate_admin.state.tracker import FeedState
+from tidegate_admin.observe.doctor.data_dir import DataDir, judge_room
+from tidegate_admin.observe.doctor.findings import CheckResult
+from tidegate_admin.observe.doctor.running import Running, judge_card, judge_running
+from tidegate_admin.observe.state.model import Health
+from tidegate_admin.observe.state.tracker import FeedState
 from tidegate_bridge.metrics import EDGES_SHOWN_MAX, _of_edges
 from tidegate_bridge.status.edge_roster import EdgeRoster
 from tidegate_devtools import alert_rules

@@ -15,14 +15,14 @@ _PACKAGES = (*_LIBRARIES, "packaging/", "tests/machines/")
 INPUTS = {
     "packages": (
         *_PACKAGES,
-        *("admin/tidegate_admin/machine/", "cli/tidegate_cli/after_upgrade.py", "edge/tidegate_edge/upgrade/"),
+        *("admin/tidegate_admin/install/", "cli/tidegate_cli/after_upgrade.py", "edge/tidegate_edge/upgrade/"),
         *("docs/install/", "tests/e2e/test_installing.py"),
     ),
     "arm64": (*_PACKAGES, "Dockerfile", "tests/containers/images.py"),
     "test-containers": (
         *_LIBRARIES,
         *("Dockerfile", ".dockerignore", "compose.yaml", "packaging/container/", "deploy/", "tests/containers/"),
-        *("admin/tidegate_admin/machine/", "runtime/tidegate_runtime/container.py"),
+        *("admin/tidegate_admin/install/", "runtime/tidegate_runtime/container.py"),
         *("docs/install/containers.md", "docs/install/kubernetes.md"),
     ),
     "test-pythons": (*_LIBRARIES, "runtime/tidegate_runtime/tasks.py", "runtime/tidegate_runtime/tls/"),

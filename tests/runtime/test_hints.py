@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tidegate_admin.machine.backup.last import LastBackup
-from tidegate_admin.machine.backup.report import BackupReport
-from tidegate_admin.machine.doctor.findings import Finding, failed
+from tidegate_admin.observe.doctor.findings import Finding, failed
+from tidegate_admin.recovery.backup.last import LastBackup
+from tidegate_admin.recovery.backup.report import BackupReport
 from tidegate_runtime.hints import reworded
 
 REPOSITORY = Path(__file__).parents[2]
@@ -20,13 +20,13 @@ ENGINES = ("compose", "kubernetes", "yes")
 WRONG = re.compile(r"\b(sudo|systemctl|journalctl|timedatectl|apt|dpkg|at every boot|systemd (service|is not))\b")
 NEVER_IN_A_CONTAINER = {
     "tidegate_runtime/hints.py": "",
-    "tidegate_admin/machine/upgrade.py": "",  # the Debian package runs it
+    "tidegate_admin/install/upgrade.py": "",  # the Debian package runs it
     "tidegate_edge/upgrade/installer.py": "",  # only an edge from the package upgrades itself
     "tidegate_wire/extras.py": "sudo",  # it has its own hints for an image
-    "tidegate_admin/machine/systemd.py": "systemctl name",
-    "tidegate_admin/machine/backup/drill/isolation.py": "sudo",  # these are for a drill in namespaces
-    "tidegate_admin/machine/doctor/checks.py": "run doctor with sudo",  # the service runs as another user
-    "tidegate_admin/machine/doctor/start.py": "systemctl edit",
+    "tidegate_admin/install/systemd.py": "systemctl name",
+    "tidegate_admin/recovery/backup/drill/isolation.py": "sudo",  # these are for a drill in namespaces
+    "tidegate_admin/observe/doctor/checks.py": "run doctor with sudo",  # the service runs as another user
+    "tidegate_admin/observe/doctor/start.py": "systemctl edit",
     "tidegate_cli/commands/machine.py": "sudo name ...",  # TIDEGATE_ROOT is not /
 }
 """By file, a part of the messages that are exempt."""

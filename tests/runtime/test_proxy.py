@@ -9,7 +9,7 @@ import pytest
 from tests.support.ports import free_port
 from tests.support.proxies import squid
 from tests.support.waiting import until
-from tidegate_admin.machine.installation import holds_password
+from tidegate_admin.install.installation import holds_password
 from tidegate_edge.upgrade import installer
 from tidegate_runtime import proxy as module
 from tidegate_runtime.address import Address, AddressError, hide_password

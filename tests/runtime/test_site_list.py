@@ -12,8 +12,8 @@ from cryptography import x509
 
 from tests.runtime.model_stream import ModelStream
 from tests.support.certificates import Authority
-from tidegate_admin.ca.authority import read_authority
-from tidegate_admin.sites.registry import SiteRegistry
+from tidegate_admin.fleet.sites.registry import SiteRegistry
+from tidegate_admin.trust.ca.authority import read_authority
 from tidegate_runtime.enrolment.register import Register
 from tidegate_runtime.enrolment.signing import Signer, Statement, new_key, pem, read_pem
 from tidegate_runtime.enrolment.site_list import SiteRecord, StoredSiteList

@@ -8,7 +8,7 @@ from contextlib import suppress
 import pytest
 
 from tests.support.certificates import Authority
-from tidegate_admin.ca.authority import make_authority
+from tidegate_admin.trust.ca.authority import make_authority
 from tidegate_runtime.tls.identity import TlsCertificate, tls_failure
 
 

@@ -18,7 +18,7 @@ from tidegate.checkpoint import Checkpoint
 from tidegate.errors import CommitRefusedError
 from tidegate.reading import recovery
 from tidegate.reading.reader_connection import ReaderConnection
-from tidegate_admin.cluster.backup import Backup, back_up_node
+from tidegate_admin.recovery.node_backup import Backup, back_up_node
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 

@@ -4,7 +4,7 @@ import json
 import re
 
 from tests.support.postgres import query
-from tidegate_admin.machine.installation import shipped
+from tidegate_admin.install.installation import shipped
 
 BOARD = json.loads((shipped("grafana") / "readings.json").read_text(encoding="utf-8"))
 QUERIES = {

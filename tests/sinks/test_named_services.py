@@ -3,7 +3,7 @@
 import pytest
 
 from tests.cli.commands.tidegate import in_process
-from tidegate_admin.machine.server.layout import ServerLayout
+from tidegate_admin.install.server.layout import ServerLayout
 
 
 @pytest.fixture(autouse=True)

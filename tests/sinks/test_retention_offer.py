@@ -6,7 +6,7 @@ import stat
 import pytest
 
 from tests.cli.commands.tidegate import in_process
-from tidegate_admin.machine.server.layout import ServerLayout
+from tidegate_admin.install.server.layout import ServerLayout
 
 INSTALL = ("sink", "postgres", "install", "--set=core=127.0.0.1:1", "--set=dsn=host=127.0.0.1")
 

@@ -17,7 +17,7 @@ from tidegate.errors import RefusedError
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate.kafka_admin.user_streams import UserStreams
 from tidegate.sink_report import SinkNotice
-from tidegate_admin.state.once import take_snapshot
+from tidegate_admin.observe.state.once import take_snapshot
 from tidegate_sinks.parquet import service as parquet
 from tidegate_sinks.parquet.settings import ParquetSettings
 from tidegate_sinks.parquet.target import ParquetTarget

@@ -9,8 +9,8 @@ import psutil
 
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate.kafka_admin.streams import describe_streams
-from tidegate_admin.contexts.login import LoginOptions
-from tidegate_admin.contexts.lookup import find_cluster
+from tidegate_admin.trust.contexts.login import LoginOptions
+from tidegate_admin.trust.contexts.lookup import find_cluster
 from tidegate_core.cluster.metadata.assignments import METADATA_CONFIG
 from tidegate_core.log.config import LogConfig
 from tidegate_core.log.identity import METADATA_TOPIC

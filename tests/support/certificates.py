@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from tidegate_admin.ca.authority import issue, make_authority
+from tidegate_admin.trust.ca.authority import issue, make_authority
 from tidegate_runtime.tls.identity import TlsIdentity
 
 LOOPBACK = ("127.0.0.1", "localhost")

@@ -26,7 +26,7 @@ from tests.support.forking.running import search_path
 from tests.support.homes import clean_environment, private_home
 from tests.support.markdown import blocks_of
 from tests.support.processes import Process, wait_until
-from tidegate_admin.contexts.store import Context, ContextFile
+from tidegate_admin.trust.contexts.store import Context, ContextFile
 
 UNITS: Final = Path(__file__).parents[2] / "packaging" / "systemd"
 INSTALLED: Final = "/opt/tidegate/bin/tidegate"

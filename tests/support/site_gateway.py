@@ -9,8 +9,8 @@ from tests.cli.commands.tidegate import tidegate
 from tests.support.certificates import Authority, tls_options
 from tests.support.ports import free_port
 from tests.support.processes import TidegatePart, wait_until
-from tidegate_admin.sites.enrolment import enrol
-from tidegate_admin.sites.registry import SiteRegistry
+from tidegate_admin.fleet.sites.registry import SiteRegistry
+from tidegate_admin.trust.enrolment import enrol
 from tidegate_runtime.address import Address
 from tidegate_runtime.tls.identity import TlsIdentity
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from tests.tui import pictures
 from tests.tui.fake_feed import FakeFeed
-from tidegate_admin.state.model import Snapshot
+from tidegate_admin.observe.state.model import Snapshot
 from tidegate_tui.app import MonitorApp
 
 ROOMY = (120, 34)

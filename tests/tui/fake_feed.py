@@ -9,13 +9,13 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 
 from tidegate.event import Event
-from tidegate_admin.state.feed import TailFrom, Trace
-from tidegate_admin.state.model import Snapshot
+from tidegate_admin.observe.state.feed import TailFrom, Trace
+from tidegate_admin.observe.state.model import Snapshot
 from tidegate_wire.errors import TidegateError
 
 
 class FakeFeed:
-    """Implements `tidegate_admin.state.feed.Feed`."""
+    """Implements `tidegate_admin.observe.state.feed.Feed`."""
 
     def __init__(
         self, picture: Snapshot, *, events: Sequence[Sequence[Event]] = (), trace: Trace | None = None

@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import Final
 
 from tidegate.alarms import OPEN_ALARMS_STREAM, Alarm
-from tidegate_admin.state.model import (
+from tidegate_admin.observe.state.model import (
     Alert,
     BridgeView,
     DeviceView,
@@ -33,7 +33,7 @@ from tidegate_admin.state.model import (
     Source,
     StreamView,
 )
-from tidegate_admin.state.open_alarms import AlarmTracker
+from tidegate_admin.observe.state.open_alarms import AlarmTracker
 
 NOW_MS: Final = 1_777_886_280_000
 """2026-05-04 09:18:00 UTC."""

@@ -11,9 +11,9 @@ from tests.support.gateway import Gateway
 from tests.support.waiting import until
 from tests.tui import pictures
 from tests.tui.driving import ROOMY, SMALL, feed_of, monitor, screen_text
-from tidegate_admin.state.commands import SHOWN_MAX, CommandTracker
-from tidegate_admin.state.kafka_feed import KafkaFeed
-from tidegate_admin.state.model import Source
+from tidegate_admin.observe.state.commands import SHOWN_MAX, CommandTracker
+from tidegate_admin.observe.state.kafka_feed import KafkaFeed
+from tidegate_admin.observe.state.model import Source
 from tidegate_tui.app import MonitorApp
 from tidegate_wire.mqtt.packets import Puback, Publish, Suback, Subscribe, Subscription
 from tidegate_wire.uplink.commands import COMMANDS_STREAM, OUTCOMES_STREAM, Command, Status

@@ -5,13 +5,13 @@ from dataclasses import replace
 
 import pytest
 
-from tests.admin.state.states import NOW_MS, NOW_S, STREAM, last_will, report, status_report
+from tests.admin.observe.states import NOW_MS, NOW_S, STREAM, last_will, report, status_report
 from tests.tui import pictures
 from tests.tui.driving import ROOMY, feed_of, monitor, screen_text
-from tidegate_admin.state.edges import ESTIMATES_AT_ONCE
-from tidegate_admin.state.integrity import AuditResult
-from tidegate_admin.state.tracker import FeedState
-from tidegate_admin.state.watches import WatchSchedule
+from tidegate_admin.observe.state.edges import ESTIMATES_AT_ONCE
+from tidegate_admin.observe.state.integrity import AuditResult
+from tidegate_admin.observe.state.tracker import FeedState
+from tidegate_admin.observe.state.watches import WatchSchedule
 from tidegate_wire.uplink.event import BRIDGES_STREAM
 
 QUIET = {"watched": False, "interval_ms": 6 * 3_600_000}

@@ -10,7 +10,7 @@ from tests.support.waiting import until
 from tests.tui import pictures
 from tests.tui.driving import ROOMY, SMALL, feed_of, monitor, screen_text
 from tidegate import Event
-from tidegate_admin.state.model import Freshness, Snapshot, Source
+from tidegate_admin.observe.state.model import Freshness, Snapshot, Source
 from tidegate_tui.loading import QUIET_TICKS_MAX, StreamProgress
 
 STREAM = pictures.stream("events", 1, rate=1.0)

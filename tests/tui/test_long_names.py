@@ -9,8 +9,8 @@ from tests.support.waiting import until
 from tests.tui import pictures
 from tests.tui.driving import SMALL, monitor
 from tests.tui.tail.scripted import ScriptedFeed, event, trace_of
-from tidegate_admin.state.commands import CommandTracker
-from tidegate_admin.state.model import LossView
+from tidegate_admin.observe.state.commands import CommandTracker
+from tidegate_admin.observe.state.model import LossView
 from tidegate_tui.app import MonitorApp
 from tidegate_tui.navigation import SCREENS
 from tidegate_tui.widgets.table import LiveTable

@@ -13,7 +13,7 @@ from textual.widgets import Input
 
 from tests.tui import pictures
 from tests.tui.driving import ROOMY, SMALL, feed_of, monitor, screen_text
-from tidegate_admin.state.model import Freshness, LinkState, Source
+from tidegate_admin.observe.state.model import Freshness, LinkState, Source
 from tidegate_tui.app import MonitorApp
 from tidegate_tui.navigation import SCREENS
 from tidegate_tui.screens.edges import EdgesScreen

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.admin.state.states import cluster, topic
+from tests.admin.observe.states import cluster, topic
 from tests.tui import pictures
 from tests.tui.driving import SMALL, feed_of, monitor, screen_text
 from tests.tui.pictures import NOW_MS
@@ -16,8 +16,8 @@ from tests.tui.tail.scripted import HOSTILE, event
 from tidegate.event import StreamPartition
 from tidegate.mappings import TopicMapping, TopicMappings
 from tidegate.sensors import Sensors
-from tidegate_admin.state.cluster import StreamTracker
-from tidegate_admin.state.readers import RECENT_EVENTS, recent_offsets
+from tidegate_admin.observe.state.cluster import StreamTracker
+from tidegate_admin.observe.state.readers import RECENT_EVENTS, recent_offsets
 from tidegate_tui.events.event_text import columns_for, row_line
 from tidegate_tui.events.fields import value_text
 from tidegate_tui.events.plot import plot_lines

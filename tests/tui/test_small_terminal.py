@@ -8,7 +8,7 @@ import pytest
 
 from tests.tui import pictures
 from tests.tui.driving import SMALL, monitor, screen_text
-from tidegate_admin.state.model import Alert, Health
+from tidegate_admin.observe.state.model import Alert, Health
 from tidegate_admin.units import rough_span
 from tidegate_tui.navigation import SCREENS
 from tidegate_tui.widgets.bars import KeyBar

@@ -19,8 +19,8 @@ from textual.pilot import Pilot
 from textual.screen import ModalScreen, Screen
 from textual.widget import AwaitMount
 
-from tidegate_admin.state.feed import Feed
-from tidegate_admin.state.model import LinkState, Snapshot
+from tidegate_admin.observe.state.feed import Feed
+from tidegate_admin.observe.state.model import LinkState, Snapshot
 from tidegate_tui import gc_schedule, symbols
 from tidegate_tui.context import MonitorContext
 from tidegate_tui.navigation import SCREENS, ScreenEntry, open_screen

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from tidegate_admin.state.feed import Feed
+from tidegate_admin.observe.state.feed import Feed
 from tidegate_tui.symbols import Symbols
 
 

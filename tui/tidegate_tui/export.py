@@ -11,7 +11,7 @@ from pathlib import Path, PurePath
 from typing import TypeAlias
 
 from tidegate.event import Event
-from tidegate_admin.state.feed import TailFrom
+from tidegate_admin.observe.state.feed import TailFrom
 from tidegate_runtime.csv_tables import csv_text
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.uplink.event import EDGES_STREAM, LOSS_STREAM

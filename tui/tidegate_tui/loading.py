@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from tidegate.event import Event
-from tidegate_admin.state.causes import NEEDED
-from tidegate_admin.state.model import Freshness, LinkState, Snapshot, Source, StreamView
+from tidegate_admin.observe.state.causes import NEEDED
+from tidegate_admin.observe.state.model import Freshness, LinkState, Snapshot, Source, StreamView
 from tidegate_tui.text import safe_text
 
 NO_ANSWER: Final = "the core does not answer"

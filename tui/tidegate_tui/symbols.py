@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
-from tidegate_admin.state.model import Health
+from tidegate_admin.observe.state.model import Health
 
 
 class Tone(StrEnum):

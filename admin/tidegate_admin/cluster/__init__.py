@@ -1,1 +1,1 @@
-"""Manages a cluster's streams, consumer groups and nodes, and moves a gateway to another cluster."""
+"""Manages a cluster's streams, consumer groups, nodes and ACLs."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
-from tidegate_admin.sites.labels import nearest
+from tidegate_admin.fleet.sites.labels import nearest
 from tidegate_wire.errors import RefusedError, TidegateError, UnreachableError
 from tidegate_wire.uplink.commands import Status
 

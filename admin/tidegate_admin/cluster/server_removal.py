@@ -16,14 +16,14 @@ from typing import Final
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate.kafka_admin.health import check_health
 from tidegate.site_state import BridgeRecord
-from tidegate_admin.ca.bridge_addresses import BridgeAddresses
-from tidegate_admin.ca.folder import CaFolder
 from tidegate_admin.cluster.nodes import drain_node
-from tidegate_admin.contexts.store import ContextFile
+from tidegate_admin.fleet.sites.registry import SiteRegistry
 from tidegate_admin.notices import Notice
-from tidegate_admin.sites.registry import SiteRegistry
-from tidegate_admin.state.forget import forget_bridges, read_bridges
-from tidegate_admin.state.poller import wall_ms
+from tidegate_admin.observe.state.forget import forget_bridges, read_bridges
+from tidegate_admin.observe.state.poller import wall_ms
+from tidegate_admin.trust.ca.bridge_addresses import BridgeAddresses
+from tidegate_admin.trust.ca.folder import CaFolder
+from tidegate_admin.trust.contexts.store import ContextFile
 from tidegate_runtime.enrolment.site_list import StoredSiteList
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_wire.errors import ConfigError, RefusedError

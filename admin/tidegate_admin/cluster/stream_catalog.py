@@ -12,8 +12,8 @@ from tidegate.kafka_admin.client import try_again
 from tidegate.kafka_admin.errors import CoreUnreachable, RequestRefused
 from tidegate.kafka_admin.stream_tail import StreamTail
 from tidegate_admin.cluster import stream_changes
-from tidegate_admin.state.finding import Finding
-from tidegate_admin.state.model import Alert
+from tidegate_admin.observe.state.finding import Finding
+from tidegate_admin.observe.state.model import Alert
 from tidegate_admin.units import age, number_of
 from tidegate_runtime.causes import STREAM_RETURNED
 from tidegate_wire.internal_streams import INTERNAL_STREAMS

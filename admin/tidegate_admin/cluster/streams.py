@@ -15,8 +15,8 @@ from tidegate.kafka_admin.jumps import read_jumps
 from tidegate.kafka_admin.streams import StreamReport
 from tidegate_admin.cluster import stream_changes
 from tidegate_admin.cluster.stream_catalog import read_newest, record_stream
-from tidegate_admin.sites.events import with_side_streams
-from tidegate_admin.sites.sync import some_names
+from tidegate_admin.fleet.sites.events import with_side_streams
+from tidegate_admin.fleet.sites.sync import some_names
 from tidegate_admin.units import number_of
 from tidegate_runtime.kafka_client.configs import documentation_request
 from tidegate_runtime.kafka_client.topic_settings import NO_EFFECT

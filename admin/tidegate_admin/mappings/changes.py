@@ -17,7 +17,7 @@ from tidegate.mapping_store import read_mapping_records
 from tidegate.mappings import TopicMapping
 from tidegate_admin.mappings.plan import Change, Plan
 from tidegate_admin.notices import Notice
-from tidegate_admin.readers.grants import share_mappings
+from tidegate_admin.trust.readers.grants import share_mappings
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_wire.errors import RefusedError
 from tidegate_wire.internal_streams import INTERNAL_STREAMS

@@ -12,11 +12,11 @@ from typing import Any
 from pydantic import BaseModel
 
 from tidegate_admin.components import Component
-from tidegate_admin.contexts.login import LoginOptions
-from tidegate_admin.contexts.option_names import LOGIN_OPTIONS
 from tidegate_admin.notices import Notice
 from tidegate_admin.settings.image_files import beneath_installed_edge, installed_file, named_file, preferring_installed
 from tidegate_admin.settings.loading import GatheredSettings, Origin, Provenance, gather_settings
+from tidegate_admin.trust.contexts.login import LoginOptions
+from tidegate_admin.trust.contexts.option_names import LOGIN_OPTIONS
 from tidegate_wire.uplink.desired_config import overrides_in_words
 
 
@@ -68,7 +68,7 @@ class ComponentCall:
 
     def _from_context(self, notices: list[Notice], values: Mapping[str, Any]) -> tuple[str, Mapping[str, str]]:
         """Return the context's name, and the address and login that it adds to a sink's settings."""
-        from tidegate_admin.contexts.lookup import find_cluster  # noqa: PLC0415 # other components start without contexts
+        from tidegate_admin.trust.contexts.lookup import find_cluster  # noqa: PLC0415 # other components start without contexts
 
         given = {name: str(values[name]) for name in LOGIN_OPTIONS if name in values}
         core = values.get("core")

@@ -9,7 +9,7 @@ from typing import Any, Final, Self
 from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
 
 from tidegate import Login
-from tidegate_admin.ca.folder import CA_CERTIFICATE
+from tidegate_admin.trust.ca.folder import CA_CERTIFICATE
 from tidegate_runtime.address import Address
 from tidegate_runtime.kafka_client.login import with_core_from_properties
 from tidegate_runtime.tls.identity import TlsIdentity

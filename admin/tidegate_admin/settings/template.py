@@ -13,10 +13,10 @@ from typing import Any, Final
 
 from pydantic import BaseModel
 
-from tidegate_admin.ca.folder import CA_CERTIFICATE
 from tidegate_admin.settings.facts import SettingFacts, setting_facts
 from tidegate_admin.settings.quantities import quantity_of
 from tidegate_admin.settings.shapes import fields_by_key, nested_model
+from tidegate_admin.trust.ca.folder import CA_CERTIFICATE
 from tidegate_runtime.toml_text import settings_lines
 from tidegate_wire.errors import ConfigError
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tidegate_admin.contexts.login import LoginOptions
+from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.framework import command_group
 from tidegate_cli.commands.terminal import printable, table
@@ -187,7 +187,7 @@ def _add_acls(
     login: LoginOptions,
 ) -> None:
     from tidegate_admin.cluster import access
-    from tidegate_admin.readers.grants import add_acls_by_hand
+    from tidegate_admin.trust.readers.grants import add_acls_by_hand
 
     acls = access.Rules(role, allow or (), deny or (), stream or (), group or (), cluster, host).acls(name)
     _show(ask_core(core, login, lambda admin: add_acls_by_hand(admin, acls)))
@@ -229,7 +229,7 @@ def _remove_acls(
     login: LoginOptions,
 ) -> None:
     from tidegate_admin.cluster import access
-    from tidegate_admin.readers.grants import remove_acls_by_hand
+    from tidegate_admin.trust.readers.grants import remove_acls_by_hand
 
     rules = access.Rules(role, allow or (), deny or (), stream or (), group or (), cluster, host)
     filters = rules.filters(name, everything=everything)

@@ -144,7 +144,7 @@ def _test(call: ComponentCall) -> None:
 
 def _with_destinations(call: ComponentCall) -> ComponentCall:
     """A call without a file or a destination of its own means the installed service."""
-    from tidegate_admin.contexts.store import ContextFile
+    from tidegate_admin.trust.contexts.store import ContextFile
 
     installed = ContextFile.of_machine().path.with_name("alarms.toml")
     if call.file is not None or not installed.exists():

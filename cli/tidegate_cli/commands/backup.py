@@ -40,7 +40,7 @@ _CONFIG: Final = Path("/etc/tidegate/core.toml")
 
 def back_up(folder: Folder, *, data_dir: DataDir = None, config: Config = _CONFIG) -> None:
     """Back up a node."""
-    from tidegate_admin.cluster import backup
+    from tidegate_admin.recovery import node_backup as backup
     from tidegate_admin.settings.image_files import preferring_installed
 
     config = preferring_installed("core", config)
@@ -62,7 +62,7 @@ def restore(
     config: Config = _CONFIG,
 ) -> None:
     """Restore a node."""
-    from tidegate_admin.cluster import backup
+    from tidegate_admin.recovery import node_backup as backup
     from tidegate_admin.settings.image_files import preferring_installed
 
     config = preferring_installed("core", config)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from tidegate_admin.contexts.login import LoginOptions
+from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_cli.commands import backup, move
 from tidegate_cli.commands.framework import command_group
 from tidegate_cli.commands.terminal import printable, table

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from tidegate_admin.cluster import commands
-from tidegate_admin.contexts.login import LoginOptions
-from tidegate_admin.rollout.outcomes import why_refused
-from tidegate_admin.sites.selection import labels_of_sites, select_sites
+from tidegate_admin.fleet.rollout.outcomes import why_refused
+from tidegate_admin.fleet.sites.selection import labels_of_sites, select_sites
+from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_cli.commands.durations import (
     duration_option,
     lifetime_option,

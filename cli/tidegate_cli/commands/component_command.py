@@ -21,13 +21,13 @@ from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 
 from tidegate_admin.components import Component
-from tidegate_admin.contexts.option_names import LOGIN_OPTIONS
 from tidegate_admin.extras import extra_required
 from tidegate_admin.settings.component_call import ComponentCall, config_file_from_environment
 from tidegate_admin.settings.loading import flag_for, variable_for
 from tidegate_admin.settings.models import settings_model
 from tidegate_admin.settings.quantities import quantity_of
 from tidegate_admin.settings.shapes import SettingKind, former_names, shape_of
+from tidegate_admin.trust.contexts.option_names import LOGIN_OPTIONS
 from tidegate_cli.commands.framework import LOGIN_SECTION
 from tidegate_cli.commands.loading import compiled_on_use
 from tidegate_cli.commands.notices import show_notices
@@ -70,7 +70,7 @@ def run_component(call: ComponentCall) -> None:
     """Run the component until a signal stops it."""
     container = None
     if call.component.name == "edge" and (root := volume()):
-        from tidegate_admin.machine.container_edge.start import ContainerStart  # noqa: PLC0415 # only containers need it
+        from tidegate_admin.install.container_edge.start import ContainerStart  # noqa: PLC0415 # only containers need it
 
         (container := ContainerStart(call, root, show_notices)).join()
     gathered = call.gather()
@@ -96,7 +96,7 @@ def run_component(call: ComponentCall) -> None:
 
 def _run_checks(state: EdgeState) -> list[dict[str, Any]]:
     """Answer `tidegate site doctor`. An edge that is never asked does not load the checks."""
-    from tidegate_admin.machine.doctor.inside_edge import run_checks  # noqa: PLC0415
+    from tidegate_admin.observe.doctor.inside_edge import run_checks  # noqa: PLC0415
 
     return run_checks(state)
 

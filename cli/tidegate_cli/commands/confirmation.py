@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from tidegate_admin.contexts.login import LoginOptions
+from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.terminal import printable
 from tidegate_wire.errors import ConfigError

@@ -60,14 +60,14 @@ def service(
 
 
 def _serve(name: str, ready_file: Path, root: Path) -> None:
-    from tidegate_admin.machine.containers.service import enter, run_on_request
-    from tidegate_admin.machine.server.layout import ServerLayout
+    from tidegate_admin.install.containers.service import enter, run_on_request
+    from tidegate_admin.install.server.layout import ServerLayout
 
     _require_container()
     layout, component = ServerLayout(root.absolute()), None if name == "admin" else _component_of(name)
     enter(layout.root, ready_file)
     if component is None:
-        from tidegate_admin.machine.containers.jobs import run_jobs
+        from tidegate_admin.install.containers.jobs import run_jobs
 
         raise typer.Exit(run_jobs(layout, ready_file))
     from tidegate_admin.settings.component_call import ComponentCall
@@ -117,10 +117,10 @@ def setup(
 ) -> None:
     """Set up, migrate or restore a gateway in containers."""
     _require_container()
-    from tidegate_admin.machine.containers.failure import SetupFailure
-    from tidegate_admin.machine.containers.setup import Declared, Setup
-    from tidegate_admin.machine.server.layout import ServerLayout
-    from tidegate_admin.machine.server.record import OuterPorts
+    from tidegate_admin.install.containers.failure import SetupFailure
+    from tidegate_admin.install.containers.setup import Declared, Setup
+    from tidegate_admin.install.server.layout import ServerLayout
+    from tidegate_admin.install.server.record import OuterPorts
     from tidegate_cli.commands.server_backup import show_restored
     from tidegate_cli.commands.server_growth import show_progress
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from tidegate_admin.contexts.login import LoginOptions
+from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.framework import command_group
 from tidegate_cli.commands.notices import show_notices
@@ -19,7 +19,7 @@ from tidegate_cli.commands.tls_options import with_login_options
 from tidegate_wire.errors import ConfigError
 
 if TYPE_CHECKING:
-    from tidegate_admin.contexts.store import Context
+    from tidegate_admin.trust.contexts.store import Context
 
 HELP = """\b
 Examples:
@@ -116,7 +116,7 @@ def make_app() -> typer.Typer:
 
 
 def _list(*, as_json: Json = False) -> None:
-    from tidegate_admin.contexts import store as contexts
+    from tidegate_admin.trust.contexts import store as contexts
 
     saved = contexts.visible()
     found = [_fields(context, saved.current) for _, context in sorted(saved.contexts.items())]
@@ -134,8 +134,8 @@ def _list(*, as_json: Json = False) -> None:
 
 
 def _show(name: OptionalName = None, *, as_json: Json = False) -> None:
-    from tidegate_admin.contexts import changes
-    from tidegate_admin.contexts import store as contexts
+    from tidegate_admin.trust.contexts import changes
+    from tidegate_admin.trust.contexts import store as contexts
 
     fields = _fields(changes.required(name), contexts.visible().current)
     words = fields | {"current": "yes" if fields["current"] else "no"}
@@ -156,13 +156,13 @@ def _add(
     system: System = False,
     login: LoginOptions,
 ) -> None:
-    from tidegate_admin.contexts import changes
+    from tidegate_admin.trust.contexts import changes
 
     _report_saved(changes.add(name, core, login.given, ca_dir, use=use, force=force, system=system))
 
 
 def _use(name: Name, *, system: System = False) -> None:
-    from tidegate_admin.contexts import changes
+    from tidegate_admin.trust.contexts import changes
 
     context = changes.required(name)
     notices = changes.use(context, system=system)
@@ -171,15 +171,15 @@ def _use(name: Name, *, system: System = False) -> None:
 
 
 def _remove(name: Name, *, system: System = False) -> None:
-    from tidegate_admin.contexts import changes
-    from tidegate_admin.contexts import store as contexts
+    from tidegate_admin.trust.contexts import changes
+    from tidegate_admin.trust.contexts import store as contexts
 
     changes.remove(name, system=system)
     say(f"the context {name} is removed; the current context is {printable(contexts.visible().current or 'none')}")
 
 
 def _export(name: OptionalName = None) -> None:
-    from tidegate_admin.contexts import changes, export
+    from tidegate_admin.trust.contexts import changes, export
 
     typer.echo(export.export(changes.required(name)))
 
@@ -191,7 +191,7 @@ def _import(
     use: Use = False,
     force: Force = False,
 ) -> None:
-    from tidegate_admin.contexts import changes, export
+    from tidegate_admin.trust.contexts import changes, export
     from tidegate_runtime.files import decode_text, read_text
 
     if file is not None and file != Path("-"):
@@ -204,7 +204,7 @@ def _import(
 
 
 def _report_saved(context: Context) -> None:
-    from tidegate_admin.contexts import store as contexts
+    from tidegate_admin.trust.contexts import store as contexts
 
     if contexts.visible().current == context.name:
         say(f"the context {context.name} is saved, and commands now use it")

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tidegate_admin.contexts.login import LoginOptions
-from tidegate_admin.rollout.outcomes import Status, WaveSent
+from tidegate_admin.fleet.rollout.outcomes import Status, WaveSent
+from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_cli.commands.durations import (
     DAY_S,
     duration_option,
@@ -27,7 +27,7 @@ from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
 from tidegate_wire.uplink.desired_config import HOLD_S, IF_MEANT, ROLLBACK_S, TRIAL_S
 
 if TYPE_CHECKING:
-    from tidegate_admin.configuration.rollout import ConfigurationResult, Selection
+    from tidegate_admin.fleet.configuration.rollout import ConfigurationResult, Selection
 
 DIFF_HELP = """\b
 Examples:
@@ -85,7 +85,7 @@ def diff(  # one parameter per option
     login: LoginOptions,
 ) -> None:
     """Print the differences between the reported and the desired configuration."""
-    from tidegate_admin.configuration.rollout import planned
+    from tidegate_admin.fleet.configuration.rollout import planned
 
     selection = _selection(site, group, labels, directory, everyone=everyone or not (site or group))
 
@@ -134,8 +134,8 @@ def apply(  # one parameter per option
     login: LoginOptions,
 ) -> None:
     """Send the desired configuration to the sites that differ from it."""
-    from tidegate_admin.configuration.rollout import planned
-    from tidegate_admin.rollout.engine import Pace
+    from tidegate_admin.fleet.configuration.rollout import planned
+    from tidegate_admin.fleet.rollout.engine import Pace
 
     selection = _selection(site, group, labels, directory, everyone=everyone or bool(labels and not (site or group)))
     pace = Pace(0 if no_wait else trial_s + ROLLBACK_S if wait is None else wait, at_once)
@@ -164,8 +164,8 @@ def rollback(
     login: LoginOptions,
 ) -> None:
     """Return sites to their previous settings."""
-    from tidegate_admin.configuration.rollout import roll_back
-    from tidegate_admin.rollout.engine import Cluster
+    from tidegate_admin.fleet.configuration.rollout import roll_back
+    from tidegate_admin.fleet.rollout.engine import Cluster
 
     show = partial(_show, as_json=as_json, has_waves=False)
     results = finished(roll_back(Cluster(core, login, ca_dir=directory), site or (), wait, show))
@@ -207,7 +207,7 @@ def _selection(
     *,
     everyone: bool,
 ) -> Selection:
-    from tidegate_admin.configuration.rollout import Selection
+    from tidegate_admin.fleet.configuration.rollout import Selection
 
     if everyone == bool(sites or groups):
         raise ConfigError("select the sites with either --all, or --site NAME and --group NAME, or --label KEY=VALUE")

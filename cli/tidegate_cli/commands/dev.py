@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from tidegate_admin.contexts.login import LoginOptions
+from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_admin.units import span
 from tidegate_cli.commands.durations import (
     HOUR_S,
@@ -312,7 +312,7 @@ def stop(*, context: typer.Context, data_dir: DataDirOption = None) -> None:
 
 def _data_dir(context: typer.Context, given: Path | None) -> Path:
     """Return the data directory. `--data-dir` may come before or after the subcommand."""
-    from tidegate_admin.contexts.running_dev import default_data_dir  # noqa: PLC0415 # as above
+    from tidegate_admin.trust.contexts.running_dev import default_data_dir  # noqa: PLC0415 # as above
 
     before: Any = None if context.parent is None else context.parent.params.get("data_dir")
     return (given or before or default_data_dir()).absolute()

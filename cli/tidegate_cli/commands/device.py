@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from tidegate_admin.ca.inventory import Inventory
-from tidegate_admin.contexts.login import LoginOptions
-from tidegate_admin.rollout.outcomes import Status
-from tidegate_admin.sites.selection import select_with_accounts
+from tidegate_admin.fleet.rollout.outcomes import Status
+from tidegate_admin.fleet.sites.selection import select_with_accounts
+from tidegate_admin.trust.ca.inventory import Inventory
+from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_cli.commands import device_certificates as certificates
 from tidegate_cli.commands import passwd, revocation
 from tidegate_cli.commands.csv_options import Encoding
@@ -31,8 +31,8 @@ from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
 from tidegate_wire.uplink.device_accounts import Account
 
 if TYPE_CHECKING:
-    from tidegate_admin.accounts.changes import AccountEditor, Changes, Target
-    from tidegate_admin.accounts.rollout import AccountRollout, AccountsResult
+    from tidegate_admin.fleet.accounts.changes import AccountEditor, Changes, Target
+    from tidegate_admin.fleet.accounts.rollout import AccountRollout, AccountsResult
 
 HELP = """\b
 Examples:
@@ -150,7 +150,7 @@ def make_app() -> typer.Typer:
 
 
 def _target(name: str, labels: list[str] | None, *, everywhere: bool) -> Target:
-    from tidegate_admin.accounts.changes import Target
+    from tidegate_admin.fleet.accounts.changes import Target
 
     return Target(name, labels or (), everywhere)
 
@@ -177,7 +177,7 @@ class _Job:
     wait_s: float
 
     def rollout(self) -> AccountRollout:
-        from tidegate_admin.accounts.rollout import AccountRollout
+        from tidegate_admin.fleet.accounts.rollout import AccountRollout
 
         return AccountRollout(cluster_of(self.core, self.login, self.channel), self.directory, self.wait_s)
 

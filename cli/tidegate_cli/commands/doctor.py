@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from tidegate_admin.components import ComponentName, component_named
-from tidegate_admin.contexts.login import LoginOptions
+from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.notices import show_notices
 from tidegate_cli.commands.terminal import is_live, printable, styled
@@ -22,7 +22,7 @@ from tidegate_cli.commands.tls_options import find_cluster, with_login
 from tidegate_wire.errors import ConfigError, TidegateError
 
 if TYPE_CHECKING:
-    from tidegate_admin.machine.doctor.findings import Finding
+    from tidegate_admin.observe.doctor.findings import Finding
 
 HELP = """\b
 Examples:
@@ -116,7 +116,7 @@ def doctor(
 
 
 def _settings_file(component: ComponentName, sink_name: str | None, options: dict[str, str]) -> Path | None:
-    from tidegate_admin.machine.doctor import examination  # noqa: PLC0415 # `--help` must not load the checks
+    from tidegate_admin.observe.doctor import examination  # noqa: PLC0415 # `--help` must not load the checks
 
     if sink_name is not None:
         return examination.settings_file_of_sink(component, sink_name)
@@ -151,7 +151,7 @@ def examine(
     Raises:
         ConfigError: the options do not fit together.
     """
-    from tidegate_admin.machine.doctor.examination import examination  # noqa: PLC0415 # as above
+    from tidegate_admin.observe.doctor.examination import examination  # noqa: PLC0415 # as above
 
     planned = examination(component, config, options, asks_running=asks_running)
     show_notices(planned.notices)
@@ -169,7 +169,7 @@ def examine(
 
 def sum_up(findings: Sequence[Finding], *, as_json: bool) -> int:
     """Print the totals, and with `as_json` all findings. Return the exit code."""
-    from tidegate_admin.machine.doctor.findings import CheckResult  # noqa: PLC0415 # as above
+    from tidegate_admin.observe.doctor.findings import CheckResult  # noqa: PLC0415 # as above
 
     counts = Counter(finding.verdict for finding in findings)
     exit_code = next((finding.exit_code for finding in findings if finding.verdict is CheckResult.FAILED), 0)

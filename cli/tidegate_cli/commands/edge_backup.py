@@ -36,7 +36,7 @@ _CONFIG: Final = Path("/etc/tidegate/edge.toml")
 
 def backup(file: File, *, data_dir: DataDir = None, config: Config = _CONFIG) -> None:
     """Back up the event log."""
-    from tidegate_admin.machine.edge import data_dir_of
+    from tidegate_admin.install.edge import data_dir_of
     from tidegate_edge.devices.broker_tables import held_events_in
     from tidegate_edge.event_log.recovery.backup import back_up
 
@@ -55,7 +55,7 @@ def restore(
     config: Config = _CONFIG,
 ) -> None:
     """Restore the event log from a backup."""
-    from tidegate_admin.machine.edge import data_dir_of
+    from tidegate_admin.install.edge import data_dir_of
     from tidegate_edge.devices.broker_tables import held_events_in
     from tidegate_edge.event_log.recovery.backup import restore
 

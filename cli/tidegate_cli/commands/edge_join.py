@@ -20,7 +20,7 @@ from tidegate_runtime.files import decode_text, read_text
 from tidegate_wire.errors import ConfigError
 
 if TYPE_CHECKING:
-    from tidegate_admin.machine.installation import Installation
+    from tidegate_admin.install.installation import Installation
     from tidegate_admin.notices import Notice
 
 JOIN_HELP = """\b
@@ -71,7 +71,7 @@ def join(
     root: Root = SYSTEM,
 ) -> None:
     """Enrol this machine as a site."""
-    from tidegate_admin.machine.edge import join_site
+    from tidegate_admin.install.edge import join_site
 
     installation = installation_of(context, root)
     if first_boot:
@@ -84,7 +84,7 @@ def join(
     token, given = _token_and_settings(token, token_file)
     given |= parse_settings(values) | _proxy_setting(proxy, proxy_file)
     if rename_from:
-        from tidegate_admin.machine.renaming import rename_site
+        from tidegate_admin.install.renaming import rename_site
         from tidegate_runtime.observability.logs import LogSettings, configure_logs
 
         configure_logs(LogSettings(log_level="warning", log_format="console"))
@@ -98,9 +98,9 @@ def join(
 
 
 def _start_site(installation: Installation, token: str) -> None:
-    from tidegate_admin.machine.device_addresses import where_devices_connect
-    from tidegate_admin.machine.doctor.running import send_first_event
-    from tidegate_admin.machine.first_event import store_first_event
+    from tidegate_admin.install.device_addresses import where_devices_connect
+    from tidegate_admin.install.first_event import store_first_event
+    from tidegate_admin.observe.doctor.running import send_first_event
     from tidegate_cli.commands.doctor import examine
 
     if exit_code := examine(ComponentName.EDGE, installation.config, {}, asks_running=False):
@@ -118,8 +118,8 @@ def _show(notice: Notice) -> None:
 
 
 def _join_at_boot(installation: Installation) -> None:
-    from tidegate_admin.machine.device_addresses import where_devices_connect
-    from tidegate_admin.machine.first_boot import join_at_boot
+    from tidegate_admin.install.device_addresses import where_devices_connect
+    from tidegate_admin.install.first_boot import join_at_boot
 
     site = join_at_boot(installation, _show)
     say(f"{site} has joined; its settings are in {installation.config}" if site else "there is no token file")
@@ -129,8 +129,8 @@ def _join_at_boot(installation: Installation) -> None:
 
 def _prepare_image(installation: Installation, token: str, given: dict[str, str]) -> bool:
     """Prepare the disk of another machine. Return False if the root is only a prefix for this machine's files."""
-    from tidegate_admin.machine.edge import join_site
-    from tidegate_admin.machine.first_boot import is_reusable, prepare_image
+    from tidegate_admin.install.edge import join_site
+    from tidegate_admin.install.first_boot import is_reusable, prepare_image
 
     image = replace(installation, is_image=True)
     if is_reusable(token):
@@ -163,7 +163,7 @@ def read_token(argument: str | None, file: Path | None) -> str:
 
 def _token_and_settings(argument: str | None, file: Path | None) -> tuple[str, dict[str, str]]:
     """A site's token file is read as at the first boot, so it may have settings too."""
-    from tidegate_admin.machine.token_file import parse_token_file
+    from tidegate_admin.install.token_file import parse_token_file
 
     text, source = _token_text(argument, file)
     return parse_token_file(text, source) if source else (text, {})

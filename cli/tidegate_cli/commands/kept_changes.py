@@ -49,8 +49,8 @@ def changes_kept(words: Sequence[str], context: Any) -> Iterator[None]:
     if words[0] in _PROBES:
         _keep(words, root)
     elif list(words) == ["site", "sync"] and has_backup and not context.params["recover"]:
-        from tidegate_admin.machine.backup.changes import check_not_rolled_back
-        from tidegate_admin.machine.server.layout import ServerLayout
+        from tidegate_admin.install.server.layout import ServerLayout
+        from tidegate_admin.recovery.backup.changes import check_not_rolled_back
 
         check_not_rolled_back(ServerLayout(root))
     try:
@@ -63,7 +63,7 @@ def changes_kept(words: Sequence[str], context: Any) -> Iterator[None]:
 
 
 def _note(words: Sequence[str], context: Any, root: Path) -> None:
-    from tidegate_admin.machine.backup.not_repeated import note_command
+    from tidegate_admin.recovery.backup.not_repeated import note_command
 
     typed = list(words)
     for parameter in context.command.params:
@@ -81,7 +81,7 @@ def _note(words: Sequence[str], context: Any, root: Path) -> None:
 
 def _is_beside_a_service(root: Path) -> bool:
     """A service's container lacks the backups and the CA's folder. `admin` keeps the changes within a minute."""
-    from tidegate_admin.machine.doctor.service import running_service
+    from tidegate_admin.observe.doctor.service import running_service
     from tidegate_admin.service_names import installed_services
 
     return any(running_service(one.component, root / f"etc/tidegate/{one}.toml") for one in installed_services(root))
@@ -96,8 +96,8 @@ def _keep(words: Sequence[str], root: Path) -> None:
         return
     if is_container() and _is_beside_a_service(root):
         return
-    from tidegate_admin.machine.backup.changes import copy_core_metadata, keep_changes
-    from tidegate_admin.machine.server.layout import ServerLayout
+    from tidegate_admin.install.server.layout import ServerLayout
+    from tidegate_admin.recovery.backup.changes import copy_core_metadata, keep_changes
     from tidegate_cli.commands.notices import show_notices
 
     if not has_backup:  # `cluster restore` and `site sync --recover` need the copy too

@@ -19,7 +19,7 @@ from tidegate_runtime.files import STDIN, read_text
 from tidegate_wire.errors import ConfigError
 
 if TYPE_CHECKING:
-    from tidegate_admin.machine.installation import Installation
+    from tidegate_admin.install.installation import Installation
 
 INSTALL_HELP = """\b
 Examples:
@@ -93,16 +93,16 @@ def install(context: typer.Context, *, values: Values = None, root: Root = SYSTE
     installation = installation_of(context, root)
     installation.install(installation.settings_with(parse_settings(values), {}))
     if installation.component in ("core", "bridge"):
-        from tidegate_admin.machine.server.context import provide_context
+        from tidegate_admin.install.server.context import provide_context
 
         provide_context(installation)
     is_running = start_service(installation)
     if is_running and installation.component == "bridge":
-        from tidegate_admin.machine.server.migration import migrate_gateway
+        from tidegate_admin.install.server.migration import migrate_gateway
 
         show_notices(migrate_gateway(installation.root))
     if is_running and installation.component == "edge":
-        from tidegate_admin.machine.edge import check_uplink
+        from tidegate_admin.install.edge import check_uplink
 
         show_notices(check_uplink(installation))
 
@@ -110,7 +110,7 @@ def install(context: typer.Context, *, values: Values = None, root: Root = SYSTE
 def install_sink(context: typer.Context, *, name: SinkName = None, values: Values = None, root: Root = SYSTEM) -> None:
     """Install a sink as a service."""
     installation = installation_of(context, root, name)
-    from tidegate_admin.machine import sink
+    from tidegate_admin.install import sink
 
     show_notices(sink.install_sink(installation, parse_settings(values)))
     start_service(installation)
@@ -131,7 +131,7 @@ def install_postgres(
 ) -> None:
     """Install the PostgreSQL sink as a service."""
     installation = installation_of(context, root, name)
-    from tidegate_admin.machine import sink
+    from tidegate_admin.install import sink
     from tidegate_cli.commands.sink_retention import RetentionQuestion
 
     question = RetentionQuestion(installation, given := parse_settings(values), yes=yes)
@@ -159,7 +159,7 @@ def install_alarms(
 ) -> None:
     """Install the alarm service."""
     installation = installation_of(context, root)
-    from tidegate_admin.machine import alarms
+    from tidegate_admin.install import alarms
 
     file, notify_file = (STDIN if one == Path("-") else one for one in (file, notify_file))
     if file == notify_file == STDIN:
@@ -197,7 +197,7 @@ def monitoring(
     force: Annotated[bool, typer.Option("--force", help="Overwrite existing files.")] = False,
 ) -> None:
     """Write alert rules and the dashboards."""
-    from tidegate_admin.machine.installation import copy_monitoring
+    from tidegate_admin.install.installation import copy_monitoring
 
     typer.echo("\n".join(map(str, copy_monitoring(directory, force=force))))
 
@@ -212,7 +212,7 @@ def prepare_root(context: typer.Context, root: Path) -> Path:
 
 def installation_of(context: typer.Context, root: Path, name: str | None = None) -> Installation:
     """Return the service of the component whose subcommand was called."""
-    from tidegate_admin.machine.installation import Installation, is_mounted_system
+    from tidegate_admin.install.installation import Installation, is_mounted_system
     from tidegate_admin.settings.models import settings_model
 
     assert context.parent is not None
@@ -224,7 +224,7 @@ def installation_of(context: typer.Context, root: Path, name: str | None = None)
             hint=f"give the card's root partition, or just save the token as {root / 'tidegate-token'}",
         )
     if component.name == "edge" and root == volume():
-        from tidegate_admin.machine.container_edge.volume import ContainerEdge
+        from tidegate_admin.install.container_edge.volume import ContainerEdge
 
         return ContainerEdge(component.name, settings_model(component), root)
     is_image = component.name == "edge" and is_mounted_system(root)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, TypeVar, get_a
 
 import typer
 
-from tidegate_admin.contexts.login import LoginOptions
+from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_cli.commands import framework
 from tidegate_cli.commands.failures import USAGE_ERROR, say
 from tidegate_cli.commands.framework import MAPPING_SECTION, command_group

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tidegate_admin.contexts.login import LoginOptions
+from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_cli.commands.confirmation import Yes, cluster_name, confirm
 from tidegate_cli.commands.failures import USAGE_ERROR, say
 from tidegate_cli.commands.terminal import number, printable, table
@@ -19,7 +19,7 @@ from tidegate_runtime.signals import run_until_stopped
 from tidegate_wire.errors import ConfigError
 
 if TYPE_CHECKING:
-    from tidegate_admin.cluster.move.cluster import Cluster
+    from tidegate_admin.recovery.move.cluster import Cluster
 
 MOVE_HELP = """\b
 Examples:
@@ -83,8 +83,8 @@ def move(
             typer.echo("next, point the bridges at that cluster: see `tidegate manual operate/move`")
         return True
 
-    from tidegate_admin.cluster.move.comparison import Comparison
-    from tidegate_admin.cluster.move.procedure import Move
+    from tidegate_admin.recovery.move.comparison import Comparison
+    from tidegate_admin.recovery.move.procedure import Move
 
     old = _cluster("the old cluster", "--core", core, login)
     new = _cluster("the new cluster", "--to-core", *_destination(to_core, to_client_properties, to_context))
@@ -104,7 +104,7 @@ def reopen(*, core: Core, yes: Yes = False, login: LoginOptions) -> None:
         typer.echo(f"bridges may use {name} again" if was_closed else f"{name} is not closed; nothing was changed")
         return True
 
-    from tidegate_admin.cluster.move import procedure
+    from tidegate_admin.recovery.move import procedure
 
     if not run_until_stopped(run(_cluster("the cluster", "--core", core, login))):
         raise KeyboardInterrupt
@@ -124,7 +124,7 @@ def _destination(core: str | None, properties: Path | None, context: str | None)
 
 
 def _cluster(name: str, option: str, core: str, login: LoginOptions) -> Cluster:
-    from tidegate_admin.cluster.move.cluster import Cluster
+    from tidegate_admin.recovery.move.cluster import Cluster
 
     try:
         Address.parse_list(core)

@@ -35,7 +35,7 @@ def passwd(
     ] = False,
 ) -> None:
     """Set the password of a device's account."""
-    from tidegate_admin.accounts.password_file import set_password  # noqa: PLC0415 # `--help` needs no MQTT
+    from tidegate_admin.fleet.accounts.password_file import set_password  # noqa: PLC0415 # `--help` needs no MQTT
     from tidegate_broker.password_file import check_username  # noqa: PLC0415 # as above
 
     check_username(username, "USER")

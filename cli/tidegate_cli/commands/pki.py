@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tidegate_admin.ca.folder import CaFolder
+from tidegate_admin.trust.ca.folder import CaFolder
 from tidegate_cli.commands import pki_rotate, revocation
 from tidegate_cli.commands.durations import (
     DAY_S,
@@ -23,7 +23,7 @@ from tidegate_cli.commands.terminal import printable
 from tidegate_cli.commands.tls_options import with_ca_dir
 
 if TYPE_CHECKING:
-    from tidegate_admin.ca.authority import CertificateFacts
+    from tidegate_admin.trust.ca.authority import CertificateFacts
 
 HELP = """\b
 Examples:
@@ -83,7 +83,7 @@ def init(
     directory: Annotated[Path, typer.Argument(metavar="DIR", help="The folder for the CA.", show_default=False)],
 ) -> None:
     """Create a certificate authority."""
-    from tidegate_admin.ca.authority import make_authority  # noqa: PLC0415 # `tidegate --help` must not load cryptography
+    from tidegate_admin.trust.ca.authority import make_authority  # noqa: PLC0415 # `tidegate --help` must not load cryptography
 
     certificate = make_authority(directory)
     say(f"copy {certificate} to every machine; keep {CaFolder(directory).ca.key} here and secret")
@@ -106,7 +106,7 @@ def issue(
     ] = False,
 ) -> None:
     """Issue a certificate."""
-    from tidegate_admin.ca.authority import has_node, issue  # noqa: PLC0415 # as in `init`
+    from tidegate_admin.trust.ca.authority import has_node, issue  # noqa: PLC0415 # as in `init`
     from tidegate_runtime.toml_text import settings_lines  # noqa: PLC0415 # as in `init`
 
     issued = issue(directory, name, hosts=host or (), days=expires_s / DAY_S, renew=renew, role=role)
@@ -125,7 +125,7 @@ def show(
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object for each certificate.")] = False,
 ) -> None:
     """Print a certificate's details."""
-    from tidegate_admin.ca.authority import read_certificates  # noqa: PLC0415 # as in `init`
+    from tidegate_admin.trust.ca.authority import read_certificates  # noqa: PLC0415 # as in `init`
 
     for facts in read_certificates(file):
         typer.echo(json.dumps(_as_dict(facts)) if as_json else _report(facts))

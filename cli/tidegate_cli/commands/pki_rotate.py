@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from tidegate_admin.ca.folder import CaFolder
+from tidegate_admin.trust.ca.folder import CaFolder
 from tidegate_cli.commands.confirmation import Yes, confirm
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.machine import Root
@@ -20,7 +20,7 @@ from tidegate_cli.commands.tls_options import with_ca_dir
 from tidegate_wire.errors import ConfigError
 
 if TYPE_CHECKING:
-    from tidegate_admin.machine.server.rotation import Report, Rotation
+    from tidegate_admin.trust.server.rotation import Report, Rotation
 
 HELP = """\b
 Examples:
@@ -86,8 +86,8 @@ def rotate(
     root: Root = Path("/"),
 ) -> None:
     """Replace the CA."""
-    from tidegate_admin.machine.server.layout import ServerLayout  # noqa: PLC0415 # `--help` must not load cryptography
-    from tidegate_admin.machine.server.rotation import Rotation  # noqa: PLC0415 # as above
+    from tidegate_admin.install.server.layout import ServerLayout  # noqa: PLC0415 # `--help` must not load cryptography
+    from tidegate_admin.trust.server.rotation import Rotation  # noqa: PLC0415 # as above
 
     if status + retire + abandon + stolen + cross_sign > 1:
         raise ConfigError(

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tidegate_admin.contexts.login import LoginOptions
+from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_cli.commands.durations import (
     duration_option,
 )

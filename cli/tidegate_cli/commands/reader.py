@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import typer
 
-from tidegate_admin.contexts.login import LoginOptions
+from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.framework import command_group
 from tidegate_cli.commands.notices import show_notices
@@ -21,7 +21,7 @@ from tidegate_cli.commands.tls_options import Core, ask_core, with_login
 
 if TYPE_CHECKING:
     from tidegate.kafka_admin import KafkaAdmin
-    from tidegate_admin.readers.registry import ReaderRegistry
+    from tidegate_admin.trust.readers.registry import ReaderRegistry
 
 T = TypeVar("T")
 
@@ -112,7 +112,7 @@ def _add(
     directory: Directory = None,
     login: LoginOptions,
 ) -> None:
-    from tidegate_admin.readers.rights import reader_acls
+    from tidegate_admin.trust.readers.rights import reader_acls
 
     streams = [one.strip() for names in streams for one in names.split(",")]
     acls = reader_acls(name, streams, groups or (), completeness=completeness)
@@ -163,8 +163,8 @@ def _repair(*, core: Core, directory: Directory = None, login: LoginOptions) -> 
 
 
 def _ask(core: str, login: LoginOptions, directory: Path | None, ask: Callable[[ReaderRegistry], Awaitable[T]]) -> T:
-    from tidegate_admin.contexts.lookup import possible_ca_dirs
-    from tidegate_admin.readers.registry import ReaderRegistry
+    from tidegate_admin.trust.contexts.lookup import possible_ca_dirs
+    from tidegate_admin.trust.readers.registry import ReaderRegistry
 
     async def with_registry(admin: KafkaAdmin) -> T:
         registry = ReaderRegistry(admin, login.resolve(), core=core, ca_dirs=possible_ca_dirs(directory, login))

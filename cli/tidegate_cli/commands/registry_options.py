@@ -16,7 +16,7 @@ from tidegate_cli.commands.durations import (
 from tidegate_cli.commands.notices import show_notices
 
 if TYPE_CHECKING:
-    from tidegate_admin.sites.registry import SiteRegistry
+    from tidegate_admin.fleet.sites.registry import SiteRegistry
 
 
 def _device_name(name: str) -> str:
@@ -39,7 +39,7 @@ Bridges = Annotated[
 @contextmanager
 def site_registry(directory: Path, bridges: list[str] | None = None) -> Iterator[SiteRegistry]:
     """Open the CA's folder, and print the registry's notices at the end."""
-    from tidegate_admin.sites.registry import SiteRegistry  # noqa: PLC0415 # `tidegate --help` must not load cryptography
+    from tidegate_admin.fleet.sites.registry import SiteRegistry  # noqa: PLC0415 # `tidegate --help` must not load cryptography
 
     registry = SiteRegistry(directory, bridges=bridges or ())
     try:

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from tidegate_admin.contexts.login import LoginOptions
-from tidegate_admin.rollout.outcomes import Status
+from tidegate_admin.fleet.rollout.outcomes import Status
+from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_admin.units import number_of
 from tidegate_cli.commands.durations import (
     DAY_S,
@@ -29,8 +29,8 @@ from tidegate_wire.errors import ConfigError, RefusedError, TidegateError, Unrea
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from tidegate_admin.sites.resend import SiteResend
-    from tidegate_admin.state.model import RepairView
+    from tidegate_admin.fleet.sites.resend import SiteResend
+    from tidegate_admin.observe.state.model import RepairView
 
 RESEND_HELP = """\b
 Examples:
@@ -77,8 +77,8 @@ def resend(
     login: LoginOptions,
 ) -> None:
     """Have sites resend the events that they withhold."""
-    from tidegate_admin.rollout.engine import Pace
-    from tidegate_admin.sites.resend import resend_withheld
+    from tidegate_admin.fleet.rollout.engine import Pace
+    from tidegate_admin.fleet.sites.resend import resend_withheld
 
     if not all(streams or ()):
         raise ConfigError("--stream: the name is empty", hint="leave the option out to resend all streams")
@@ -118,8 +118,8 @@ def _show_site(one: SiteResend, *, as_json: bool) -> None:
 
 def show_revoked_sites(ca_dir: Path, backup_ms: int) -> None:
     """Name the sites that were revoked after the backup. Whatever happens, the restore stands."""
-    from tidegate_admin.ca.revocations import memberships
-    from tidegate_admin.state.finding import some
+    from tidegate_admin.observe.state.finding import some
+    from tidegate_admin.trust.ca.revocations import memberships
 
     try:
         names = sorted(name for name, site in memberships(ca_dir).items() if site.revoked_after(backup_ms))
@@ -132,9 +132,9 @@ def show_revoked_sites(ca_dir: Path, backup_ms: int) -> None:
 
 def follow_resends(root: Path, wait_s: float) -> None:
     """Wait for the sites of a restored server, and print what came back. Whatever happens, the restore stands."""
-    from tidegate_admin.contexts.store import ContextFile
-    from tidegate_admin.state.resend_wait import wait_for_resends
-    from tidegate_admin.state.resends import progress_text
+    from tidegate_admin.observe.state.resend_wait import wait_for_resends
+    from tidegate_admin.observe.state.resends import progress_text
+    from tidegate_admin.trust.contexts.store import ContextFile
 
     shown, shown_s = "", 0.0
 
@@ -167,8 +167,8 @@ def follow_resends(root: Path, wait_s: float) -> None:
 
 
 def _show_result(repair: RepairView) -> None:
-    from tidegate_admin.state.resend_causes import unknown_sites, withheld_events
-    from tidegate_admin.state.resends import missing_text, progress_text
+    from tidegate_admin.observe.state.resend_causes import unknown_sites, withheld_events
+    from tidegate_admin.observe.state.resends import missing_text, progress_text
 
     say(progress_text(repair, _now_ms()))
     for loss in repair.missing[:_LINES_MAX]:

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from tidegate_admin.ca.folder import CaFolder
+from tidegate_admin.trust.ca.folder import CaFolder
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.registry_options import Bridges, DeviceName, Force, site_registry
 from tidegate_cli.commands.tls_options import with_ca_dir

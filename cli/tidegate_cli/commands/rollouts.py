@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 import typer
 
-from tidegate_admin.contexts.login import LoginOptions
+from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_cli.commands.durations import (
     DAY_S,
     Duration,
@@ -19,7 +19,7 @@ from tidegate_cli.commands.framework import Command
 from tidegate_runtime.signals import run_until_stopped
 
 if TYPE_CHECKING:
-    from tidegate_admin.rollout.engine import Cluster
+    from tidegate_admin.fleet.rollout.engine import Cluster
 
 T = TypeVar("T")
 
@@ -44,7 +44,7 @@ class WithWaitSwitch(Command):
 
 def cluster_of(core: str, login: LoginOptions, channel: str) -> Cluster:
     """Combine the options that lead to the sites."""
-    from tidegate_admin.rollout.engine import Cluster  # noqa: PLC0415 # `tidegate --help` must not load a Kafka client
+    from tidegate_admin.fleet.rollout.engine import Cluster  # noqa: PLC0415 # `tidegate --help` must not load a Kafka client
 
     return Cluster(core, login, channel)
 

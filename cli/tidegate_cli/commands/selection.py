@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from tidegate_admin.sites.selection import SiteSelection
+from tidegate_admin.fleet.sites.selection import SiteSelection
 from tidegate_wire.errors import ConfigError
 
 SelectLabels = Annotated[

@@ -20,7 +20,7 @@ from tidegate_cli.commands.notices import show_notices
 from tidegate_wire.errors import ConfigError
 
 if TYPE_CHECKING:
-    from tidegate_admin.machine.server.install import Server
+    from tidegate_admin.install.server.install import Server
 
 HELP = """\b
 Examples:
@@ -128,8 +128,8 @@ def _install(
     ] = None,
     root: Root = SYSTEM,
 ) -> None:
-    from tidegate_admin.machine.server.install import install_server
-    from tidegate_admin.machine.server.layout import ServerLayout
+    from tidegate_admin.install.server.install import install_server
+    from tidegate_admin.install.server.layout import ServerLayout
 
     layout = ServerLayout(prepare_root(context, root))
     given = _by_component(values or [])
@@ -153,8 +153,8 @@ def _install(
 
 
 def _uninstall(context: typer.Context, *, root: Root = SYSTEM) -> None:
-    from tidegate_admin.machine.server.layout import ServerLayout
-    from tidegate_admin.machine.server.removal import uninstall_server
+    from tidegate_admin.install.server.layout import ServerLayout
+    from tidegate_admin.install.server.removal import uninstall_server
 
     layout = ServerLayout(prepare_root(context, root))
     for unit in uninstall_server(layout):

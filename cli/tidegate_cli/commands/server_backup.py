@@ -19,9 +19,9 @@ from tidegate_cli.commands.server_growth import show_progress
 from tidegate_wire.errors import ConfigError, UnreachableError
 
 if TYPE_CHECKING:
-    from tidegate_admin.machine.backup.folder import ServerBackup
-    from tidegate_admin.machine.backup.restoring import Restored
-    from tidegate_admin.machine.server.layout import ServerLayout
+    from tidegate_admin.install.server.layout import ServerLayout
+    from tidegate_admin.recovery.backup.folder import ServerBackup
+    from tidegate_admin.recovery.backup.restoring import Restored
 
 _CHANGES_TIMEOUT_S: Final = 10.0
 
@@ -85,12 +85,12 @@ def back_up(
     root: Root = SYSTEM,
 ) -> None:
     """Back up this server."""
-    from tidegate_admin.machine import systemd
-    from tidegate_admin.machine.backup.changes import check_share_answers
-    from tidegate_admin.machine.backup.making import back_up_server
-    from tidegate_admin.machine.backup.schedule import Schedule
-    from tidegate_admin.machine.server.layout import ServerLayout
-    from tidegate_admin.machine.service_manager import is_in_containers
+    from tidegate_admin.install import systemd
+    from tidegate_admin.install.server.layout import ServerLayout
+    from tidegate_admin.install.service_manager import is_in_containers
+    from tidegate_admin.recovery.backup.changes import check_share_answers
+    from tidegate_admin.recovery.backup.making import back_up_server
+    from tidegate_admin.recovery.backup.schedule import Schedule
     from tidegate_admin.units import size
 
     layout, folder = ServerLayout(prepare_root(context, root)), folder.absolute()
@@ -124,9 +124,9 @@ def back_up(
 
 def back_up_changes(context: typer.Context, *, root: Root = SYSTEM) -> None:
     """Keep this server's changes with its last backup."""
-    from tidegate_admin.machine.backup.changes import keep_changes
-    from tidegate_admin.machine.backup.last import LastBackup
-    from tidegate_admin.machine.server.layout import ServerLayout
+    from tidegate_admin.install.server.layout import ServerLayout
+    from tidegate_admin.recovery.backup.changes import keep_changes
+    from tidegate_admin.recovery.backup.last import LastBackup
 
     layout = ServerLayout(prepare_root(context, root))
     if not LastBackup.read(layout.etc).path:
@@ -161,15 +161,15 @@ def restore(
     root: Root = SYSTEM,
 ) -> None:
     """Restore a server."""
-    from tidegate_admin.machine.backup.changes import check_share_answers
-    from tidegate_admin.machine.backup.database.restoring import restore_databases
-    from tidegate_admin.machine.backup.folder import find_backup
-    from tidegate_admin.machine.backup.history import notices_about_choice
-    from tidegate_admin.machine.backup.restoring import restore_server
-    from tidegate_admin.machine.backup.takeover import settle
-    from tidegate_admin.machine.containers.requests import Containers
-    from tidegate_admin.machine.server.layout import ServerLayout
-    from tidegate_admin.machine.server.lost_data import remembered_cluster_id
+    from tidegate_admin.install.containers.requests import Containers
+    from tidegate_admin.install.server.layout import ServerLayout
+    from tidegate_admin.recovery.backup.changes import check_share_answers
+    from tidegate_admin.recovery.backup.database.restoring import restore_databases
+    from tidegate_admin.recovery.backup.folder import find_backup
+    from tidegate_admin.recovery.backup.history import notices_about_choice
+    from tidegate_admin.recovery.backup.restoring import restore_server
+    from tidegate_admin.recovery.backup.takeover import settle
+    from tidegate_admin.recovery.lost_data import remembered_cluster_id
 
     if only_database and (without_database or drill):
         raise ConfigError("--only-database can't be combined with --without-database or --drill")
@@ -204,7 +204,7 @@ def restore(
 
 
 def _check(backup: ServerBackup, *, with_database: bool) -> None:
-    from tidegate_admin.machine.backup.database.dumps import dumps_for
+    from tidegate_admin.recovery.backup.database.dumps import dumps_for
 
     backup.check()
     for dump in dumps_for(backup) if with_database else ():
@@ -214,7 +214,7 @@ def _check(backup: ServerBackup, *, with_database: bool) -> None:
 
 
 def _drill(backup: ServerBackup, ca_key: Path | None, *, with_database: bool) -> None:
-    from tidegate_admin.machine.backup.drill.running import run_drill
+    from tidegate_admin.recovery.backup.drill.running import run_drill
     from tidegate_admin.units import span
 
     began_s = time.monotonic()

@@ -11,7 +11,7 @@ from typing import Annotated
 
 import typer
 
-from tidegate_admin.machine.server.progress import CaCreated, NodeGrowing, Progress, RestoreStep, ServiceStarted
+from tidegate_admin.install.server.progress import CaCreated, NodeGrowing, Progress, RestoreStep, ServiceStarted
 from tidegate_cli.commands.durations import (
     DAY_S,
     HOUR_S,
@@ -80,8 +80,8 @@ def add(
     directory: Path,
 ) -> None:
     """Print the command with which a core node or a bridge joins."""
-    from tidegate_admin.machine.server.invitation import invite
-    from tidegate_admin.machine.server.signer import ServerSigner, start_in_background
+    from tidegate_admin.install.server.invitation import invite
+    from tidegate_admin.trust.server.signer import ServerSigner, start_in_background
 
     token = invite(directory, "node" if role is Role.NODE else "bridge", hosts, hours=expires_s / HOUR_S)
     name, until = token.statement.name, time.strftime("%F %H:%M %Z", time.localtime(token.statement.expires_s))
@@ -108,9 +108,9 @@ def join(
     root: Root = SYSTEM,
 ) -> None:
     """Install this machine as a core node or a bridge."""
-    from tidegate_admin.machine.server.join import Joining, describe_growth
-    from tidegate_admin.machine.server.layout import ServerLayout
-    from tidegate_admin.machine.server.token import ServerToken
+    from tidegate_admin.install.server.join import Joining, describe_growth
+    from tidegate_admin.install.server.layout import ServerLayout
+    from tidegate_admin.trust.server.token import ServerToken
 
     parsed = ServerToken.parse(read_token(token, token_file))
     joining = Joining(ServerLayout(prepare_root(context, root)), parsed)

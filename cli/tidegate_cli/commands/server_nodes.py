@@ -8,8 +8,8 @@ from typing import Annotated
 
 import typer
 
-from tidegate_admin.ca.folder import CaFolder
-from tidegate_admin.contexts.login import LoginOptions
+from tidegate_admin.trust.ca.folder import CaFolder
+from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_cli.commands.cluster import print_progress
 from tidegate_cli.commands.framework import command_group
 from tidegate_cli.commands.notices import show_notices
@@ -93,7 +93,7 @@ def remove(
 ) -> None:
     """Take a core node or a bridge out of the gateway."""
     from tidegate_admin.cluster.server_removal import ServerRemoval
-    from tidegate_admin.contexts.lookup import check_same_gateway
+    from tidegate_admin.trust.contexts.lookup import check_same_gateway
 
     if directory is not None:
         if not CaFolder(directory).has_ca:

@@ -13,7 +13,7 @@ from contextlib import suppress
 
 from pydantic import BaseModel
 
-from tidegate_admin.machine.installation import Installation
+from tidegate_admin.install.installation import Installation
 from tidegate_cli.commands.confirmation import confirm
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.terminal import printable

@@ -11,10 +11,10 @@ from typing import Annotated
 
 import typer
 
-from tidegate_admin.contexts.login import LoginOptions
 from tidegate_admin.extras import extra_required
+from tidegate_admin.fleet.sites.labels import format_labels, parse_labels
 from tidegate_admin.notices import Notice
-from tidegate_admin.sites.labels import format_labels, parse_labels
+from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_cli.commands import (
     device,
     device_certificates,
@@ -262,7 +262,7 @@ def _list(
     uplinks: Mapping[str, str] = {}
     if with_uplink:
         with extra_required("site list --uplink", "sdk"):
-            from tidegate_admin.sites.diagnostics import uplink_states  # noqa: PLC0415 # nor a Kafka client
+            from tidegate_admin.fleet.sites.diagnostics import uplink_states  # noqa: PLC0415 # nor a Kafka client
         uplinks = finished(uplink_states(*find_cluster(core, login), directory))
     if as_json:
         fields = {
@@ -302,13 +302,13 @@ def _sync(
 
 def _recover(directory: Path) -> None:
     """A gateway that was set up by hand has no server's backup, so it needs only the sync."""
-    from tidegate_admin.contexts.store import ContextFile  # noqa: PLC0415 # `tidegate --help` must not load these
+    from tidegate_admin.trust.contexts.store import ContextFile  # noqa: PLC0415 # `tidegate --help` must not load these
 
     etc = ContextFile.of_machine().path.parent.absolute()
     if directory.resolve() != (etc / "pki").resolve() and not (etc / "server.json").exists():
         return
-    from tidegate_admin.machine.backup.recovery import recover  # noqa: PLC0415 # as above
-    from tidegate_admin.machine.server.layout import ServerLayout  # noqa: PLC0415 # as above
+    from tidegate_admin.install.server.layout import ServerLayout  # noqa: PLC0415 # as above
+    from tidegate_admin.recovery.backup.recovery import recover  # noqa: PLC0415 # as above
 
     notices: list[Notice] = []
     try:
@@ -338,7 +338,7 @@ def _remove(
         say(f"{name} is revoked and removed; its events are kept")
         return
     with extra_required("site remove --delete-events", "admin"):
-        from tidegate_admin.sites import events, removal  # noqa: PLC0415 # nor a Kafka client
+        from tidegate_admin.fleet.sites import events, removal  # noqa: PLC0415 # nor a Kafka client
     with site_registry(directory, bridges) as registry:
         address, login = find_cluster(core, login)
         core = removal.cluster_to_erase_in(address, login, directory, is_given=bool(core))

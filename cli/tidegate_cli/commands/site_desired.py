@@ -9,7 +9,7 @@ from typing import Annotated
 
 import typer
 
-from tidegate_admin.contexts.login import LoginOptions
+from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.selection import LabelsDir, Sites
 from tidegate_cli.commands.terminal import printable, table
@@ -39,9 +39,9 @@ def desired(
     login: LoginOptions,
 ) -> None:
     """Show the desired state."""
-    from tidegate_admin.desired.overview import read_overview
-    from tidegate_admin.desired.publishing import publish_folder
-    from tidegate_admin.sites.selection import labels_dir
+    from tidegate_admin.fleet.desired.overview import read_overview
+    from tidegate_admin.fleet.desired.publishing import publish_folder
+    from tidegate_admin.fleet.sites.selection import labels_dir
 
     if publish and (notices := publish_folder(labels_dir(directory, login), core, login, everything=True)):
         raise RefusedError(notices[0].text)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from tidegate_admin.contexts.login import LoginOptions
+from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_cli.commands.durations import (
     DAY_S,
     duration_option,
@@ -30,8 +30,8 @@ from tidegate_wire.uplink.diagnostics import (
 )
 
 if TYPE_CHECKING:
-    from tidegate_admin.rollout.engine import Cluster
-    from tidegate_admin.rollout.outcomes import SiteOutcome
+    from tidegate_admin.fleet.rollout.engine import Cluster
+    from tidegate_admin.fleet.rollout.outcomes import SiteOutcome
 
 DOCTOR_HELP = """\b
 Examples:
@@ -87,8 +87,8 @@ def doctor(
     login: LoginOptions,
 ) -> None:
     """Check sites from the gateway."""
-    from tidegate_admin.machine.doctor.findings import Finding  # noqa: PLC0415 # as above
-    from tidegate_admin.sites.diagnostics import examine_sites  # noqa: PLC0415 # as above
+    from tidegate_admin.fleet.sites.diagnostics import examine_sites  # noqa: PLC0415 # as above
+    from tidegate_admin.observe.doctor.findings import Finding  # noqa: PLC0415 # as above
     from tidegate_cli.commands.doctor import show_finding, sum_up  # noqa: PLC0415 # `site add` needs no checks
 
     cluster, selection = cluster_of(core, login, channel), selection_of(sites, labels, directory, everyone=everyone)
@@ -105,8 +105,8 @@ def doctor(
 
 def _show_site(outcome: SiteOutcome, *, as_json: bool) -> int:
     """Print what needs attention at one of several sites, and return its exit code."""
-    from tidegate_admin.machine.doctor.findings import CheckResult, Finding, failed  # noqa: PLC0415 # as in `doctor`
-    from tidegate_admin.sites.diagnostics import answer_in  # noqa: PLC0415 # as above
+    from tidegate_admin.fleet.sites.diagnostics import answer_in  # noqa: PLC0415 # as above
+    from tidegate_admin.observe.doctor.findings import CheckResult, Finding, failed  # noqa: PLC0415 # as in `doctor`
     from tidegate_cli.commands.doctor import show_finding  # noqa: PLC0415 # as above
 
     try:
@@ -150,7 +150,7 @@ def _log_line(fields: dict[str, Any]) -> str:
 
 
 def _ask(cluster: Cluster, site: str, handler: str, payload: bytes, wait_s: float) -> Diagnostics:
-    from tidegate_admin.sites.diagnostics import ask_site  # noqa: PLC0415 # `tidegate --help` must not load a Kafka client
+    from tidegate_admin.fleet.sites.diagnostics import ask_site  # noqa: PLC0415 # `tidegate --help` must not load a Kafka client
 
     answer = finished(ask_site(cluster, site, handler, payload, wait_s))
     if answer.omitted:

@@ -8,9 +8,9 @@ from typing import Annotated
 
 import typer
 
-from tidegate_admin.ca.inventory import Inventory
-from tidegate_admin.sites.labels import format_labels, parse_labels
-from tidegate_admin.sites.selection import label_sites
+from tidegate_admin.fleet.sites.labels import format_labels, parse_labels
+from tidegate_admin.fleet.sites.selection import label_sites
+from tidegate_admin.trust.ca.inventory import Inventory
 from tidegate_cli.commands.selection import SelectLabels
 from tidegate_cli.commands.terminal import table
 from tidegate_cli.commands.tls_options import with_ca_dir

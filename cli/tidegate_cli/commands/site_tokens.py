@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tidegate_admin.contexts.login import LoginOptions
-from tidegate_admin.sites.labels import format_labels, parse_labels
+from tidegate_admin.fleet.sites.labels import format_labels, parse_labels
+from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_admin.units import format_duration
 from tidegate_cli.commands.durations import (
     DAY_S,
@@ -30,7 +30,7 @@ from tidegate_cli.commands.terminal import table
 from tidegate_cli.commands.tls_options import Core, with_ca_dir, with_login
 
 if TYPE_CHECKING:
-    from tidegate_admin.sites.tokens import ReusableTokens, TokenEntry
+    from tidegate_admin.fleet.sites.tokens import ReusableTokens, TokenEntry
 
 _TOKEN_S = 30 * DAY_S
 _REPLACEMENT_S = 14 * DAY_S
@@ -174,8 +174,8 @@ def replace(  # one parameter per option
     login: LoginOptions,
 ) -> None:
     """Prepare a site for a new edge."""
-    from tidegate_admin.sites.registry import SiteRegistry
-    from tidegate_admin.sites.replacement import replace_site
+    from tidegate_admin.fleet.sites.registry import SiteRegistry
+    from tidegate_admin.fleet.sites.replacement import replace_site
 
     hours, registry = valid_s / HOUR_S, SiteRegistry(directory)
     try:
@@ -216,8 +216,8 @@ def rename(
     login: LoginOptions,
 ) -> None:
     """Prepare a new name for a site."""
-    from tidegate_admin.sites.registry import SiteRegistry
-    from tidegate_admin.sites.renaming import prepare_name
+    from tidegate_admin.fleet.sites.registry import SiteRegistry
+    from tidegate_admin.fleet.sites.renaming import prepare_name
 
     registry = SiteRegistry(directory)
     try:
@@ -231,8 +231,8 @@ def rename(
 
 @contextmanager
 def _tokens(directory: Path) -> Iterator[ReusableTokens]:
-    from tidegate_admin.sites.registry import SiteRegistry
-    from tidegate_admin.sites.tokens import ReusableTokens
+    from tidegate_admin.fleet.sites.registry import SiteRegistry
+    from tidegate_admin.fleet.sites.tokens import ReusableTokens
 
     registry = SiteRegistry(directory)
     try:

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from tidegate_admin.contexts.login import LoginOptions
-from tidegate_admin.rollout.outcomes import SiteOutcome, Status, WaveSent
+from tidegate_admin.fleet.rollout.outcomes import SiteOutcome, Status, WaveSent
+from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_cli.commands.durations import (
     DAY_S,
     duration_option,
@@ -24,7 +24,7 @@ from tidegate_cli.commands.tls_options import Core, with_login
 from tidegate_wire.errors import RefusedError, UnreachableError
 
 if TYPE_CHECKING:
-    from tidegate_admin.desired.following import FollowingEvent
+    from tidegate_admin.fleet.desired.following import FollowingEvent
 
 UPGRADE_HELP = """\b
 Examples:
@@ -79,7 +79,7 @@ def upgrade(
     login: LoginOptions,
 ) -> None:
     """Upgrade sites, or cancel their upgrades."""
-    from tidegate_admin.sites.upgrades import cancel_upgrades, parse_version, upgrade_sites
+    from tidegate_admin.fleet.sites.upgrades import cancel_upgrades, parse_version, upgrade_sites
     from tidegate_runtime.desired.declarations import Waves
 
     cluster, show = cluster_of(core, login, channel), partial(_show, as_json=as_json)
@@ -119,8 +119,8 @@ def restart(
     login: LoginOptions,
 ) -> None:
     """Restart the edges of sites."""
-    from tidegate_admin.rollout.engine import Pace
-    from tidegate_admin.sites.diagnostics import restart_sites
+    from tidegate_admin.fleet.rollout.engine import Pace
+    from tidegate_admin.fleet.sites.diagnostics import restart_sites
 
     selection, pace = selection_of(sites, labels, directory, everyone=everyone), Pace(wait, at_once, failures_max)
     outcomes = finished(

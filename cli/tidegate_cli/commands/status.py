@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from tidegate_admin.contexts.login import LoginOptions
+from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_cli.commands.confirmation import cluster_name
 from tidegate_cli.commands.tls_options import Core, ask_core, with_login
 from tidegate_wire.errors import TidegateError, UnreachableError
@@ -17,7 +17,7 @@ from tidegate_wire.errors import TidegateError, UnreachableError
 if TYPE_CHECKING:
     from tidegate.kafka_admin import KafkaAdmin
     from tidegate_admin.cluster.stream_catalog import ReturnedStreams
-    from tidegate_admin.state.model import Snapshot
+    from tidegate_admin.observe.state.model import Snapshot
 
 HELP = """\b
 Examples:
@@ -47,11 +47,11 @@ def status(
 ) -> None:
     """Print the state of the gateway."""
     from tidegate_admin.cluster.stream_catalog import read_returned
-    from tidegate_admin.machine.backup.report import backup_report
-    from tidegate_admin.machine.containers.failure import setup_alerts
-    from tidegate_admin.machine.server.lost_data import cluster_alerts, diagnose
-    from tidegate_admin.state.failed_probes import failed_probe_notes
-    from tidegate_admin.state.once import take_snapshot
+    from tidegate_admin.install.containers.failure import setup_alerts
+    from tidegate_admin.observe.state.failed_probes import failed_probe_notes
+    from tidegate_admin.observe.state.once import take_snapshot
+    from tidegate_admin.recovery.backup.report import backup_report
+    from tidegate_admin.recovery.lost_data import cluster_alerts, diagnose
     from tidegate_cli import status_report
 
     ca_dir = login.context.ca_dir if login.context else None

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from tidegate_admin.cluster import stream_changes
-from tidegate_admin.cluster.starting_offsets import describe_jumps
-from tidegate_admin.contexts.login import LoginOptions
+from tidegate_admin.recovery.starting_offsets import describe_jumps
+from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_admin.units import number_of, size
 from tidegate_cli.commands.cluster import ANSWER_S
 from tidegate_cli.commands.confirmation import Yes, cluster_name, confirm

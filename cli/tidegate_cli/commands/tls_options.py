@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
 
 import typer
 
-from tidegate_admin.contexts.login import LoginOptions
+from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_cli.commands.failures import USAGE_ERROR
 from tidegate_cli.commands.framework import LOGIN_SECTION
 from tidegate_cli.commands.notices import show_notices
@@ -125,7 +125,7 @@ def find_cluster(core: str | None, login: LoginOptions) -> tuple[str | None, Log
         ConfigError: the context or one of its files can't be used.
         UnreachableError: the context is a `tidegate dev` that is not running.
     """
-    from tidegate_admin.contexts import lookup  # noqa: PLC0415 # `tidegate --help` needs no context
+    from tidegate_admin.trust.contexts import lookup  # noqa: PLC0415 # `tidegate --help` needs no context
 
     found = lookup.find_cluster(core, login)
     show_notices(found.notices)
@@ -135,7 +135,7 @@ def find_cluster(core: str | None, login: LoginOptions) -> tuple[str | None, Log
 def _explain_failed_setup() -> None:
     """A gateway in containers has no context until its first setup has succeeded."""
     if is_container():
-        from tidegate_admin.machine.containers.failure import setup_alerts  # noqa: PLC0415 # only containers need it
+        from tidegate_admin.install.containers.failure import setup_alerts  # noqa: PLC0415 # only containers need it
 
         if alerts := setup_alerts(0):
             raise ConfigError(alerts[0].text, hint=alerts[0].hint)
@@ -190,8 +190,8 @@ def with_ca_dir(command: Command) -> Command:
     """Replace a command's keyword parameter `directory: Path` with the options --dir and --context."""
 
     def run(*, directory: Path | None, context_name: str | None, **arguments: Any) -> None:
-        from tidegate_admin.contexts.lookup import find_ca_dir  # noqa: PLC0415 # as above
-        from tidegate_admin.sites.discovery import labels_published, names_exchanged  # noqa: PLC0415 # as above
+        from tidegate_admin.fleet.sites.discovery import labels_published, names_exchanged  # noqa: PLC0415 # as above
+        from tidegate_admin.trust.contexts.lookup import find_ca_dir  # noqa: PLC0415 # as above
 
         directory = directory or find_ca_dir(context_name)
         with names_exchanged(directory, show_notices), labels_published(directory, context_name, show_notices):

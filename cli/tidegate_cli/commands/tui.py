@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from tidegate_admin.contexts.login import LoginOptions
 from tidegate_admin.extras import extra_required
+from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_cli.commands.durations import (
     duration_option,
 )
@@ -142,8 +142,8 @@ def _check_core(core: str) -> None:
 
 
 def _make_app(requested: _Options) -> MonitorApp:
-    from tidegate_admin.state.feed import TailFrom  # noqa: PLC0415 # as above
-    from tidegate_admin.state.kafka_feed import KafkaFeed  # noqa: PLC0415 # as above
+    from tidegate_admin.observe.state.feed import TailFrom  # noqa: PLC0415 # as above
+    from tidegate_admin.observe.state.kafka_feed import KafkaFeed  # noqa: PLC0415 # as above
     from tidegate_tui.app import MonitorApp  # noqa: PLC0415 # `tidegate --help` must not load Textual
     from tidegate_tui.navigation import SCREENS  # noqa: PLC0415 # as above
 

@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tidegate_admin.contexts.login import LoginOptions
+from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_cli.commands.terminal import printable, table
 from tidegate_cli.commands.tls_options import ask_core, find_cluster, with_login
 from tidegate_wire.errors import ConfigError
 
 if TYPE_CHECKING:
-    from tidegate_admin.state.versions import Running
+    from tidegate_admin.observe.state.versions import Running
 
 HELP = """\b
 Examples:
@@ -47,14 +47,14 @@ def version(
     core, login = find_cluster(core, login)
     if not core:
         raise ConfigError("--all needs the core's address", hint="give --core HOST:PORT, or save a context")
-    from tidegate_admin.state.versions import find_versions
+    from tidegate_admin.observe.state.versions import find_versions
 
     found = ask_core(core, login, partial(find_versions, core=core, login=login.resolve()))
     typer.echo("\n".join(json.dumps(one._asdict()) for one in found) if as_json else _table(found))
 
 
 def _table(found: Sequence[Running]) -> str:
-    from tidegate_admin.state.versions import UNKNOWN, Running
+    from tidegate_admin.observe.state.versions import UNKNOWN, Running
 
     parts, versions = Counter(one.part for one in found), Counter(printable(one.version) for one in found)
     who = ", ".join(

@@ -17,7 +17,7 @@ from typing import Final
 
 from rich.text import Text
 
-from tidegate_admin.contexts.running_dev import RunningCore, announced
+from tidegate_admin.trust.contexts.running_dev import RunningCore, announced
 from tidegate_devtools.dev.data_dir import DataDir, EdgeLog, Stored, total
 from tidegate_devtools.dev.options import DevOptions, choose_ports, is_free
 from tidegate_devtools.dev.placement import Placement, join_external_core, require_own_core

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from tidegate.consumer import Consumer
-from tidegate_admin.state.sequences import SequenceSet
+from tidegate_admin.observe.state.sequences import SequenceSet
 from tidegate_devtools.dev.data_dir import EDGE, EdgeLog, Stored
 from tidegate_devtools.local.core_access import CoreAccess
 

@@ -13,7 +13,7 @@ from typing import Final
 
 from rich.text import Text
 
-from tidegate_admin.contexts.running_dev import default_data_dir
+from tidegate_admin.trust.contexts.running_dev import default_data_dir
 from tidegate_devtools.dev.placement import Placement
 from tidegate_devtools.dev.state import Ports
 from tidegate_devtools.local.core_access import CoreAccess

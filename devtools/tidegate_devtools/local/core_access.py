@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Self
 
-from tidegate_admin.contexts.login import LoginOptions
-from tidegate_admin.contexts.option_names import FILE_OPTIONS
+from tidegate_admin.trust.contexts.login import LoginOptions
+from tidegate_admin.trust.contexts.option_names import FILE_OPTIONS
 from tidegate_runtime.address import Address, AddressError
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.tls.identity import TlsIdentity

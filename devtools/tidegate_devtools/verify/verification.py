@@ -13,7 +13,7 @@ from itertools import islice
 from typing import Any, Final, NamedTuple
 
 from tidegate.damage import Damage
-from tidegate_admin.state.sequences import SequenceSet
+from tidegate_admin.observe.state.sequences import SequenceSet
 from tidegate_sim.ledger import LedgerEntry
 
 EXAMPLES_MAX: Final = 10

@@ -28,7 +28,7 @@ HEAVY = (
     "tidegate_admin.settings.loading",
     "tidegate_devtools.demo",
     "tidegate_devtools.dev",
-    "tidegate_admin.machine.doctor",
+    "tidegate_admin.observe.doctor",
     "tidegate_bridge",
     "tidegate_core",
     "tidegate_edge",

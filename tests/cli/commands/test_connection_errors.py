@@ -28,9 +28,9 @@ from tests.support.processes import TidegatePart
 from tests.support.waiting import until
 from tidegate import Consumer, Gateway, Table
 from tidegate.errors import TidegateError
-from tidegate_admin.contexts.login import LoginOptions
-from tidegate_admin.machine.doctor.machine import needed_packages
-from tidegate_admin.sites.registry import SiteRegistry
+from tidegate_admin.fleet.sites.registry import SiteRegistry
+from tidegate_admin.observe.doctor.machine import needed_packages
+from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_bridge import service as bridge
 from tidegate_bridge.settings import BridgeSettings
 from tidegate_cli import commands

@@ -18,9 +18,9 @@ from tests.support.homes import private_home
 from tests.support.machines import is_quoted, steps_of
 from tests.support.markdown import manual, programs_of
 from tests.support.processes import TidegatePart
-from tidegate_admin.contexts import store as contexts
-from tidegate_admin.contexts.running_dev import RunningCore, announced, default_data_dir
-from tidegate_admin.contexts.store import Context, ContextFile
+from tidegate_admin.trust.contexts import store as contexts
+from tidegate_admin.trust.contexts.running_dev import RunningCore, announced, default_data_dir
+from tidegate_admin.trust.contexts.store import Context, ContextFile
 from tidegate_devtools.local import topology
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_wire.errors import ConfigError
@@ -138,7 +138,7 @@ def test_the_order_in_which_a_context_is_chosen(dev, monkeypatch):
 def test_a_dead_dev_is_not_found_and_no_other_cluster_takes_its_place(prod):
     default_data_dir().mkdir(parents=True)
     program = (
-        "from tidegate_admin.contexts.running_dev import *\n"
+        "from tidegate_admin.trust.contexts.running_dev import *\n"
         "with announced(default_data_dir(), RunningCore('127.0.0.1:1', {})): input('running\\n')"
     )
     with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:

@@ -24,7 +24,7 @@ from tests.support.ports import free_port
 from tests.support.processes import TidegatePart
 from tests.support.tmpfs import small_disk
 from tidegate.kafka_admin import KafkaAdmin
-from tidegate_admin.machine.doctor.core import judge_core, measure_core
+from tidegate_admin.observe.doctor.core import judge_core, measure_core
 from tidegate_edge.configuration import desired
 from tidegate_wire.uplink.desired_config import Document
 

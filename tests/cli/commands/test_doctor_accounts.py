@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tidegate_admin.machine.doctor.checks import checks, make_plan
-from tidegate_admin.machine.doctor.findings import EXIT_SETTINGS, CheckResult
-from tidegate_admin.machine.doctor.start import judge_accounts
+from tidegate_admin.observe.doctor.checks import checks, make_plan
+from tidegate_admin.observe.doctor.findings import EXIT_SETTINGS, CheckResult
+from tidegate_admin.observe.doctor.start import judge_accounts
 from tidegate_broker.password_file import PasswordHash
 
 

@@ -10,9 +10,9 @@ from tests.cli.commands.tidegate import tidegate
 from tests.faults.cluster_commands import produce
 from tests.support.cluster import Cluster
 from tidegate import Consumer
-from tidegate_admin.machine.doctor.core import judge_core, measure_core
-from tidegate_admin.machine.doctor.findings import CheckResult
-from tidegate_admin.machine.doctor.ports import PortState, judge_port
+from tidegate_admin.observe.doctor.core import judge_core, measure_core
+from tidegate_admin.observe.doctor.findings import CheckResult
+from tidegate_admin.observe.doctor.ports import PortState, judge_port
 from tidegate_runtime.address import Address
 from tidegate_wire.uplink.event import LOSS_STREAM
 

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.certificates import Authority
-from tidegate_admin.machine.doctor.findings import CheckResult
-from tidegate_admin.machine.doctor.tls import judge_exposure, judge_identity
+from tidegate_admin.observe.doctor.findings import CheckResult
+from tidegate_admin.observe.doctor.tls import judge_exposure, judge_identity
 from tidegate_runtime.address import Address
 from tidegate_runtime.tls.identity import TlsIdentity
 

@@ -6,8 +6,8 @@ import time
 import pytest
 
 from tests.cli.commands.tidegate import in_process
-from tidegate_admin.ca.authority import make_authority
-from tidegate_admin.sites.registry import SiteRegistry
+from tidegate_admin.fleet.sites.registry import SiteRegistry
+from tidegate_admin.trust.ca.authority import make_authority
 from tidegate_cli.commands.reference import commands
 from tidegate_runtime.enrolment.signing import Statement
 from tidegate_runtime.tls.identity import read_certificate

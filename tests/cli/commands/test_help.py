@@ -11,7 +11,7 @@ import pytest
 
 from tests.cli.commands.tidegate import in_process
 from tests.support.homes import clean_environment
-from tidegate_admin.contexts.option_names import LOGIN_OPTIONS
+from tidegate_admin.trust.contexts.option_names import LOGIN_OPTIONS
 from tidegate_cli.commands.framework import EXTRAS, FORMER_COMMANDS
 from tidegate_cli.commands.reference import commands
 

@@ -14,9 +14,9 @@ from tests.support.certificates import Authority, tls_options
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
 from tests.support.processes import Process, TidegatePart, wait_until
-from tidegate_admin.contexts.store import visible
-from tidegate_admin.machine.doctor.running import Running, judge_card, judge_running
-from tidegate_admin.machine.installation import Installation
+from tidegate_admin.install.installation import Installation
+from tidegate_admin.observe.doctor.running import Running, judge_card, judge_running
+from tidegate_admin.trust.contexts.store import visible
 from tidegate_core.settings import CoreSettings
 from tidegate_wire.errors import RefusedError
 
@@ -140,8 +140,8 @@ def test_a_token_can_come_from_a_file_or_from_stdin(tmp_path, monkeypatch, comma
         received.extend(one for one in arguments if isinstance(one, str))
         raise RefusedError("enough")
 
-    monkeypatch.setattr("tidegate_admin.machine.edge.join_site", refuse)
-    monkeypatch.setattr("tidegate_admin.machine.server.token.ServerToken.parse", refuse)
+    monkeypatch.setattr("tidegate_admin.install.edge.join_site", refuse)
+    monkeypatch.setattr("tidegate_admin.trust.server.token.ServerToken.parse", refuse)
     (file := tmp_path / "token").write_bytes(f"sudo tidegate {command} join abc.def\r\n".encode("utf-16"))
     join = (command, "join", "--root", str(tmp_path))
     assert in_process(*join, "--token-file", str(file)).exit_code == in_process(*join, "-", typed="abc.def\n").exit_code

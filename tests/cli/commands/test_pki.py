@@ -12,8 +12,8 @@ import pytest
 
 from tests.cli.commands.tidegate import tidegate
 from tests.support.peers import require_peer
-from tidegate_admin.ca.authority import issue, read_certificates
-from tidegate_admin.machine.installation import Installation
+from tidegate_admin.install.installation import Installation
+from tidegate_admin.trust.ca.authority import issue, read_certificates
 from tidegate_core.settings import CoreSettings
 from tidegate_runtime.enrolment.renewal import successors_in
 from tidegate_runtime.tls.identity import TlsIdentity

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tidegate_admin.contexts.running_dev import default_data_dir
+from tidegate_admin.trust.contexts.running_dev import default_data_dir
 from tidegate_devtools.dev.data_dir import EdgeLog, Stored
 from tidegate_devtools.dev.faults import proof
 from tidegate_devtools.dev.options import USUAL

@@ -12,7 +12,7 @@ from textual.pilot import Pilot
 from tests.tui.pictures import CORE, healthy_picture, now_ms
 from tests.tui.tail.scripted import ScriptedFeed
 from tidegate.event import Event
-from tidegate_admin.state.model import Snapshot
+from tidegate_admin.observe.state.model import Snapshot
 from tidegate_tui.app import MonitorApp
 from tidegate_tui.screens.tail import TailScreen
 

@@ -12,7 +12,7 @@ from textual.pilot import Pilot
 from tests.tui.pictures import CORE, NOW_MS, healthy_picture, now_ms, outage_picture
 from tests.tui.tail.scripted import HOSTILE, ScriptedFeed, event, readings, trace_of
 from tidegate.event import Event
-from tidegate_admin.state.model import LossView, Snapshot
+from tidegate_admin.observe.state.model import LossView, Snapshot
 from tidegate_tui.app import MonitorApp
 from tidegate_tui.screens.tail import TailScreen
 

@@ -10,8 +10,8 @@ import pytest
 from tests.tui.pictures import CORE, healthy_picture, lost_core_picture, now_ms, outage_picture
 from tests.tui.tail.scripted import HOSTILE, STREAM, event, readings, trace_of
 from tests.tui.tail.stage import stage
-from tidegate_admin.state.feed import TailFrom
-from tidegate_admin.state.model import LossView
+from tidegate_admin.observe.state.feed import TailFrom
+from tidegate_admin.observe.state.model import LossView
 from tidegate_tui.events.tail_state import EVENTS_MAX
 from tidegate_tui.widgets.tail import EventList
 

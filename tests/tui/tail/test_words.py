@@ -14,8 +14,8 @@ from tests.tui.pictures import NOW_MS, healthy_picture, outage_picture, stream
 from tests.tui.tail.scripted import HOSTILE, event, trace_of
 from tidegate.damage import Damage
 from tidegate.event import Event
-from tidegate_admin.state.feed import TailFrom, Trace, TraceStep
-from tidegate_admin.state.model import Freshness, Health, IntegrityRow, LossView, Source
+from tidegate_admin.observe.state.feed import TailFrom, Trace, TraceStep
+from tidegate_admin.observe.state.model import Freshness, Health, IntegrityRow, LossView, Source
 from tidegate_tui import symbols
 from tidegate_tui.events.event_text import columns_for, event_lines, header_line, row_line
 from tidegate_tui.events.tail_state import COLUMNS, Row, export_rows

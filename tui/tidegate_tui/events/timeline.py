@@ -9,8 +9,8 @@ from typing import Final
 from rich.cells import cell_len
 
 from tidegate_admin import units
-from tidegate_admin.state.feed import Trace, TraceStep
-from tidegate_admin.state.model import Health
+from tidegate_admin.observe.state.feed import Trace, TraceStep
+from tidegate_admin.observe.state.model import Health
 from tidegate_tui.symbols import Symbols
 from tidegate_tui.text import Line, Piece, TextRole, cut_line, fitted, plain, safe_text
 

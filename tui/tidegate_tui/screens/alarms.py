@@ -11,8 +11,8 @@ from textual.widgets import Static
 
 from tidegate.alarms import ALARMS_STREAM, Alarm
 from tidegate_admin import units
-from tidegate_admin.state.feed import TailFrom
-from tidegate_admin.state.model import Snapshot, Source
+from tidegate_admin.observe.state.feed import TailFrom
+from tidegate_admin.observe.state.model import Snapshot, Source
 from tidegate_tui.context import MonitorContext
 from tidegate_tui.dialogs import HelpDialog
 from tidegate_tui.export import Export, tail_command

@@ -22,7 +22,7 @@ from textual.events import Resize, ScreenResume
 from textual.screen import Screen
 from textual.widgets import Static
 
-from tidegate_admin.state.model import LinkState, Snapshot, Source
+from tidegate_admin.observe.state.model import LinkState, Snapshot, Source
 from tidegate_admin.units import number_of
 from tidegate_tui.context import MonitorContext
 from tidegate_tui.dialogs import ExportDialog, HelpDialog

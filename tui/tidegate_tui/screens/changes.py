@@ -9,8 +9,8 @@ from textual.binding import Binding
 from textual.content import Content
 
 from tidegate_admin import units
-from tidegate_admin.state.feed import TailFrom
-from tidegate_admin.state.model import GroupView, PartitionView
+from tidegate_admin.observe.state.feed import TailFrom
+from tidegate_admin.observe.state.model import GroupView, PartitionView
 from tidegate_tui.dialogs import ChoiceDialog, CommandDialog, ConfirmDialog
 from tidegate_tui.screens.base import MonitorScreen
 from tidegate_tui.text import safe_text

@@ -9,7 +9,7 @@ from textual.app import ComposeResult
 from textual.content import Content
 
 from tidegate_admin import units
-from tidegate_admin.state.model import BridgeView, Election, Health, NodeView, Snapshot, Source
+from tidegate_admin.observe.state.model import BridgeView, Election, Health, NodeView, Snapshot, Source
 from tidegate_tui.export import cluster_command
 from tidegate_tui.screens.base import DetailScreen
 from tidegate_tui.symbols import Symbols, Tone, health_tone, tone_style

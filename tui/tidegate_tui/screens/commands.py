@@ -9,7 +9,7 @@ from textual.binding import BindingType
 from textual.content import Content
 
 from tidegate_admin import units
-from tidegate_admin.state.model import CommandView, Health, Snapshot, Source
+from tidegate_admin.observe.state.model import CommandView, Health, Snapshot, Source
 from tidegate_tui.dialogs import HelpDialog
 from tidegate_tui.screens.base import TableScreen
 from tidegate_tui.screens.changes import SEND_COMMAND, ask_to_command

@@ -12,7 +12,7 @@ from textual.content import Content
 from textual.widgets import Static
 
 from tidegate_admin import units
-from tidegate_admin.state.model import DeviceView, EdgeView, Health, Snapshot, Source
+from tidegate_admin.observe.state.model import DeviceView, EdgeView, Health, Snapshot, Source
 from tidegate_tui.context import MonitorContext
 from tidegate_tui.export import device_command, edge_command
 from tidegate_tui.screens.base import DetailScreen

@@ -8,8 +8,8 @@ from typing import ClassVar, Final, NamedTuple
 from textual.content import Content
 
 from tidegate_admin import units
-from tidegate_admin.state.model import EdgeView, Health, Snapshot, Source
-from tidegate_admin.state.upgrades import upgrade_progress
+from tidegate_admin.observe.state.model import EdgeView, Health, Snapshot, Source
+from tidegate_admin.observe.state.upgrades import upgrade_progress
 from tidegate_runtime.causes import is_disk_nearly_full
 from tidegate_tui.export import edge_command
 from tidegate_tui.screens.base import TableScreen

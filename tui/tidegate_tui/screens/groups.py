@@ -12,7 +12,7 @@ from textual.content import Content
 from textual.widgets import Static
 
 from tidegate_admin import units
-from tidegate_admin.state.model import GroupPartitionView, GroupView, Health, MemberView, Snapshot, Source
+from tidegate_admin.observe.state.model import GroupPartitionView, GroupView, Health, MemberView, Snapshot, Source
 from tidegate_tui.context import MonitorContext
 from tidegate_tui.export import group_command
 from tidegate_tui.screens.base import DetailScreen, TableScreen

@@ -12,7 +12,16 @@ from textual.widgets import Static
 
 from tidegate.damage import Damage
 from tidegate_admin import units
-from tidegate_admin.state.model import SEVERITY, Alert, Freshness, Health, IntegrityRow, LossView, Snapshot, Source
+from tidegate_admin.observe.state.model import (
+    SEVERITY,
+    Alert,
+    Freshness,
+    Health,
+    IntegrityRow,
+    LossView,
+    Snapshot,
+    Source,
+)
 from tidegate_tui.context import MonitorContext
 from tidegate_tui.events.filter import quoted
 from tidegate_tui.export import Export, losses_command

@@ -12,8 +12,8 @@ from textual.content import Content
 from textual.widgets import Static
 
 from tidegate_admin import units
-from tidegate_admin.state.causes import NEEDED
-from tidegate_admin.state.model import SEVERITY, Alert, EdgeView, Health, LinkState, Snapshot, Source
+from tidegate_admin.observe.state.causes import NEEDED
+from tidegate_admin.observe.state.model import SEVERITY, Alert, EdgeView, Health, LinkState, Snapshot, Source
 from tidegate_tui.export import Export, edge_list_command
 from tidegate_tui.loading import unread_of_present
 from tidegate_tui.screens.base import MonitorScreen

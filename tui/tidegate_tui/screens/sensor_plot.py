@@ -15,7 +15,7 @@ from textual.widgets import Static
 from tidegate.event import Event
 from tidegate.sensors import Sensors
 from tidegate_admin import units
-from tidegate_admin.state.model import Snapshot, Source
+from tidegate_admin.observe.state.model import Snapshot, Source
 from tidegate_tui.context import MonitorContext
 from tidegate_tui.dialogs import ChoiceDialog
 from tidegate_tui.events.fields import value_text

@@ -12,7 +12,7 @@ from textual.timer import Timer
 
 from tidegate.event import Event
 from tidegate_admin import units
-from tidegate_admin.state.model import LinkState, Snapshot, Source, StreamView
+from tidegate_admin.observe.state.model import LinkState, Snapshot, Source, StreamView
 from tidegate_tui.context import MonitorContext
 from tidegate_tui.dialogs import HelpDialog
 from tidegate_tui.events.fields import number, value_text

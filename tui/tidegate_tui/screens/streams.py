@@ -11,7 +11,7 @@ from textual.content import Content
 from textual.widgets import Static
 
 from tidegate_admin import units
-from tidegate_admin.state.model import Health, PartitionView, Snapshot, Source, StreamView
+from tidegate_admin.observe.state.model import Health, PartitionView, Snapshot, Source, StreamView
 from tidegate_tui.context import MonitorContext
 from tidegate_tui.export import partition_command, stream_command
 from tidegate_tui.screens.base import DetailScreen, TableScreen

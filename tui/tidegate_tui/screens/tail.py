@@ -14,8 +14,8 @@ from textual.widgets import Static
 from textual.worker import Worker
 
 from tidegate_admin import units
-from tidegate_admin.state.feed import TailFrom
-from tidegate_admin.state.model import Freshness, Health, LinkState, Snapshot, Source, StreamView
+from tidegate_admin.observe.state.feed import TailFrom
+from tidegate_admin.observe.state.model import Freshness, Health, LinkState, Snapshot, Source, StreamView
 from tidegate_runtime.failures import detached
 from tidegate_tui.context import MonitorContext
 from tidegate_tui.dialogs import ChoiceDialog

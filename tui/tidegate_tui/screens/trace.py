@@ -13,8 +13,8 @@ from textual.widgets import Static
 from textual.worker import Worker
 
 from tidegate.event import Event
-from tidegate_admin.state.feed import Trace
-from tidegate_admin.state.model import Snapshot, Source
+from tidegate_admin.observe.state.feed import Trace
+from tidegate_admin.observe.state.model import Snapshot, Source
 from tidegate_tui.context import MonitorContext
 from tidegate_tui.events.timeline import outstanding, stations, timeline_lines
 from tidegate_tui.export import Export, event_command

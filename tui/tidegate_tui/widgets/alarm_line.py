@@ -6,8 +6,8 @@ from textual.content import Content
 from textual.widgets import Static
 
 from tidegate.alarms import STATUS_RULE, Alarm
-from tidegate_admin.state.alarm_causes import sees_alarms
-from tidegate_admin.state.model import Health, Snapshot
+from tidegate_admin.observe.state.alarm_causes import sees_alarms
+from tidegate_admin.observe.state.model import Health, Snapshot
 from tidegate_admin.units import number_of
 from tidegate_tui.symbols import Symbols, Tone, tone_style
 from tidegate_tui.text import safe_text

@@ -14,7 +14,7 @@ from textual.widget import Widget
 from textual.widgets import Static
 
 from tidegate_admin import units
-from tidegate_admin.state.model import Freshness, Health, Link, LinkState, Snapshot, Source
+from tidegate_admin.observe.state.model import Freshness, Health, Link, LinkState, Snapshot, Source
 from tidegate_tui.context import MonitorContext
 from tidegate_tui.navigation import SCREENS, ScreenEntry
 from tidegate_tui.symbols import health_tone, tone_style

@@ -12,7 +12,7 @@ from textual.content import Content
 from textual.widgets import Static
 
 from tidegate_admin import units
-from tidegate_admin.state.model import EdgeView, Snapshot, Source, worst_edges
+from tidegate_admin.observe.state.model import EdgeView, Snapshot, Source, worst_edges
 from tidegate_tui.events.plot import curve
 from tidegate_tui.loading import unread_of_present
 from tidegate_tui.symbols import Symbols, Tone, health_tone, tone_style

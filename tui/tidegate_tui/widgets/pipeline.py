@@ -13,7 +13,7 @@ from textual.message import Message
 from textual.widgets import Static
 
 from tidegate_admin import units
-from tidegate_admin.state.model import Health, Hop, Snapshot, Source
+from tidegate_admin.observe.state.model import Health, Hop, Snapshot, Source
 from tidegate_tui.loading import Unread, unread_of_present
 from tidegate_tui.symbols import Symbols, health_tone, tone_style
 from tidegate_tui.text import fitted, safe_text

@@ -20,7 +20,7 @@ from textual.strip import Strip
 from textual.widgets import Input, Static
 
 from tidegate_admin import units
-from tidegate_admin.state.model import Health
+from tidegate_admin.observe.state.model import Health
 from tidegate_tui.events import sparkplug
 from tidegate_tui.events.difference import difference, difference_lines
 from tidegate_tui.events.event_text import Column, columns_for, event_lines, header_line, row_line

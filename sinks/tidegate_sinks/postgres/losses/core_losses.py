@@ -19,7 +19,7 @@ from tidegate import CompletenessTracker, StreamPartition
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate.watermarks.lost_periods import Doubt, LostPeriod
 from tidegate.watermarks.partition_ends import measure_ends
-from tidegate_admin.state.model import LossView
+from tidegate_admin.observe.state.model import LossView
 from tidegate_sinks.postgres.database import Connection, can_continue, fetch, transaction
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.target import Source

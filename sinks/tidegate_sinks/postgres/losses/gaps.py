@@ -15,8 +15,8 @@ from tidegate.errors import RefusedError, UnreachableError
 from tidegate.gap import Gap
 from tidegate.kafka_admin import LATEST, KafkaAdmin
 from tidegate_admin.cluster.stream_selection import StreamSelection
-from tidegate_admin.state.model import LossView
-from tidegate_admin.state.reports import decode_loss
+from tidegate_admin.observe.state.model import LossView
+from tidegate_admin.observe.state.reports import decode_loss
 from tidegate_runtime.kafka_client.rights import Right, grant_hint
 from tidegate_sinks.new_gaps import gaps_before
 from tidegate_sinks.postgres.database import Connection, fetch, transaction

@@ -1,0 +1,94 @@
+"""Says where the devices of a site that has joined connect, and whether they need a password."""
+
+from __future__ import annotations
+
+import fcntl
+import ipaddress
+import socket
+import struct
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, cast
+
+from tidegate_admin.install.container_edge.volume import ContainerEdge
+from tidegate_admin.install.installation import Installation
+from tidegate_edge.configuration.accounts import StoredAccounts
+from tidegate_edge.configuration.desired import DesiredConfiguration
+from tidegate_edge.listener_settings import ListenerSettings
+from tidegate_edge.settings import EdgeSettings
+from tidegate_runtime.address import Address
+
+_SIOCGIFFLAGS: Final = 0x8913
+_SIOCGIFADDR: Final = 0x8915
+_IFF_RUNNING: Final = 0x40
+_SHOWN_MAX: Final = 4
+
+
+def where_devices_connect(installation: Installation) -> list[str]:
+    """Return the lines for whoever has joined the site."""
+    settings = DesiredConfiguration(cast("EdgeSettings", installation.settings())).settings
+    is_container = isinstance(installation, ContainerEdge)
+    listeners = settings.all_listeners.values()
+    reachable = [one for one in listeners if not _is_loopback(Address.parse(one.listen).host)]
+    lines = [_where(one, is_container=is_container) for one in reachable]
+    if not reachable:
+        everywhere = Address("0.0.0.0", Address.parse(settings.listen).port)
+        place, remedy = "on this machine", f"run `sudo tidegate edge install --set listen={everywhere}`"
+        if is_container:
+            place, remedy = "in this container", f"start it with TIDEGATE_EDGE_LISTEN={everywhere}"
+        lines.append(f"only programs {place} can connect, at mqtt://{settings.listen}; to admit devices, {remedy}")
+    return [*lines, _login(settings, reachable or list(listeners))]
+
+
+def _where(listener: ListenerSettings, *, is_container: bool) -> str:
+    address = Address.parse(listener.listen)
+    scheme = ("ws" if listener.protocol == "websocket" else "mqtt") + ("s" if listener.tls else "")
+    hosts = {"0.0.0.0": _ipv4_addresses, "::": _ipv6_addresses}.get(address.host, lambda: [address.host])()
+    urls = " or ".join(f"{scheme}://{Address(host, address.port)}" for host in hosts[:_SHOWN_MAX])
+    if is_container:
+        return (
+            f"devices connect to {scheme}://HOST:{address.port}, if the container's host publishes that port "
+            f"(-p {address.port}:{address.port})" + (f"; in the container's network, it is {urls}" if urls else "")
+        )
+    return f"devices connect to {urls or f'port {address.port} ({scheme}), once this machine has a network address'}"
+
+
+def _login(settings: EdgeSettings, listeners: list[ListenerSettings]) -> str:
+    add = f"`tidegate device add {settings.id}/NAME` on the server"
+    has_accounts = settings.central_accounts and StoredAccounts.read(settings.data_dir).access.requires_login
+    rules: list[ListenerSettings | EdgeSettings] = [
+        one if one.own_rules else settings for one in listeners if not one.require_certificate
+    ]
+    if not rules:
+        return "devices need a certificate; see `tidegate manual sites/devices`"
+    if any(one.allow_anonymous for one in rules):
+        return "devices need no password, because allow_anonymous is set"
+    if not settings.central_accounts:
+        add = "`tidegate device password-file` for the edge's password_file"
+    if has_accounts or all(one.password_file for one in rules):
+        return f"devices need a user name and a password; to add a device, run {add}"
+    return f"devices need no password, so anyone who can connect may publish; to require passwords, run {add}"
+
+
+def _is_loopback(host: str) -> bool:
+    with suppress(ValueError):
+        return ipaddress.ip_address(host).is_loopback
+    return host == "localhost"
+
+
+def _ipv4_addresses() -> list[str]:
+    found = []
+    with suppress(OSError), socket.socket(type=socket.SOCK_DGRAM) as probe:
+        for _, name in socket.if_nameindex():
+            request = struct.pack("40s", name.encode(errors="replace"))  # a `struct ifreq` of netdevice(7)
+            with suppress(OSError):  # the interface has no address
+                if struct.unpack_from("H", fcntl.ioctl(probe, _SIOCGIFFLAGS, request), 16)[0] & _IFF_RUNNING:
+                    found.append(socket.inet_ntoa(fcntl.ioctl(probe, _SIOCGIFADDR, request)[20:24]))
+    return [host for host in found if not _is_loopback(host)]
+
+
+def _ipv6_addresses() -> list[str]:
+    with suppress(OSError):
+        rows = map(bytes.split, Path("/proc/net/if_inet6").read_bytes().splitlines())
+        return [str(ipaddress.IPv6Address(int(row[0], 16))) for row in rows if row[3] == b"00"]  # the global scope
+    return []

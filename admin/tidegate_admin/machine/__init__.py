@@ -1,1 +1,0 @@
-"""Installs components on this machine as systemd services, and checks the machine."""

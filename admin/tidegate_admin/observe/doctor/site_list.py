@@ -1,0 +1,67 @@
+"""Checks whether the cluster's site list has every join and revocation that it should have."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from tidegate_admin.observe.doctor.findings import Finding, failed, ok, skipped, warning
+from tidegate_admin.observe.doctor.mqtt import TIMEOUT_S
+from tidegate_admin.trust.ca.folder import CaFolder
+from tidegate_admin.trust.contexts.store import ContextFile
+from tidegate_runtime.address import Address
+from tidegate_runtime.enrolment import RECOVER_HINT, SYNC_HINT, ask
+from tidegate_runtime.hints import reworded
+from tidegate_runtime.tls.identity import TlsIdentity, TlsTrust
+from tidegate_wire.errors import TidegateError
+from tidegate_wire.extras import install_command
+
+_CHECK: Final = "site list"
+_LOOPBACK: Final = {"0.0.0.0": "127.0.0.1", "::": "::1"}
+
+
+def check_against_folder(directory: Path) -> list[Finding]:
+    """Compare the cluster's list with the CA's folder, if `directory` is one that sites join with."""
+    try:
+        if not CaFolder(directory).bridge_addresses.exists():
+            return []
+        from tidegate_admin.fleet.sites.registry import SiteRegistry  # noqa: PLC0415 # other checks don't need cryptography
+
+        registry = SiteRegistry(directory, pauses_s=())
+        difference = registry.compare()
+    except ModuleNotFoundError as error:
+        return [skipped(_CHECK, f"the package {error.name} is not installed", install_command("pki"))]
+    except (TidegateError, OSError) as error:
+        return [skipped(_CHECK, " ".join(str(error).split()), getattr(error, "hint", ""))]
+    if difference.needs_sync:
+        return [failed(_CHECK, difference.describe(), RECOVER_HINT if difference.closed_because else SYNC_HINT)]
+    found = [warning(_CHECK, notice.text, SYNC_HINT) for notice in registry.notices]
+    return found or [ok(_CHECK, f"the cluster has every join and revocation of {directory}")]
+
+
+def check_own_gateway(core: str | None) -> list[Finding]:
+    """Report a closed bridge, if this machine is the server that has the CA's folder of the cluster at `core`."""
+    with suppress(TidegateError, OSError):
+        for context in ContextFile.of_machine().read().contexts.values():
+            if core and context.ca_dir and context.covers(core):
+                return [one for one in check_against_folder(context.ca_dir) if one.remedy == reworded(RECOVER_HINT)]
+    return []
+
+
+def check_at_bridge(join_listen: Address, identity: TlsIdentity) -> list[Finding]:
+    """Ask the bridge on this machine whether it admits edges. If none answers, there is nothing to report."""
+    address = Address(_LOOPBACK.get(join_listen.host, join_listen.host), join_listen.port)
+    try:
+        context = TlsTrust(identity.authorities).client_context()
+        context.check_hostname = False  # the certificate names the bridge's public address, not the local one
+        answer = asyncio.run(asyncio.wait_for(ask(address, context, {"ask": "status"}), TIMEOUT_S))
+    except (TidegateError, TimeoutError):
+        return []
+    reason = str(answer.get("closed", ""))
+    if reason.endswith(SYNC_HINT):
+        return [failed(_CHECK, reason.removesuffix(f"; {SYNC_HINT}"), RECOVER_HINT)]
+    if reason:
+        return [warning(_CHECK, f"the bridge admits no edge: {reason}", "check that the bridge reaches the core")]
+    return [ok(_CHECK, "the bridge has read it, and admits edges")]

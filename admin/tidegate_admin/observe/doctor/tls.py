@@ -1,0 +1,81 @@
+"""Checks that a component's certificate is usable and not about to expire, and that no public port is unprotected."""
+
+from __future__ import annotations
+
+import ipaddress
+from datetime import UTC, datetime, timedelta
+from typing import Final
+
+from tidegate_admin.observe.doctor.findings import EXIT_SETTINGS, Finding, failed, ok, warning
+from tidegate_runtime.address import Address
+from tidegate_runtime.causes import CA_WARNING_MS, CERTIFICATE_WARNING_MS
+from tidegate_runtime.tls.identity import TlsIdentity, expiring_ca
+from tidegate_wire.errors import ConfigError
+
+_ROTATE: Final = (
+    "replace the CA with `tidegate pki rotate` on the first server; see `tidegate manual operate/certificates`"
+)
+_RENEW: Final = "run `tidegate pki issue NAME --dir DIR --renew` on the machine with the CA, and copy the files here"
+_RENEWS_ITSELF: Final = "a running edge renews it as soon as it can reach the address in its `join` setting"
+_REMEDIES: Final = {
+    "not signed by a CA": "put the authority.crt that signed its certificate into tls_authorities",
+    "does not trust the CA": "it needs our CA in its tls_authorities, or as its site_authority",
+    "not valid for": "use a name that its certificate has, or `tidegate pki issue NAME --renew --host HOST` for it",
+    "our certificate has expired": "renew this machine's certificate, unless the server's clock is wrong",
+    "has expired": "renew its certificate, unless the clock here is wrong",
+    "not yet valid": "set the clock here: sudo timedatectl set-ntp true",
+    "wants a certificate": "`tidegate site add` or `tidegate pki issue` makes one",
+}
+
+
+def tls_remedy(reason: str) -> str | None:
+    """Return the remedy for a failure as `tls_failure` describes it, if one is known."""
+    return next((remedy for words, remedy in _REMEDIES.items() if words in reason), None)
+
+
+def judge_identity(identity: TlsIdentity, *, renews_itself: bool = False) -> Finding:
+    """Report whether the certificate and key can be used, and for how long."""
+    check = f"certificate {identity.certificate}"
+    try:
+        identity.server_context()
+        starts, ends = identity.validity()
+        ca = expiring_ca(identity.authorities, identity.steps())
+    except ConfigError as error:
+        return failed(
+            check, str(error), error.hint or "see tls_certificate, tls_key and tls_authorities", EXIT_SETTINGS
+        )
+    now = datetime.now(UTC)
+    if now < starts:
+        return failed(check, f"it is not valid until {starts:%Y-%m-%d %H:%M} UTC", "is the clock right?", EXIT_SETTINGS)
+    days = (ends - now).total_seconds() / 86_400
+    renew = _RENEWS_ITSELF if renews_itself else _RENEW
+    if ca.ends < now:
+        return failed(check, f"the CA {ca.name} expired on {ca.ends:%Y-%m-%d}", _ROTATE, EXIT_SETTINGS)
+    if days < 0:
+        return failed(check, f"it expired on {ends:%Y-%m-%d}", renew, EXIT_SETTINGS)
+    expires_soon = ends - now < timedelta(milliseconds=CERTIFICATE_WARNING_MS)
+    # No certificate outlasts its CA, so renewing one that expires with it would not help.
+    if ca.ends - now < timedelta(milliseconds=CA_WARNING_MS) and (not expires_soon or ends >= ca.ends):
+        return warning(check, f"valid for {days:.0f} days; the CA {ca.name} expires on {ca.ends:%Y-%m-%d}", _ROTATE)
+    if expires_soon:
+        return warning(check, f"it expires in {days:.0f} days", renew)
+    return ok(check, f"valid for {days:.0f} days")
+
+
+def judge_exposure(address: Address, *, component: str | None) -> Finding | None:
+    """Warn if other machines can reach a listener that has neither TLS nor a login; otherwise return None."""
+    if _is_loopback(address.host):
+        return None
+    setting = "password_file, or use tls_listen" if component == "edge" else "tls_certificate"
+    return warning(
+        f"TLS at {address}",
+        "none, and the port is open to other machines: anyone who can reach it can read and write",
+        f"set {setting}, or keep the port on an isolated network",
+    )
+
+
+def _is_loopback(host: str) -> bool:
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"

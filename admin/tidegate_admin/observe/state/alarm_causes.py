@@ -1,0 +1,77 @@
+"""Judges from its consumer group whether the alarm service works, and so whether the open alarms are known."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from tidegate.alarms import ALARMS_GROUP, OPEN_ALARMS_STREAM
+from tidegate_admin.observe.state.finding import Finding
+from tidegate_admin.observe.state.model import Freshness, GroupView, Health, LinkState, Snapshot, Source
+from tidegate_admin.units import age
+from tidegate_runtime import causes
+
+SERVICE_STUCK: Final = "alarm service stuck"
+_SUBJECT: Final = f"group:{ALARMS_GROUP}"
+_JOURNAL: Final = "On its machine, run `journalctl -u tidegate-alarms`."
+
+
+def alarm_service(snapshot: Snapshot) -> Iterator[Finding]:
+    """Report an alarm service that is stopped or stuck, or whose notifications fail."""
+    if (group := _reporting_group(snapshot)) and (failure := _failure(group, snapshot.now_ms)):
+        yield failure
+    elif group:
+        for notice in group.sink_reports[0].notices:
+            text = f"The alarm service can't notify {notice.kind}, and keeps trying. {notice.detail}"
+            hint = "On its machine, run `sudo tidegate alarms test --config /etc/tidegate/alarms.toml`."
+            yield Finding(causes.SINK_STUCK, _SUBJECT, text, hint, word=f"{notice.kind} fails")
+
+
+def sees_alarms(snapshot: Snapshot) -> bool:
+    """Return whether the stream of open alarms exists, and this login may see it."""
+    return any(stream.name == OPEN_ALARMS_STREAM for stream in snapshot.streams)
+
+
+def why_alarms_are_unknown(snapshot: Snapshot) -> str:
+    """Return why the alarms that were read may not be the open ones, or an empty string."""
+    now_ms, group = snapshot.now_ms, _reporting_group(snapshot)
+    stream, groups = (snapshot.freshness.get(one, Freshness()) for one in (Source.ALARMS, Source.GROUPS))
+    if snapshot.link.state is not LinkState.CONNECTED:
+        reason = "the monitor is not connected to the core"
+    elif not sees_alarms(snapshot):
+        reason = f"the alarm service has never run, or this login may not read {OPEN_ALARMS_STREAM}"
+    elif any(one.name == OPEN_ALARMS_STREAM and one.health is Health.DOWN for one in snapshot.streams):
+        reason = f"{OPEN_ALARMS_STREAM} has no leader"
+    elif stream.error or stream.is_stale(now_ms):
+        reason = stream.error or f"{OPEN_ALARMS_STREAM} has not been read to its end"
+    elif groups.is_stale(now_ms) or (group is not None and group.health is Health.UNKNOWN):
+        reason = f"the group {ALARMS_GROUP} has not been read"
+    elif group is None:
+        reason = f"the alarm service has not reported, or this login may not describe the group {ALARMS_GROUP}"
+    elif failure := _failure(group, now_ms):
+        reason = f"the alarm service is {'stopped' if failure.cause is causes.SINK_STOPPED else 'stuck'}"
+    else:
+        reason = ""
+    return reason
+
+
+def _reporting_group(snapshot: Snapshot) -> GroupView | None:
+    return next((group for group in snapshot.groups if group.name == ALARMS_GROUP and group.sink_reports), None)
+
+
+def _failure(group: GroupView, now_ms: int) -> Finding | None:
+    """The group's lag proves nothing, because a service that hangs writes no alarms."""
+    report = group.sink_reports[0]
+    if group.state == "Empty":
+        text = "The alarm service is stopped, or can't start, so no alarm is raised or sent."
+        if report.problem:  # a service that fails leaves its group between attempts
+            text += f" Its last problem: {report.problem.removesuffix('.')}."
+        hint = f"{_JOURNAL} If it is no longer needed, run `tidegate group delete {ALARMS_GROUP}`."
+        return Finding(causes.SINK_STOPPED, _SUBJECT, text, hint, word="alarm service stopped")
+    if report.stuck_since_ms:
+        text = f"The alarm service is stuck: {report.problem.removesuffix('.')}."
+    elif now_ms - report.time_ms > causes.SINK_STUCK_MS and group.health is not Health.UNKNOWN:
+        text = f"The alarm service is stuck: it has not reported for {age(report.time_ms, now_ms)}."
+    else:
+        return None
+    return Finding(causes.SINK_STUCK, _SUBJECT, text, _JOURNAL, report.stuck_since_ms, SERVICE_STUCK)

@@ -1,0 +1,135 @@
+"""Reads a cluster once and builds one snapshot, for `tidegate status`. It writes nothing to the cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import time
+from collections.abc import Iterable
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+from tidegate import Consumer, Event
+from tidegate.errors import TidegateError, UnreachableError
+from tidegate.event import StreamPartition
+from tidegate.kafka_admin import KafkaAdmin
+from tidegate.watermarks.partition_ends import report_offset
+from tidegate_admin.observe.state.ca_folder import CaFolderReader
+from tidegate_admin.observe.state.edges import EDGES_MAX
+from tidegate_admin.observe.state.followed_edges import FollowedEdges
+from tidegate_admin.observe.state.model import CaFolderView, Snapshot, Source
+from tidegate_admin.observe.state.poller import Poller, wall_ms
+from tidegate_admin.observe.state.readers import CatchUp
+from tidegate_admin.observe.state.tracker import LOSSES_MAX, FeedState
+from tidegate_runtime.causes import FIRST_BRIDGE_REPORT_MS
+from tidegate_runtime.kafka_client.login import Login
+from tidegate_wire.uplink.event import BRIDGES_STREAM, EDGES_STREAM, LOSS_STREAM
+
+IDLE_S: Final = 10.0
+"""How long a stream of status reports may deliver nothing before it counts as unreadable."""
+
+_BRIDGE_POLL_S: Final = 0.5
+_SOURCES: Final = {EDGES_STREAM: Source.EDGES, BRIDGES_STREAM: Source.BRIDGES, LOSS_STREAM: Source.LOSSES}
+
+
+async def take_snapshot(
+    admin: KafkaAdmin,
+    *,
+    core: str,
+    login: Login | None = None,
+    ca_dir: Path | None = None,
+    followed: FollowedEdges | None = None,
+) -> Snapshot:
+    """Read the nodes, streams, groups and status reports. What can't be read has an error in `freshness`.
+
+    With `ca_dir`, the sites' device accounts are compared with those in that folder. While `followed` has the edges'
+    reports, they are not read again.
+
+    Raises:
+        TidegateError: the cluster does not answer, or rejects the login.
+    """
+    try:
+        await admin.describe_cluster()
+    except UnreachableError as error:
+        error.hint = f"{error.hint} (`tidegate doctor` checks each address)" if error.hint else "run `tidegate doctor`"
+        raise
+    folder = CaFolderView() if ca_dir is None else await asyncio.to_thread(CaFolderReader(ca_dir).read)
+    state, now_ms = await _read_all(admin, core, login, folder, followed)
+    if state.lacks_bridge(now_ms):
+        await _wait_for_bridge(admin, state, login)
+        since_ms = state.link.since_ms
+        state, now_ms = await _read_all(admin, core, login, folder, followed)
+        state.link = replace(state.link, since_ms=since_ms)
+    return state.snapshot(now_ms, time.monotonic())
+
+
+async def _read_all(
+    admin: KafkaAdmin, core: str, login: Login | None, folder: CaFolderView, followed: FollowedEdges | None
+) -> tuple[FeedState, int]:
+    """Return what was read, and the time at which to judge it."""
+    state = FeedState(core, wall_ms(), estimates_at_once=EDGES_MAX)
+    state.ca_folder = folder
+    edges = await followed.current() if followed else None
+    state.edges = edges or state.edges
+    await Poller(admin, state, lambda: None, tuple).poll_once()
+    now_ms = wall_ms()  # before the reports are read, so that a long read makes none of them look overdue
+    is_followed = edges is not None and EDGES_STREAM not in state.hidden_streams and state.streams.has(EDGES_STREAM)
+    streams = [stream for stream in _SOURCES if stream != EDGES_STREAM or not is_followed]
+    await asyncio.gather(*(_read_reports(stream, state, login) for stream in streams))
+    if followed and is_followed:
+        await followed.update()
+        state.fresh(Source.EDGES, wall_ms())
+    return state, now_ms
+
+
+async def _wait_for_bridge(admin: KafkaAdmin, state: FeedState, login: Login | None) -> None:
+    """Give a bridge that has just started the time for its first report."""
+    poller = Poller(admin, state, lambda: None, tuple)
+    while state.lacks_bridge(wall_ms()) and 0 <= wall_ms() - state.link.since_ms <= FIRST_BRIDGE_REPORT_MS:
+        await asyncio.sleep(_BRIDGE_POLL_S)
+        await poller.poll_once()
+        await _read_reports(BRIDGES_STREAM, state, login)
+
+
+async def _read_reports(stream: str, state: FeedState, login: Login | None) -> None:
+    source = _SOURCES[stream]
+    if stream in state.hidden_streams:
+        state.failed(source, f"no ACL allows this client to read {stream}")
+    elif state.streams.has(stream):
+        try:
+            await _take_newest(stream, state, login)
+            state.fresh(source, wall_ms())
+        except TimeoutError:
+            state.failed(source, f"{stream} delivered nothing for {IDLE_S:.0f} s")
+        except TidegateError as error:
+            state.failed(source, str(error))
+
+
+async def _take_newest(stream: str, state: FeedState, login: Login | None) -> None:
+    """Pass the last loss records, or the last few status reports of each key, to the state."""
+
+    def take(events: Iterable[Event]) -> None:
+        for event in events:
+            state.take_report(
+                stream,
+                event.device,
+                event.payload,
+                event.event_time_ms,
+                headers=event.headers,
+                offset=report_offset(event),
+            )
+
+    is_losses = stream == LOSS_STREAM
+    known = state.streams.beginnings(stream, latest=False)
+    starts = {index: state.streams.last_events(StreamPartition(stream, index), LOSSES_MAX) for index in known}
+    catch_up = CatchUp(0 if is_losses else sys.maxsize)
+    consumer = Consumer(
+        stream, core=state.link.core, start=starts if is_losses else "earliest", until_end=True, login=login
+    )
+    async with consumer, asyncio.timeout(IDLE_S) as idle:
+        async for events in consumer.batches():
+            idle.reschedule(None)  # decoding all that was held back may take long
+            take(passed for event in events for passed in catch_up.take(event))
+            idle.reschedule(asyncio.get_running_loop().time() + IDLE_S)
+    take(catch_up.finish())

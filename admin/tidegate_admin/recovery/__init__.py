@@ -1,0 +1,1 @@
+"""Backs a gateway up, restores it, and moves it to another cluster."""

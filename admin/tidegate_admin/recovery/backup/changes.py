@@ -1,0 +1,252 @@
+"""Keeps the server's changes with its last backup, so that a restore undoes none of them.
+
+After each command, and each minute if backups are daily, the server's files are compared with their last copy. If they
+have changed, all of them are written into the last backup, and into the last daily one. They include the core's users,
+ACLs and streams, and the operators' records in the internal streams. `later.py` applies them. See ADR 0056.
+"""
+
+# ruff: noqa: PLC0415 # most commands change nothing, and must not load a component for this
+from __future__ import annotations
+
+import fcntl
+import hashlib
+import os
+import time
+import tomllib
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+from tidegate_admin.install.server.layout import LEARNED_STATE, ServerLayout
+from tidegate_admin.notices import Notice
+from tidegate_admin.recovery.backup.database.coverage import update_coverage
+from tidegate_admin.recovery.backup.last import Forgotten, KeptChanges, LastBackup, Problem
+from tidegate_admin.recovery.backup.share import Share, ShareHangsError, run_folder
+from tidegate_admin.recovery.backup.takeover import settle
+from tidegate_admin.trust.ca.folder import LOST_CA_HINT, CaFolder
+from tidegate_runtime.enrolment import RECOVER_HINT
+from tidegate_wire.errors import IntegrityError, RefusedError, TidegateError, UnreachableError
+
+TIMEOUT_S: Final = 4.0
+"""How long a command waits for the share."""
+_ROLLED_BACK: Final = "rolled back"
+_BACKUP_TIMEOUT_S: Final = 15.0
+"""How long a backup or a restore waits for the share's first answer. A disk may have to spin up."""
+_TURN_TIMEOUT_S: Final = 120.0
+"""How long a backup waits for another command that is writing changes."""
+
+
+def check_share_answers(layout: ServerLayout, folder: Path, *, only_reads: bool = False) -> None:
+    """Raise `UnreachableError` if the folder of the backups hangs."""
+    share = Share(folder, root=layout.root, timeout_s=_BACKUP_TIMEOUT_S)
+    try:
+        if only_reads or LastBackup.read(layout.etc).standby:
+            share.read()
+        else:
+            share.touch()
+    except ShareHangsError:
+        raise UnreachableError(
+            f"{folder} hangs: it has not answered within {_BACKUP_TIMEOUT_S:g} s",
+            hint="check the file server or the disk, and mount it again",
+        ) from None
+    except OSError:  # a user without root may check a backup
+        return
+
+
+def keep_changes(
+    layout: ServerLayout, *, probe: bool = False, with_records: bool = True, timeout_s: float = TIMEOUT_S
+) -> list[Notice]:
+    """Write what has changed into the last backups, and warn of those that lack it.
+
+    With `probe`, they are checked even if nothing has changed. Nothing happens for a user who may not change the
+    server, or while another command is changing it, because that one does this when it has finished. A command that
+    writes to no internal stream saves time without `with_records`.
+    """
+    if not (LastBackup.read(layout.etc).path and os.access(layout.etc, os.W_OK) and layout.installed()):
+        return []
+    try:
+        with _locked(layout.pki, timeout_s / 2) as is_at_rest:
+            if not is_at_rest:
+                return []
+        with _locked(run_folder(layout.root), timeout_s) as is_alone:
+            if not is_alone:
+                text = "another command is still busy with the backup's folder, so changes are not with the backup yet"
+                return [Notice("warning", f"{text}; see `sudo tidegate status`")]
+            update_coverage(layout)
+            standby, order = settle(layout), KeptChanges.read(layout.etc).order
+            backups = LastBackup.read(layout.etc).paths
+            kept = _keep(layout, backups, probe=probe, with_records=with_records, timeout_s=timeout_s)
+            if standby and not (backups or probe or kept.problems) and kept.order != order:
+                return [Notice("warning", "; ".join(standby.told()))]
+    except OSError as error:
+        return [Notice("warning", f"this server's changes are not with its backup: {error}")]
+    return [Notice("warning", f"{one.text}; {one.hint}") for one in kept.problems.values()]
+
+
+def check_not_rolled_back(layout: ServerLayout) -> None:
+    """Raise `RefusedError` if the backup has changes that this server has forgotten, such as a revocation."""
+    keep_changes(layout, probe=True)
+    for problem in KeptChanges.read(layout.etc).problems.values():
+        if problem.kind == _ROLLED_BACK:
+            raise RefusedError(f"{problem.text}, so a sync could admit a revoked site", hint=problem.hint)
+
+
+def find_forgotten(layout: ServerLayout, folder: Path) -> Forgotten | None:
+    """Find and record the changes that this server lacks, before a backup into `folder`. Raises `OSError`."""
+    with _record(layout) as kept:
+        for path in map(Path, LastBackup.read(layout.etc).paths):
+            timeout_s = _BACKUP_TIMEOUT_S if path.parent == folder else TIMEOUT_S
+            try:
+                _note_if_foreign(kept, Share(path, root=layout.root, timeout_s=timeout_s).look()[2], path.parent)
+            except OSError as error:  # a new backup is the remedy for one that is missing or damaged
+                if isinstance(error, ShareHangsError) and path.parent == folder:
+                    raise ShareHangsError(f"{folder} hangs") from None
+        return kept.forgotten
+
+
+def give_up_forgotten(layout: ServerLayout) -> None:
+    """Make this server's files count as newer than the changes that it lacks. Raises `OSError`."""
+    with _record(layout) as kept:
+        if kept.forgotten:
+            kept.issued, kept.files_stamp = [max(kept.order, kept.forgotten.order)], ""
+            kept.forgotten, kept.problems = None, {}
+
+
+@contextmanager
+def _record(layout: ServerLayout) -> Iterator[KeptChanges]:
+    with _locked(run_folder(layout.root), _TURN_TIMEOUT_S) as is_alone:
+        if not is_alone:
+            raise ShareHangsError("another command is still waiting for the backup share")
+        yield (kept := KeptChanges.read(layout.etc))
+        kept.write(layout.etc)
+
+
+def _note_if_foreign(kept: KeptChanges, order: int, folder: Path) -> None:
+    if kept.is_foreign(order) and (kept.forgotten is None or order > kept.forgotten.order):
+        kept.forgotten = Forgotten(order, str(folder))
+
+
+def _rolled_back(folder: str) -> Problem:
+    return Problem(
+        _ROLLED_BACK,
+        f"the backup in {folder} has newer accounts than this server, which was probably rolled back; removed devices, "
+        "readers and sites may have access again, and new changes are not kept with the backup",
+        RECOVER_HINT,
+    )
+
+
+def copy_core_metadata(layout: ServerLayout, *, with_records: bool = False) -> None:
+    """Update the copy of what operators have changed in the core, if this machine has a node. Raises `OSError`."""
+    if data_dir := core_data(layout):
+        from tidegate_admin.recovery.later_metadata import save_copy, save_records
+
+        if with_records:
+            save_records(data_dir, layout.etc, run_folder(layout.root) / "records-read.json")
+        save_copy(data_dir, layout.etc)
+
+
+def _keep(
+    layout: ServerLayout, backups: list[str], *, probe: bool, with_records: bool, timeout_s: float
+) -> KeptChanges:
+    kept = KeptChanges.read(layout.etc)
+    metadata = [data_dir / "__cluster_metadata-0"] if (data_dir := core_data(layout)) else []
+    if (stamp := _stamp(metadata)) != kept.metadata_stamp or with_records:
+        copy_core_metadata(layout, with_records=with_records)
+    kept.metadata_stamp = stamp
+    stamp = _stamp([layout.etc, *(layout.root / "var/lib/tidegate" / name for name in LEARNED_STATE)])
+    stamp = " ".join([stamp, *layout.installed()])
+    if stamp != kept.files_stamp or not kept.orders.keys() >= set(backups):
+        kept.changed(stamp, max(time.time_ns() // 1_000_000, LastBackup.read(layout.etc).time_ms + 1))
+    kept.orders = {path: kept.orders.get(path, 0) for path in backups}
+    known, kept.problems = kept.problems, {}
+    for path in backups:
+        if not kept.forgotten and (probe or path in known or kept.orders[path] != kept.order):
+            kept.write(layout.etc)  # the order counts as this server's, even if the command is killed now
+            if problem := _bring_up_to_date(layout, kept, path, timeout_s):
+                kept.problems[path] = problem
+    if kept.forgotten:
+        kept.problems[kept.forgotten.folder] = _rolled_back(kept.forgotten.folder)
+    kept.write(layout.etc)
+    return kept
+
+
+def _bring_up_to_date(layout: ServerLayout, kept: KeptChanges, path: str, timeout_s: float) -> Problem | None:
+    share, folder = Share(Path(path), root=layout.root, timeout_s=timeout_s), Path(path).parent
+    lacks = f"a restore from {folder} would undo this server's latest changes, such as a removed device or reader"
+    try:
+        has_ca_key, kept.orders[path], newest = share.look()
+        _note_if_foreign(kept, newest, folder)
+        if not kept.forgotten and kept.orders[path] != kept.order:
+            share.write(kept.order, _packed(layout, kept, Path(path), with_ca_key=has_ca_key))
+            kept.orders[path] = kept.order
+    except ShareHangsError:
+        text = f"the backup share {folder} hangs"
+        if kept.orders[path] != kept.order:
+            text += ", and the latest changes are not with the backup yet"
+        return Problem("hangs", text, "check the file server; changes are written to it once it answers again")
+    except TidegateError as error:
+        reason = str(error).removeprefix("no backup was made, because ")
+        if error.hint == LOST_CA_HINT:
+            return Problem("changes", f"{reason}, so later changes are not kept with the backup", LOST_CA_HINT)
+        return Problem("changes", f"{lacks}, because {reason}", "repair that, and then make a new backup")
+    except OSError as error:
+        if kept.orders[path] != kept.order:
+            text = f"{lacks}, because {path} can't be written: {error}"
+            return Problem("changes", text, "mount its disk and run `sudo tidegate status`, or make a new backup now")
+    return None
+
+
+def _packed(layout: ServerLayout, kept: KeptChanges, backup: Path, *, with_ca_key: bool) -> bytes:
+    from tidegate_admin.recovery.backup.later import own_files
+
+    has_ca = CaFolder(layout.pki).has_ca
+    if kept.backup_with_ca == str(backup) and not has_ca:
+        raise IntegrityError(f"the CA's folder {layout.pki} is gone", hint=LOST_CA_HINT)
+    kept.backup_with_ca = str(backup) if has_ca else ""
+    return own_files(layout, kept.order, with_ca_key=with_ca_key).encode()
+
+
+def core_data(layout: ServerLayout) -> Path | None:
+    """Return the data directory of this machine's node, even if its settings have just been broken."""
+    if (config := layout.etc / "core.toml").exists():
+        for is_own in (True, False):
+            with suppress(OSError, ValueError, KeyError, TypeError):
+                file = config if is_own else run_folder(layout.root) / config.name  # see `own_files`
+                return Path(tomllib.loads(file.read_text(encoding="utf-8-sig"))["data_dir"])
+    return None
+
+
+def _stamp(tops: list[Path]) -> str:
+    """Return a text that changes when a file below these folders does."""
+    digest = hashlib.sha256()
+    for folder, folders, names in (one for top in tops for one in os.walk(top, followlinks=True)):
+        folders.sort()
+        digest.update(os.fsencode(folder))
+        for name in sorted(set(names) - {LastBackup.NAME, KeptChanges.NAME}):
+            with suppress(FileNotFoundError):
+                status = os.lstat(f"{folder}/{name}")
+                digest.update(ascii((name, status.st_ino, status.st_size, status.st_ctime_ns)).encode())
+    return digest.hexdigest()
+
+
+@contextmanager
+def _locked(folder: Path, timeout_s: float) -> Iterator[bool]:
+    """Yield whether the folder could be locked in time. One that does not exist counts as locked."""
+    if not folder.is_dir():
+        yield True
+        return
+    descriptor, deadline_s = os.open(folder, os.O_RDONLY), time.monotonic() + timeout_s
+    try:
+        while not (is_locked := _try_lock(descriptor)) and time.monotonic() < deadline_s:
+            time.sleep(0.05)
+        yield is_locked
+    finally:
+        os.close(descriptor)
+
+
+def _try_lock(descriptor: int) -> bool:
+    with suppress(BlockingIOError):
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        return True
+    return False

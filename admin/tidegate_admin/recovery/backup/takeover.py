@@ -1,0 +1,80 @@
+"""Keeps a restored server from writing to the old server's backups until it has taken that server's place.
+
+Until then the restore may be a rehearsal, and the real server may still be using them. See ADR 0078.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from tidegate_admin.install import systemd
+from tidegate_admin.install.server.layout import ServerLayout
+from tidegate_admin.recovery.backup.last import LastBackup, Standby
+from tidegate_admin.trust.ca.inventory import Inventory
+from tidegate_runtime.awaited_sites import ARRIVED_NAME, AWAITED_NAME
+from tidegate_runtime.files import replace_file
+from tidegate_runtime.readiness import WORKING
+from tidegate_wire.errors import RefusedError, TidegateError
+
+
+def marker_files(layout: ServerLayout, *names: str) -> list[Path]:
+    """Return the places of the bridge's two files. They depend on whether systemd starts the bridge."""
+    folders = (layout.root / "var/lib/tidegate" / name for name in ("bridge", "bridge-tls"))
+    return [folder / name for folder in folders for name in names or (AWAITED_NAME, ARRIVED_NAME)]
+
+
+def is_own_backup(layout: ServerLayout, backup: Path) -> bool:
+    """Return whether this machine is the server that has been making this backup and those beside it."""
+    own = () if settle(layout) else LastBackup.read(layout.etc).paths
+    return any(one.rpartition("-")[0] == str(backup).rpartition("-")[0] for one in own)
+
+
+def await_sites(layout: ServerLayout) -> None:
+    """Have the bridge record the first of the present sites that connects. Raises `OSError`."""
+    names: list[str] = []
+    with suppress(TidegateError):
+        names = sorted(Inventory(layout.pki).sites()) if layout.pki.is_dir() else []
+    for file in marker_files(layout, AWAITED_NAME):
+        if file.parent.is_dir():
+            file.with_name(ARRIVED_NAME).unlink(missing_ok=True)
+            replace_file(file, "\n".join(names).encode(), mode=0o644)
+
+
+def settle(layout: ServerLayout, *, is_declared: bool = False) -> Standby | None:
+    """End the standby if the server serves sites, or if the operator declares so. Return it if it goes on.
+
+    Raises:
+        OSError: the server's own files can't be changed.
+    """
+    last = LastBackup.read(layout.etc)
+    if last.standby is None or not (is_declared or _serves_sites(layout, last.standby)):
+        return last.standby
+    replace(last, standby=None).write(layout.etc)
+    for file in marker_files(layout):
+        file.unlink(missing_ok=True)
+    return None
+
+
+def _serves_sites(layout: ServerLayout, standby: Standby) -> bool:
+    """A node of a larger cluster works only once the other nodes have accepted it. Sites may use another bridge."""
+    if any(map(Path.exists, marker_files(layout, ARRIVED_NAME))):
+        return True
+    with suppress(RefusedError):
+        if standby.rejoins_cluster and systemd.is_booted(layout.root):
+            return systemd.service_state("tidegate-core.service").status == WORKING
+    return False
+
+
+def check_may_write(layout: ServerLayout, folder: Path) -> None:
+    """Raise `RefusedError` if a server on standby is about to add a backup to those of the old server."""
+    standby = settle(layout)
+    if standby is None or any(Path(own).parent == folder for own in LastBackup.read(layout.etc).paths):
+        return
+    if folder == Path(standby.backup).parent or any(folder.glob("*/server-backup.json")):
+        raise RefusedError(
+            f"no backup was made, because no site has connected since this server was restored, and the backups in "
+            f"{folder} may belong to a server that still runs",
+            hint="wait for a site, or choose an empty folder; if the old server is gone for good, add --take-over",
+        )

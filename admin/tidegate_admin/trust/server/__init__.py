@@ -1,0 +1,1 @@
+"""Signs and rotates the certificates of core nodes and bridges."""

@@ -1,0 +1,267 @@
+"""Compares the forecast with a simulated disk, which stores and deletes its data piece by piece."""
+
+import json
+import math
+import re
+from collections import Counter
+from dataclasses import replace
+from random import Random
+
+import pytest
+
+from tidegate.sink_report import RETENTION_FAILS, SinkNotice, SinkReport
+from tidegate_admin.observe.state.disks.findings import doubtful_disks, filling_disks, has_countdown, paused_sinks
+from tidegate_admin.observe.state.disks.full import full_disks
+from tidegate_admin.observe.state.disks.outlook import outlooks
+from tidegate_admin.observe.state.model import (
+    BackupsView,
+    EdgeView,
+    GroupPartitionView,
+    GroupView,
+    Health,
+    Link,
+    MemberView,
+    NodeView,
+    Snapshot,
+)
+from tidegate_admin.units import parse_duration_ms
+from tidegate_alarms.findings import Problems, _hidden_in, problems_in
+from tidegate_runtime.disks.rates import DAY_MS, SustainedRates
+from tidegate_runtime.disks.room import headroom_bytes
+from tidegate_runtime.disks.usage import BackupUsage, Disk, NodeUsage, SinkUsage, StoreUsage, StreamUsage, usage_in
+from tidegate_sinks.disk_watch import with_growth
+from tidegate_sinks.postgres.partitions.layout import width_days
+from tidegate_wire.kafka.disk_state import DiskState
+
+GB, HOUR_MS = 10**9, 3_600_000
+EVENT_BYTES = {"stream": 60, "events": 420, "values": 320, "hourly": 2}
+
+
+class Server:
+    """By default, 50 sites with 20 sensors report every 10 s to an 80 GB disk."""
+
+    def __init__(self, total_bytes=80 * GB, events_per_s=100, *, keep=0, sql=True, seed=0, **days):
+        self.total_bytes, self.events_per_s, self.keep, self.random = total_bytes, events_per_s, keep, Random(seed)
+        self.retention_ms = {name: n * DAY_MS for name, n in ({"stream": 7} | days).items()}
+        self.pieces = {name: Counter() for name in (EVENT_BYTES if sql else ["stream"])}  # by the time of their end
+        self.stores = {name: StoreUsage(name, 0) for name in self.pieces if name != "stream"}
+        self.rates, self.backups, self.other_bytes = SustainedRates(), [], total_bytes // 10
+        self.now_ms = self.lag_events = self.paused_since_ms = self.other_bytes_per_day = 0
+        self.full_ms = math.inf
+
+    def size(self, name):
+        return self.pieces[name].total()
+
+    @property
+    def free_bytes(self):
+        return self.total_bytes - self.other_bytes - sum(map(self.size, self.pieces)) - sum(self.backups)
+
+    def run(self, duration_ms, step_ms=HOUR_MS):
+        for _ in range(duration_ms // step_ms):
+            self.step(step_ms)
+        return self
+
+    def step(self, step_ms):
+        before = self.free_bytes + self.size("stream")
+        arrived = round(self.events_per_s * step_ms / 1000 * self.random.uniform(0.97, 1.03))
+        copied = 0 if self.paused_since_ms else min(self.lag_events + arrived, 20 * arrived)
+        self.lag_events += arrived - copied
+        for name, pieces in self.pieces.items():
+            kept_ms = self.retention_ms.get(name, -1)
+            width_ms = kept_ms // 10 if name == "stream" else DAY_MS * width_days(max(1, kept_ms / DAY_MS))
+            events = arrived if name == "stream" else copied
+            pieces[(self.now_ms // width_ms + 1) * width_ms] += events * EVENT_BYTES[name]
+            for end_ms in [one for one in pieces if 0 <= kept_ms <= self.now_ms - one]:
+                del pieces[end_ms]
+            if name in self.stores:
+                self.stores[name] = with_growth(self.stores[name], StoreUsage(name, self.size(name), kept_ms), copied)
+        self.now_ms += step_ms
+        self.other_bytes += self.other_bytes_per_day * step_ms // DAY_MS
+        if self.keep and self.now_ms % DAY_MS == 0:
+            self.backups.append(self.size("stream"))
+        if self.free_bytes < headroom_bytes(self.total_bytes):
+            self.full_ms = min(self.full_ms, self.now_ms)
+        del self.backups[: -self.keep]
+        other = before - self.free_bytes - self.size("stream")
+        self.rates.add(step_ms, {"bytes": arrived * EVENT_BYTES["stream"], "events": arrived, "other": other})
+
+    def snapshot(self, sink_disk=None):
+        self.rates = SustainedRates.decode(self.rates.encode())  # as after a restart
+        disk, floor = Disk("boot", 1, self.total_bytes, max(0, self.free_bytes)), headroom_bytes(self.total_bytes)
+        segments, rates = self.pieces["stream"], map(self.rates.per_day, ("bytes", "events"))
+        ages = max(0, self.now_ms - min(segments)), self.retention_ms["stream"]
+        stream = StreamUsage("events", segments.total(), max(segments.values()), *ages, -1, *rates)
+        node = NodeUsage(disk, floor, stream.size_bytes, (stream,), self.rates.per_day("other"))
+        usage = SinkUsage(sink_disk or disk, floor, tuple(self.stores.values()), self.paused_since_ms)
+        group = GroupView(
+            name="copy",
+            state="Stable",
+            coordinator=1,
+            members=(MemberView(name="m", client_id="c", host="h"),),
+            partitions=(GroupPartitionView(stream="events", partition=0, committed=0, high_watermark=self.lag_events),),
+            sink_reports=(SinkReport.decode(SinkReport(sink="postgres", time_ms=self.now_ms, usage=usage).encode()),),
+        )
+        kept = BackupUsage("c", disk, True, self.keep, True, tuple(self.backups))
+        return Snapshot(
+            now_ms=self.now_ms,
+            link=Link(core="core", since_ms=0, cluster_id="c"),
+            nodes=(NodeView(node_id=1, address="", reachable=True, usage=node),),
+            groups=(group,) if self.stores else (),
+            backups=BackupsView(folder="/b", time_ms=0, machine="boot", usage=kept) if self.keep else None,
+        )
+
+    def notice(self, **changes):
+        return " ".join(f"{one.text} {one.hint}" for one in filling_disks(replace(self.snapshot(), **changes)))
+
+    def follow(self, notice):
+        for name, days in re.findall(r"--set (\w+)_retention_days=(\d+)", notice):
+            self.retention_ms[name] = int(days) * DAY_MS
+        for text in re.findall(r"stream alter events --retention (\w+)", notice):
+            self.retention_ms["stream"] = parse_duration_ms(text, "")
+        for keep in re.findall(r"--keep (\d+)", notice):
+            self.keep = int(keep)
+
+
+def test_fifty_sites_on_80_gb_are_told_after_a_quarter_of_an_hour():
+    server = Server().run(900_000, 10_000)
+    notice = server.notice()
+    assert "The disk of node 1 will be full in 10 days. Until then, PostgreSQL grows by" in notice
+    assert "This retention fits: `sudo tidegate sink postgres install --set events_retention_days=" in notice
+    assert "--yes" not in notice
+    assert server.run(12 * DAY_MS).full_ms // DAY_MS == 10
+
+
+def test_the_forecast_does_not_rely_on_a_retention_that_fails():
+    server = Server(events=1, values=3).run(5 * DAY_MS)
+    assert not server.notice()
+    (group,) = server.snapshot().groups
+    failures = tuple(SinkNotice(RETENTION_FAILS, "", name, "Deleting fails.") for name in ("events", "values"))
+    notice = server.notice(groups=(replace(group, sink_reports=(replace(group.sink_reports[0], notices=failures),)),))
+    assert re.search(r"will be full in \d days.* First repair the retention that fails", notice)
+    assert "_retention_days=" not in notice
+
+
+def random_server(seed):
+    random = Random(seed)
+    days = {"stream": random.choice([3, 7, 30])} | random.choice([{}, {"events": 10}, {"events": 60, "values": 365}])
+    return Server(random.randint(80, 200) * GB, random.randint(40, 100), keep=random.choice([0, 7]), seed=seed, **days)
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_the_notice_comes_two_weeks_ahead_and_its_commands_keep_the_disk_from_filling(seed):
+    full_ms, server = random_server(seed).run(200 * DAY_MS).full_ms, random_server(seed)
+    assert full_ms < math.inf
+    while not (notice := server.run(DAY_MS).notice()):
+        assert full_ms - server.now_ms > 13 * DAY_MS
+    (outlook,) = outlooks(server.snapshot())
+    assert outlook.full_in_days == pytest.approx((full_ms - server.now_ms) / DAY_MS, rel=0.25)
+    assert "This retention fits" in notice
+    assert "other files" not in notice
+    server.follow(notice)
+    assert [server.run(5 * DAY_MS).notice() for _ in range(30)] == [""] * 30
+    assert server.full_ms == math.inf
+
+
+@pytest.mark.parametrize(
+    ("options", "enough_gb", "too_few_gb", "named"),
+    [
+        ({"sql": False}, 6, 5, "streams grow"),
+        ({"sql": False, "keep": 7}, 44, 36, "backups grow"),
+        ({"events": 5, "values": 5}, 54, 47, "PostgreSQL grows"),
+    ],
+)
+def test_growth_ends_where_retention_begins_to_delete(options, enough_gb, too_few_gb, named):
+    enough, small = (Server(gb * GB, **options).run(2 * DAY_MS) for gb in (enough_gb, too_few_gb))
+    assert named in small.notice()
+    assert [enough.run(DAY_MS).notice() for _ in range(20)] == [""] * 20
+    assert small.run(20 * DAY_MS).full_ms < enough.full_ms == math.inf
+
+
+def test_a_disk_that_fills_in_two_minutes_is_announced_after_half_a_minute():
+    server = Server(GB // 4, 2000).run(30_000, 10_000)
+    assert re.search(r"full in 1 minute\..*No retention fits.*events_retention_days=1 .*--yes`", server.notice())
+    assert "stream alter" not in server.notice()
+    assert server.full_ms == math.inf
+
+
+@pytest.mark.parametrize(("events_per_s", "seconds"), [(500_000, 20), (20_000, 120), (3_000, 600)])
+def test_a_burst_on_a_large_disk_raises_nothing(events_per_s, seconds):
+    server = Server(events_per_s=events_per_s)
+    for elapsed_s in range(0, 1200, 10):
+        server.events_per_s = events_per_s if elapsed_s < seconds else 1
+        assert not server.run(10_000, 10_000).notice()
+
+
+def test_a_backlog_that_drains_raises_nothing():
+    server = Server(events_per_s=2000).run(HOUR_MS, 10_000)
+    edge = EdgeView(name="a", offline=False, health=Health.OK, reported_at_ms=0, backlog_events=1_900_000)
+    assert server.notice(edges=(edge,))
+    assert not server.notice(edges=(replace(edge, reported_drain_ms=1_000_000),))
+
+
+def test_a_paused_sink_has_its_time_counted_down_and_catches_up_without_a_notice():
+    server = Server(400 * GB).run(10 * DAY_MS)
+    server.paused_since_ms = server.now_ms
+    (paused,) = paused_sinks(server.run(12 * HOUR_MS).snapshot())
+    assert "Retention deletes its unread events of stream events in 6 days." in paused.text
+    assert "has no room left" in server.notice()
+    assert has_countdown(server.snapshot(), *server.snapshot().groups)
+    urgent, _ = paused_sinks(server.run(4 * DAY_MS).snapshot())
+    assert "will lose unread events of stream events in 2 days." in urgent.text
+    server.paused_since_ms = 0
+    while server.lag_events:
+        assert not server.run(600_000, 10_000).notice()
+
+
+def test_a_database_on_another_disk_has_its_own_forecast():
+    (found,) = filling_disks(Server().run(DAY_MS).snapshot(Disk("boot", 2, 50 * GB, 38 * GB)))
+    assert found.text.startswith("The disk of the postgres sink of group copy will be full in 5 days.")
+    assert "stream" not in found.text + found.hint
+
+
+def test_other_files_are_named_once_they_have_grown_for_days():
+    server = Server(sql=False)
+    server.other_bytes_per_day = 6 * GB
+    assert not server.run(2 * DAY_MS).notice()
+    assert "full in 7 days. Until then, other files grow" in server.run(DAY_MS + HOUR_MS).notice()
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_one_alarm_is_raised_while_the_days_count_down_over_idle_weekends(seed):
+    server, problems, changes = Server(200 * GB, seed=seed, events=3).run(7 * DAY_MS), Problems(600_000), []
+    while server.full_ms == math.inf:
+        server.events_per_s = 100 if server.now_ms // DAY_MS % 7 < 5 else 5
+        snapshot = server.run(6 * HOUR_MS).snapshot()
+        alerts = [one.as_alert(server.now_ms) for one in filling_disks(snapshot)]
+        found = problems_in(snapshot, alerts, ())
+        changes += problems.update(found, changes[:1], server.now_ms, _hidden_in(snapshot, alerts))
+        assert changes or not alerts
+    assert [one.state for one in changes] == ["raised"]
+
+
+@pytest.mark.parametrize(
+    "text", ["null", "[]", "7", '[["a",1,2,"x"],0,[],0]', '[["a",1,2,3],0,[[]],0]', "[[[1e999,{}]]]"]
+)
+def test_a_malformed_report_or_history_is_ignored(text):
+    assert usage_in(SinkUsage, json.loads(text)) is None
+    assert SustainedRates.decode(text.encode()).encode() == SustainedRates().encode()
+
+
+def test_a_load_that_has_just_ended_raises_nothing():
+    server = Server(GB, events_per_s=5000, sql=False).run(180_000, 10_000)
+    assert server.notice()
+    server.events_per_s = 0
+    assert not server.run(10_000, 10_000).notice()
+
+
+def test_a_disk_that_has_stopped_growing_because_it_is_full_is_not_cleared_and_is_sent_at_once():
+    server = Server(GB).run(60_000, 10_000)
+    server.events_per_s = 0
+    assert doubtful_disks(server.run(600_000, 10_000).snapshot()) == set()
+    server.other_bytes = GB
+    snapshot = server.snapshot()
+    assert (server.notice(), doubtful_disks(snapshot)) == ("", {"node:1"})
+    snapshot = replace(snapshot, nodes=(replace(snapshot.nodes[0], disk_state=DiskState.FULL),))
+    found = problems_in(snapshot, [one.as_alert(0) for one in full_disks(snapshot)], ())
+    (alarm,) = Problems(600_000).update(found, [], 1, bool)
+    assert "PostgreSQL takes 4." in alarm.text
