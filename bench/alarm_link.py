@@ -18,7 +18,7 @@ from typing import NamedTuple
 from tests.support.certificates import tls_options
 from tests.support.device import Device
 from tests.support.ports import free_port
-from tests.support.processes import TidegatePart, wait_until
+from tests.support.processes import TidegatePart
 from tests.support.relay import Relay
 from tests.support.site_gateway import Gateway
 
@@ -143,5 +143,5 @@ def _alarm_delay_s(port: int, door: int, service: TidegatePart) -> float:
     time.sleep(door / DOORS)  # otherwise each alarm would be due at the same point of the service's tick
     due_s = time.monotonic() + OPEN_S
     _set_door(port, door, b"open")
-    wait_until(lambda: f"doors/{door}" in service.output(), PATIENCE_S, "the door's alarm is raised")
+    service.wait_for_log(f"doors/{door}", PATIENCE_S)
     return time.monotonic() - due_s

@@ -12,7 +12,8 @@ from typing import NamedTuple
 
 from confluent_kafka import Consumer, TopicPartition
 from tests.support.device import Device
-from tests.support.processes import TidegatePart, wait_until
+from tests.support.processes import TidegatePart
+from tests.support.waiting import wait_until
 
 from bench.parts import BenchGateway, bench_gateway, cpu_seconds
 from bench.report import Measurement, ratio

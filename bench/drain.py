@@ -8,7 +8,8 @@ import time
 from contextlib import closing
 from pathlib import Path
 
-from tests.support.processes import Process, wait_until
+from tests.support.processes import Process
+from tests.support.waiting import wait_until
 
 from bench.generator import Load, Outcome, generate_elsewhere
 from bench.parts import BenchGateway, StreamEnd, bench_gateway

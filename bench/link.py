@@ -17,8 +17,9 @@ from pathlib import Path
 
 from tests.support.device import Device
 from tests.support.ports import free_port
-from tests.support.processes import TidegatePart, mosquitto_broker, wait_until
+from tests.support.processes import TidegatePart, mosquitto_broker
 from tests.support.relay import Relay
+from tests.support.waiting import wait_until
 
 from bench.generator import Load, generate_elsewhere
 from bench.parts import EAGER, BenchGateway, StreamEnd, bench_gateway

@@ -16,8 +16,8 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 
 from tests.support.device import Device
-from tests.support.processes import wait_until
 from tests.support.relay import Relay
+from tests.support.waiting import wait_until
 
 from bench.link import SETTLE_S, carried, edge_behind_relay, mosquitto_behind_relay, small_reading
 from bench.parts import EAGER, bench_gateway

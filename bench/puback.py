@@ -18,7 +18,8 @@ from tests.support.certificates import Authority, tls_options
 from tests.support.injection import SYNCS
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
-from tests.support.processes import Process, TidegatePart, accepts_connections, mosquitto_broker, wait_until
+from tests.support.processes import Process, TidegatePart, accepts_connections, mosquitto_broker
+from tests.support.waiting import wait_until
 
 from bench.generator import Load, generate
 from bench.report import Measurement, ratio

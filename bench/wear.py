@@ -16,7 +16,8 @@ from urllib.request import urlopen
 
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
-from tests.support.processes import Process, TidegatePart, accepts_connections, wait_until
+from tests.support.processes import Process, TidegatePart, accepts_connections
+from tests.support.waiting import wait_until
 
 from bench.parts import bench_gateway, cpu_seconds
 from bench.report import Measurement, ratios

@@ -9,7 +9,8 @@ import psutil
 import pytest
 
 from tests.support.forking.client import COMMAND, MODULE
-from tests.support.processes import TidegatePart, wait_until
+from tests.support.processes import TidegatePart
+from tests.support.waiting import wait_until
 
 
 def core(folder):

@@ -17,7 +17,8 @@ from confluent_kafka import Consumer, Message, Producer, TopicPartition
 from tests.support.apache_kafka import ApacheKafka
 from tests.support.certificates import Authority, tls_options
 from tests.support.ports import free_ports
-from tests.support.processes import Process, TidegatePart, wait_until
+from tests.support.processes import Process, TidegatePart
+from tests.support.waiting import wait_until
 
 from bench.apache_kafka import SERVER_OPTIONS, require_java
 from bench.fleet.key_exchange import only_x25519

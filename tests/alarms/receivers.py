@@ -16,7 +16,8 @@ from aiosmtpd.smtp import AuthResult
 from tests.support.certificates import LOOPBACK, Authority
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
-from tests.support.processes import Process, wait_until
+from tests.support.processes import Process
+from tests.support.waiting import wait_until
 from tidegate.alarms import Alarm
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from tests.alarms.receivers import cleared, get, peer_server, raised, webhook
 from tests.support.ports import free_port
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 from tidegate_alarms.cluster import wall_ms
 from tidegate_alarms.delivery.alertmanager import LIMITS
 from tidegate_alarms.delivery.outbox import Batch, Entry, Outbox

@@ -11,8 +11,8 @@ from paho.mqtt import publish
 
 from tests.support.forking.client import COMMAND
 from tests.support.gateway import Gateway
-from tests.support.processes import TidegatePart, wait_until
-from tests.support.waiting import until
+from tests.support.processes import TidegatePart
+from tests.support.waiting import until, wait_until
 from tidegate.alarms import ALARMS_STATE_STREAM, Alarm
 from tidegate_admin.cluster.stream_append import append_records
 from tidegate_admin.settings.reader_settings import ReaderSettings
@@ -121,8 +121,13 @@ async def test_the_journal_has_a_mute_before_the_next_alarm_and_marks_the_open_a
         return journal
 
     async def until_marked(until_ms):
-        while (await read_open(cluster))["1"].muted_until_ms != until_ms:  # noqa: ASYNC110 # it polls the core
-            await asyncio.sleep(0.1)
+        await until(
+            lambda: read_open(cluster),
+            "the mute is marked",
+            300,
+            every_s=0.1,
+            holds=lambda alarms: alarms["1"].muted_until_ms == until_ms,
+        )
 
     cluster = Cluster(ReaderSettings(core=(gateway.address("core"),)))
     probe = Alarm(id="1", state="raised", rule="status", text="", site="a", topic="ovens/1", began_ms=1, raised_ms=2)
@@ -163,7 +168,7 @@ def test_the_commands_know_the_services_sensors_and_zone_also_while_it_is_down(g
     config.write_text('time_zone = "Asia/Tokyo"\n[[alarm]]\nname = "warm"\ntopic = "#"\nabove = -15\n')
     with TidegatePart(["alarms", f"--config={config}", f"--core={gateway.address('core')}"], tmp_path) as service:
         service.wait_ready()
-        wait_until(lambda: "alarm_raised" in service.output(), 60, "an alarm is raised")
+        service.wait_for_log("alarm_raised", 60)
         assert "is not running" not in alarms("mute edge-1 freezers/warm --until 2h --reason cleaning")
         assert "JST. It is muted until" in alarms("list")
         listed = [json.loads(line) for line in alarms("mutes --json").splitlines()]
@@ -172,9 +177,9 @@ def test_the_commands_know_the_services_sensors_and_zone_also_while_it_is_down(g
             ("freezers/warm", "cleaning"),
         ]
         assert "watches it again" in alarms("retire edge-1 freezers/warm")
-        wait_until(lambda: "Closed: warm" in service.output(), 60, "the alarm is closed")
+        service.wait_for_log("Closed: warm", 60)
         publish.single("freezers/warm", "-2", 1, hostname="127.0.0.1", port=gateway.ports["edge"])
-        wait_until(lambda: "last value -2)" in service.output(), 60, "the sensor is watched again")
+        service.wait_for_log("last value -2)", 60)
         assert service.terminate() == 0
     assert "did you mean edge-1?" in alarms("mute egde-1 --until 1h", 4)
     assert "did you mean freezers/cold?" in alarms("retire edge-1 freezer/cold", 4)

@@ -90,9 +90,8 @@ async def test_a_failing_destination_is_reported_and_retried():
     with webhook() as hook:
         hook.status, notifier = 503, notifiers(hook.url, rules="w*")[0]
         sending = asyncio.create_task(notifier.send([raised(), raised("2", rule="other")]))
-        while not notifier.failure:
-            assert not sending.done()
-            await asyncio.sleep(0.02)
+        await until(lambda: notifier.failure or sending.done(), "the notification fails", 300)
+        assert not sending.done()
         hook.status = 200
         await sending
     assert ([one["id"] for one in hook.records()], notifier.failure) == (["1"], "")

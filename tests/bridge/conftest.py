@@ -80,9 +80,14 @@ class Stage:
         client = KafkaClient([core], request_timeout_ms=5_000, chance=Random(1).random)
         batches: list[bytes] = []
         try:
-            async with asyncio.timeout(TIMEOUT_S):  # a topic is listed a moment before its partitions have leaders
-                while None in (leaders := await _leaders(client, topic)):  # noqa: ASYNC110
-                    await asyncio.sleep(0.01)
+            # A topic is listed a moment before its partitions have leaders.
+            leaders = await until(
+                lambda: _leaders(client, topic),
+                "the partitions have leaders",
+                TIMEOUT_S,
+                every_s=0.01,
+                holds=lambda leaders: None not in leaders,
+            )
             if partition >= len(leaders):
                 return []
             offset = Offset(0)

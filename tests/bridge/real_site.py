@@ -75,10 +75,9 @@ class Site:
         assert await self.values() == self.published
 
     async def until_read(self, stream, holds):
-        async with asyncio.timeout(TIMEOUT_S):
-            while not holds(values := await self.values(stream)):  # noqa: ASYNC110  # the core tells nobody
-                await asyncio.sleep(0.05)
-        return values
+        return await until(
+            lambda: self.values(stream), f"{stream} has the records", TIMEOUT_S, every_s=0.05, holds=holds
+        )
 
     async def report(self, holds):
         values = await self.until_read(EDGES_STREAM, lambda values: values and holds(StatusReport.decode(values[-1])))

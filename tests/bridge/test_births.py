@@ -1,7 +1,5 @@
 """A bridge keeps Sparkplug births, and a consumer that never saw them resolves aliases."""
 
-import asyncio
-
 from structlog.testing import capture_logs
 
 from tests.bridge.birth_checks import DATA, birth, check_aliases_resolve, publish
@@ -31,8 +29,7 @@ async def test_events_pass_while_births_cannot_be_written(stage, monkeypatch):
         patch.setattr(KafkaClient, "produce", failing)
         assert (await publish(port, "plant-1", birth("m"), DATA)).error is None
         await until(lambda: any(line["event"] == "births_not_written" for line in logs), "the warning")
-    while not await stage.read(core, BIRTHS_STREAM):  # noqa: ASYNC110 # the core notifies nobody
-        await asyncio.sleep(0.05)
+    await until(lambda: stage.read(core, BIRTHS_STREAM), "a birth is stored", 300, every_s=0.05)
 
 
 async def test_a_site_can_add_only_so_many_births(stage, monkeypatch):

@@ -6,6 +6,7 @@ from random import Random
 
 import pytest
 
+from tests.support.waiting import until
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate.kafka_admin.streams import alter_settings, create_stream, delete_stream
 from tidegate_admin.cluster import streams
@@ -60,9 +61,12 @@ async def test_a_stream_that_other_tools_changed_and_deleted_comes_back_at_anoth
     old_id = (await first.catalog.read())["kilns"].topic_id
     await alter_settings(admin, "kilns", YEAR)
     following = asyncio.create_task(first.catalog.run())
-    async with asyncio.timeout(30):
-        while not YEAR.items() <= (await first.catalog.read())["kilns"].settings.items():  # noqa: ASYNC110
-            await asyncio.sleep(0.02)
+    await until(
+        first.catalog.read,
+        "the catalog has the retention",
+        every_s=0.02,
+        holds=lambda catalog: YEAR.items() <= catalog["kilns"].settings.items(),
+    )
     following.cancel()
     await asyncio.wait([following])
     await delete_stream(admin, "kilns")

@@ -172,8 +172,13 @@ async def test_producers_are_kept_for_as_long_as_a_site_may_come_back_also_after
         await streams.create_stream(admin, name, partitions=1, replicas=None, settings=earlier)
         await stage.bridge(core)
         topic = await streams.find_stream(admin, name)
-        while int((await streams.describe_streams(admin, [topic]))[0].settings["retention.ms"].value) < offline_ms:  # noqa: ASYNC110
-            await asyncio.sleep(0.05)
+        await until(
+            lambda: streams.describe_streams(admin, [topic]),
+            "the retention is raised",
+            300,
+            every_s=0.05,
+            holds=lambda described: int(described[0].settings["retention.ms"].value) >= offline_ms,
+        )
 
 
 def test_a_watch_of_all_edges_reaches_a_limited_number_and_named_ones_besides():

@@ -68,9 +68,12 @@ class Gateway:
         await self.start_core()
 
     async def complete_times(self, count=1):
-        async with asyncio.timeout(20):
-            while len(reports := await self.stage.read(self.core, EDGES_STREAM)) < count:  # noqa: ASYNC110
-                await asyncio.sleep(0.02)
+        reports = await until(
+            lambda: self.stage.read(self.core, EDGES_STREAM),
+            f"{count} reports are stored",
+            every_s=0.02,
+            holds=lambda reports: len(reports) >= count,
+        )
         return [StatusReport.decode(one.value).complete_ms for one in reports]
 
     async def delete(self, stream):

@@ -11,8 +11,8 @@ from tests.cli.commands.tidegate import tidegate
 from tests.support.commits import V0_3_0, parts_of
 from tests.support.device import Device
 from tests.support.gateway import Gateway, Wiring
-from tests.support.processes import wait_until
 from tests.support.relay import Relay
+from tests.support.waiting import wait_until
 from tidegate.event import has_site_key
 from tidegate_bridge.settings import BridgeSettings
 from tidegate_bridge.uplink.record_checks import HEADERS_MAX, check_records

@@ -38,11 +38,21 @@ async def test_a_busy_bridge_writes_some_journeys_of_a_second_and_says_so(stage:
         traces.note(checked(1, number), number, received_ms=1, produced_ms=2, acked_ms=3)
     running = asyncio.create_task(traces.run())
     try:
-        while len(await stage.read(core, BATCHES_STREAM)) < JOURNEYS_MAX:  # noqa: ASYNC110  # the core tells nobody
-            await asyncio.sleep(0.05)
+        await until(
+            lambda: stage.read(core, BATCHES_STREAM),
+            "the traces are stored",
+            300,
+            every_s=0.05,
+            holds=lambda stored: len(stored) >= JOURNEYS_MAX,
+        )
         traces.note(checked(1, 1_000), 1_000, received_ms=1, produced_ms=2, acked_ms=3)
-        while len(batches := await stage.read_batches(core, BATCHES_STREAM)) < 2:  # noqa: ASYNC110  # as above
-            await asyncio.sleep(0.05)
+        batches = await until(
+            lambda: stage.read_batches(core, BATCHES_STREAM),
+            "a second batch is stored",
+            300,
+            every_s=0.05,
+            holds=lambda batches: len(batches) >= 2,
+        )
     finally:
         await stop(running)
         await client.close()

@@ -20,7 +20,7 @@ import psutil
 from tests.containers.images import ROOT, TARGETS, has_current_source
 from tests.support.netns import set_namespace
 from tests.support.peers import require_peer
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 ADDRESS = "10.213.0.1"
 """The address of the engine's host, at which containers and commands reach the published ports."""

@@ -8,16 +8,15 @@ import shutil
 import ssl
 import subprocess
 import tempfile
-import time
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
-import pytest
 import yaml
 
 from tests.support.netns import Network
 from tests.support.peers import require_peer
-from tests.support.processes import Process, wait_until
+from tests.support.processes import Process
+from tests.support.waiting import wait_until
 
 ROOT = Path(__file__).parents[2]
 CHART = ROOT / "deploy/helm/tidegate"
@@ -158,11 +157,19 @@ class Pod:
 
     def wait_for_log(self, text):
         """Return the log of the container admin, once it has this text. An earlier error fails."""
-        deadline_s = time.monotonic() + 2 * DEADLINE_S
-        while text not in (log := self.engine.logs("gateway-admin")):
-            if "error: " in log or time.monotonic() > deadline_s:
-                pytest.fail("\n".join(self.engine.logs(f"gateway-{name}")[-2000:] for name in self.containers))
-            time.sleep(2)
+
+        def logs():
+            return "\n".join(self.engine.logs(f"gateway-{name}")[-2000:] for name in self.containers)
+
+        log = wait_until(
+            lambda: self.engine.logs("gateway-admin"),
+            2 * DEADLINE_S,
+            f"admin logs {text!r}",
+            every_s=2,
+            holds=lambda log: text in log or "error: " in log,
+            show=logs,
+        )
+        assert text in log, logs()
         return log
 
     def wait_until_ready(self):

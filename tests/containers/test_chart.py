@@ -16,7 +16,7 @@ from tests.containers.engine import ADDRESS
 from tests.containers.kubernetes import DEADLINE_S, NAMESPACE, ROOT, ControlPlane, Pod, helm, rendered
 from tests.support.apache_kafka import ApacheKafka
 from tests.support.postgres import Postgres, query, row_count
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(1200)
 

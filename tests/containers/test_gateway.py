@@ -18,7 +18,7 @@ from tests.containers.engine import ADDRESS, DEADLINE_S
 from tests.containers.images import ROOT
 from tests.support.markdown import manual, programs_of
 from tests.support.peers import require_peer
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 from tidegate_admin.recovery.backup.last import LastBackup
 
 pytestmark = pytest.mark.timeout(1800)

@@ -13,7 +13,7 @@ from tests.containers.images import ROOT
 from tests.sinks.dashboard import QUERIES, ask
 from tests.support.peers import require_peer
 from tests.support.postgres import query
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(1200)
 

@@ -11,7 +11,7 @@ from paho.mqtt import publish
 from tests.containers.engine import DEADLINE_S
 from tests.containers.images import ROOT, fetch_wheels
 from tests.support.peers import require_peer
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 SERVICES = yaml.safe_load((ROOT / "compose.yaml").read_text())["services"]
 

@@ -1,7 +1,7 @@
 """The image `postgres`: its first start, its logins, and its starts after a kill and on the wrong data."""
 
 from tests.containers.engine import DEADLINE_S, NAMES
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 SOCKET = "--volume=socket:/var/run/postgresql"
 

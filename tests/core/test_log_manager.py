@@ -9,7 +9,6 @@ import os
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import MutableMapping
 from dataclasses import replace
 from pathlib import Path
@@ -399,10 +398,7 @@ async def test_upkeep_applies_retention_and_compaction(tmp_path: Path) -> None:
             partition.log.roll(0)
             for _ in range(5):
                 await commit(partition, make_batch([(b"k", b"." * 900)]))
-        deadline = time.monotonic() + 20
-        while short.log_start_offset < 50 or len(read_all(table)) > 5:
-            assert time.monotonic() < deadline
-            await asyncio.sleep(0.01)
+        await until(lambda: short.log_start_offset >= 50 and len(read_all(table)) <= 5, "upkeep has run", every_s=0.01)
         assert len(read_all(kept)) == 50
         assert [record.offset for record in read_all(short)] == list(range(short.log_start_offset, 55))
         assert [record.key for record in read_all(table)][:3] == [b"k2", b"k0", b"k1"]

@@ -1,9 +1,9 @@
 """Tests that a node drops the state of the producer ids that bridges have retired, and of no others."""
 
-import asyncio
 from uuid import uuid4
 
 from tests.core.log.support import ALONE, NODE, NOW_MS, commit, lead_alone, make_batch, values
+from tests.support.waiting import until
 from tidegate_core.log.config import LogConfig
 from tidegate_core.partition.data_dir import DataDir
 from tidegate_core.partition.log_manager import LogManager
@@ -26,8 +26,6 @@ async def test_a_tombstone_drops_one_producer_and_the_others_still_have_their_du
         for retired in (2, 3):
             others = [(b"1", b"{}"), (None, None), (b"x", None), (b"9" * 5_000, None)]
             await commit(owners, make_batch([*others, (b"%d" % retired, None)]))
-            async with asyncio.timeout(20):
-                while events.producers.get(retired) is not None:  # noqa: ASYNC110  # upkeep tells nobody
-                    await asyncio.sleep(0.01)
+            await until(lambda retired=retired: events.producers.get(retired) is None, "upkeep forgets the producer")
         assert [number for number, _ in events.producers.items()] == [1]
         assert await commit(events, batches[1]) == offsets[1]

@@ -13,6 +13,7 @@ import pytest
 
 from tests.core.data_directory import made, manager_at
 from tests.core.log.support import append, commit, make_batch, values
+from tests.support.waiting import until
 from tidegate_core.errors import PartitionDamaged
 from tidegate_core.log.config import LogConfig
 from tidegate_core.log.segment import Segment
@@ -144,10 +145,7 @@ async def test_segments_that_go_while_they_are_read_are_no_damage(partition: Par
     """The partition deletes, and is closed, between any two pieces."""
     scrub = Scrub(partition, bytes_per_second=200_000)
     scrubbing = asyncio.create_task(scrub.once())
-    deadline_s = asyncio.get_running_loop().time() + DEADLINE_S
-    while scrub.scrubber.stats.bytes_checked == 0:
-        assert asyncio.get_running_loop().time() < deadline_s
-        await asyncio.sleep(0.001)
+    await until(lambda: scrub.scrubber.stats.bytes_checked, "the scrubber reads", DEADLINE_S, every_s=0.001)
     partition.delete_before(partition.log.segments[3].base_offset)
     partition.remove_deleted()
     await asyncio.sleep(0.01)
@@ -192,10 +190,7 @@ async def test_it_waits_while_the_node_is_busy(partition: Partition, monkeypatch
     monkeypatch.setattr(scrubber_module, "BUSY_PAUSES_MAX", 1_000_000)
     scrub = Scrub(partition)
     scrub.scrubber.start()
-    deadline_s = asyncio.get_running_loop().time() + DEADLINE_S
-    while scrub.scrubber.stats.pauses < 2:
-        assert asyncio.get_running_loop().time() < deadline_s
-        await asyncio.sleep(0.01)
+    await until(lambda: scrub.scrubber.stats.pauses >= 2, "the scrubber pauses twice", DEADLINE_S)
     read = scrub.scrubber.stats.bytes_checked
     assert read == partition.log.segments[0].size_bytes
     await scrub.scrubber.close()

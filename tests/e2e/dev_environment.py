@@ -18,7 +18,7 @@ from typing import Any, Self
 from tests.support.forking.client import COMMAND
 from tests.support.homes import clean_environment
 from tests.support.ports import free_port
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 READY_TIMEOUT_S = 60.0
 """On a machine that is busy with other tests."""

@@ -3,7 +3,6 @@
 import json
 import shutil
 import sqlite3
-import time
 from collections import defaultdict
 from contextlib import closing
 from itertools import count
@@ -12,8 +11,9 @@ from tests.cli.commands.tidegate import in_process
 from tests.support.device import Device
 from tests.support.gateway import Gateway
 from tests.support.ports import free_port
-from tests.support.processes import TidegatePart, wait_until
+from tests.support.processes import TidegatePart
 from tests.support.relay import Relay
+from tests.support.waiting import wait_until
 from tidegate_devtools.local import topology
 from tidegate_wire.uplink.event import EDGES_STREAM, LOSS_STREAM
 from tidegate_wire.uplink.status_report import StatusReport
@@ -21,12 +21,9 @@ from tidegate_wire.uplink.status_report import StatusReport
 PATIENCE_S = 120
 
 
-def eventually(read, expected):
-    """Poll until `read()` returns `expected`."""
-    deadline_s = time.monotonic() + PATIENCE_S
-    while (found := read()) != expected and time.monotonic() < deadline_s:
-        time.sleep(0.2)
-    assert found == expected, f"found {found!r:.1500}\nexpected {expected!r:.1500}"
+def wait_for_value(read, expected):
+    """Wait until `read()`, which asks the server, returns `expected`."""
+    wait_until(read, PATIENCE_S, f"the value is {expected!r:.1500}", every_s=0.2, holds=lambda found: found == expected)
 
 
 class Site:
@@ -86,7 +83,7 @@ class Site:
     def assert_stream_has(self, expected=None, stream="events"):
         """Each device's events arrive once and in order. By default those are all that the edge has acknowledged."""
         expected = self.acknowledged[stream] if expected is None else expected
-        eventually(lambda: _by_device(self.stored(stream)), _by_device(expected))
+        wait_for_value(lambda: _by_device(self.stored(stream)), _by_device(expected))
 
 
 def _by_device(events):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import shlex
 import subprocess
-import time
 import uuid
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -13,7 +12,7 @@ from types import TracebackType
 from typing import Self
 
 from tests.support.peers import require_peer
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 
 class Terminal:
@@ -54,11 +53,7 @@ class Terminal:
 
     def wait_for_match(self, pattern: str, what: str, timeout_s: float = 60.0) -> str:
         """The first screen on which `pattern` is found: the next one may be half drawn."""
-        deadline_s = time.monotonic() + timeout_s
-        while not re.search(pattern, screen := self.screen()):
-            assert time.monotonic() < deadline_s, f"{what}: not within {timeout_s} s:\n{screen}"
-            time.sleep(0.1)  # each look is a process
-        return screen
+        return wait_until(self.screen, timeout_s, what, every_s=0.1, holds=re.compile(pattern).search)
 
     def exit_code(self, timeout_s: float = 60.0) -> int:
         """Wait for the program to end."""

@@ -6,7 +6,7 @@ import pytest
 from paho.mqtt import publish
 
 from tests.support.gateway import Gateway, Wiring
-from tests.support.processes import TidegatePart, wait_until
+from tests.support.processes import TidegatePart
 from tidegate_wire.uplink.event import EDGES_STREAM
 from tidegate_wire.uplink.status_report import WATCHES_STREAM, StatusReport
 
@@ -24,9 +24,9 @@ def test_a_site_is_asked_only_when_an_alarm_is_due(tmp_path, options):
             service.wait_ready(90)
             due_ms = 1000 * time.time() + 6000
             publish.single("doors/1", "open", 1, hostname="127.0.0.1", port=gateway.ports["edge"])
-            wait_until(lambda: "doors/1" in service.output(), 60, "the alarm is raised")
+            service.wait_for_log("doors/1", 60)
             assert gateway.read(WATCHES_STREAM)[0].event_time_ms > due_ms
             answer = StatusReport.decode(gateway.read(EDGES_STREAM)[-1].payload)
             assert (answer.complete_ms > due_ms, answer.watched, answer.devices) == (True, False, ())
             gateway.kill("edge")
-            wait_until(lambda: "offline" in service.output(), 60, "the same reader's reports show the outage")
+            service.wait_for_log("offline", 60)

@@ -22,9 +22,10 @@ from tests.support.clock import CACHED_S, JumpingClock
 from tests.support.commits import V0_4_0
 from tests.support.forking.client import COMMAND
 from tests.support.gateway import Gateway, Wiring
-from tests.support.processes import TidegatePart, wait_until
+from tests.support.processes import TidegatePart
 from tests.support.relay import Relay
 from tests.support.tmpfs import small_disk
+from tests.support.waiting import wait_until
 from tidegate.alarms import ALARMS_STREAM
 from tidegate.reading.group_offsets import GroupOffsets
 from tidegate_admin.units import utc
@@ -133,7 +134,7 @@ def test_two_instances_give_the_ledgers_alarms_through_kill_9_a_freeze_rebalance
     mended_ms = 1000 * time.time()
     link.mend()
     second.send_signal(signal.SIGSTOP)
-    wait_until(lambda: "alarm_raised" in third.output(), 90, "the standby takes over")
+    third.wait_for_log("alarm_raised", 90)
     second.send_signal(signal.SIGCONT)
     rig.wait_for(id=notice["id"], state="cleared")
     assert third.terminate() == 0

@@ -8,8 +8,8 @@ import pytest
 from paho.mqtt import publish
 
 from tests.support.gateway import Gateway
-from tests.support.processes import wait_until
 from tests.support.server import PATIENCE_S, Machine
+from tests.support.waiting import wait_until
 from tidegate import Login
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate_admin.cluster.access import ALARMS_WRITES

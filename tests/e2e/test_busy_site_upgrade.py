@@ -14,7 +14,7 @@ import pytest
 from tests.support.commits import V0_1_0, every_release, parts_of
 from tests.support.device import Device
 from tests.support.gateway import Gateway
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 from tidegate_runtime.files import allow_open_files
 from tidegate_wire.mqtt.packets import (
     Pingreq,

@@ -19,8 +19,8 @@ from paho.mqtt import publish
 from tests.e2e.servers import added, joined
 from tests.support.clock import JumpingClock
 from tests.support.commits import V0_2_0, V0_3_0
-from tests.support.processes import wait_until
 from tests.support.server import PATIENCE_S, Machine
+from tests.support.waiting import wait_until
 from tidegate import Consumer, Login
 from tidegate_admin.trust.ca.authority import make_authority
 from tidegate_admin.trust.server.rotation import Rotation

@@ -16,7 +16,8 @@ from tests.support.examples import EXAMPLES, example
 from tests.support.markdown import manual, programs_of
 from tests.support.netns import Network
 from tests.support.peers import require_peer
-from tests.support.processes import Process, wait_until
+from tests.support.processes import Process
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("psql")]
 

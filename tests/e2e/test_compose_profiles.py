@@ -14,7 +14,8 @@ from paho.mqtt import publish
 from tests.support.apache_kafka import DOWNLOAD_TIMEOUT_S, POM, RECOVERY_TIMEOUT_S, java_command, kafka_jars
 from tests.support.netns import Network
 from tests.support.peers import require_peer
-from tests.support.processes import Process, TidegatePart, wait_until
+from tests.support.processes import Process, TidegatePart
+from tests.support.waiting import wait_until
 from tidegate_devtools.local.apache_kafka import safe_settings
 from tidegate_devtools.local.processes import TIDEGATE
 

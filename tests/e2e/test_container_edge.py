@@ -11,8 +11,8 @@ import pytest
 from paho.mqtt import MQTTException, publish
 
 from tests.support.markdown import manual, programs_of
-from tests.support.processes import wait_until
 from tests.support.server import PATIENCE_S, Machine
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 

@@ -16,8 +16,8 @@ from paho.mqtt import publish
 from tests.support.commits import V0_3_0
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
-from tests.support.processes import wait_until
 from tests.support.server import PATIENCE_S, Machine
+from tests.support.waiting import wait_until
 from tidegate_admin.trust.ca.folder import CaFolder
 from tidegate_runtime.enrolment.renewal import asking
 from tidegate_runtime.enrolment.signing import Signer, new_key, pem, read_key, read_pem

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.demo import Demo
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 from tidegate_devtools.demo.counts import GroupCounts, Proof
 from tidegate_devtools.local.relay import Relay
 from tidegate_runtime.address import Address

@@ -8,8 +8,8 @@ import pytest
 from tests.cli.commands.tidegate import tidegate
 from tests.support.device import Device
 from tests.support.gateway import Gateway, Wiring
-from tests.support.processes import wait_until
 from tests.support.relay import Relay
+from tests.support.waiting import wait_until
 from tidegate import Gateway as Commander
 from tidegate_edge.configuration.desired import ATTEMPTS_MAX, FILE_NAME
 from tidegate_wire.mqtt.packets import Publish, Suback, Subscribe, Subscription
@@ -55,7 +55,7 @@ def send(gateway, document, meanwhile=lambda: None, topic="settings"):
 
 
 def logged(gateway, event, times):
-    wait_until(lambda: gateway.part("edge").output().count(f'"{event}"') >= times, TIMEOUT_S, f"{event} {times} times")
+    gateway.part("edge").wait_for_log(f'"{event}"', TIMEOUT_S, times)
 
 
 def publish(gateway, *topics):

@@ -10,8 +10,8 @@ import pytest
 from tests.cli.commands.tidegate import in_process
 from tests.e2e.cards import DATA, boot, card, is_online, new_token, operate, run_edge
 from tests.support.certificates import tls_options
-from tests.support.processes import wait_until
 from tests.support.site_gateway import PATIENCE_S, Gateway
+from tests.support.waiting import wait_until
 from tidegate.kafka_admin import KafkaAdmin, RequestRefused
 from tidegate_admin.cluster.stream_catalog import read_newest
 from tidegate_admin.fleet.desired.store import DesiredStore

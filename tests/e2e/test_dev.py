@@ -17,7 +17,8 @@ from tests.admin.observe.looking import see, watching
 from tests.cli.commands.tidegate import tidegate
 from tests.e2e.dev_environment import Dev
 from tests.support.peers import require_peer
-from tests.support.processes import Process, wait_until
+from tests.support.processes import Process
+from tests.support.waiting import wait_until
 from tidegate_devtools.dev import control, faults, remote
 from tidegate_devtools.dev.data_dir import EdgeLog
 from tidegate_sim.plant import equipment_at

@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.dev_environment import Dev
-from tests.support.processes import accepts_connections, wait_until
+from tests.support.processes import accepts_connections
+from tests.support.waiting import wait_until
 from tidegate_devtools.dev.data_dir import DataDir, EdgeLog
 from tidegate_devtools.dev.options import USUAL, is_free
 from tidegate_devtools.dev.state import DevState

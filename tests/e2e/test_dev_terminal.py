@@ -10,7 +10,7 @@ import pytest
 
 from tests.e2e.dev_environment import Dev
 from tests.e2e.terminal import Terminal
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("tmux")]
 

@@ -15,7 +15,7 @@ from tests.support.examples import EXAMPLES, example
 from tests.support.markdown import manual, programs_of, section_of
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
-from tests.support.processes import Process, wait_until
+from tests.support.processes import Process
 from tests.support.server import Machine
 from tidegate_edge.settings import EdgeSettings
 
@@ -51,7 +51,7 @@ def test_the_page_on_commands_works_as_printed(gateway, tmp_path):
         assert [run(sys.executable, *with_python.split()[1:])] == programs_of(PAGE, "text")
         run("sh", "-ec", with_kcat)
         assert "order-17 - plant-7 valve-3 flush" in server.must("command", "list").stdout
-        wait_until(lambda: "flush\n" in device.output(), TIMEOUT_S, "the plain record arrives")
+        device.wait_for_log("flush\n", TIMEOUT_S)
         assert device.output() == '{"open": true}\n{"open":false}\nreport\nflush\n'
     _, program, host, _ = valve.split()
     with Process([sys.executable, str(server.home / program), host, port], tmp_path / "valve-4.log"):

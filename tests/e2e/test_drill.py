@@ -12,9 +12,9 @@ import pytest
 from paho.mqtt import publish
 
 from tests.support.postgres import Postgres, row_count
-from tests.support.processes import wait_until
 from tests.support.server import PATIENCE_S, Machine, file_stamps
 from tests.support.tmpfs import small_disk
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres"), pytest.mark.timeout(900)]
 

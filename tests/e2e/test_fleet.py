@@ -25,6 +25,7 @@ from tests.support.machines import is_quoted, steps_of
 from tests.support.markdown import manual, programs_of
 from tests.support.peers import require_peer
 from tests.support.tmpfs import small_disk
+from tests.support.waiting import wait_until
 from tidegate_admin.trust.ca.authority import certify, issue, read_authority
 from tidegate_runtime.enrolment.signing import hosts_of, read_pem
 from tidegate_runtime.files import replace_file
@@ -134,11 +135,9 @@ class Operator:
             self.pump = Pump(self.fleet, self._password)
 
     def look(self, command, is_so, machine=""):
-        deadline_s = time.monotonic() + PATIENCE_S
-        while not is_so(printed := self.fleet.type(command, machine)[1]):
-            assert time.monotonic() < deadline_s, f"{machine}$ {command}\n{printed[-4000:]}"
-            time.sleep(0.3)
-        return printed
+        return wait_until(
+            lambda: self.fleet.type(command, machine)[1], PATIENCE_S, f"{machine}$ {command}", every_s=0.3, holds=is_so
+        )
 
     def publish(self):
         lines = (f"mosquitto_pub -h {MACHINES[site]} -i {site} -q 1 -t count -m {self.rounds}" for site in STAYING)
@@ -176,8 +175,10 @@ class Operator:
 
     def scrape(self, holds=bool, sites=()):
         """Nodes and bridges, with what they know of `sites`, once it `holds`."""
-        deadline_s = time.monotonic() + PATIENCE_S
-        while True:
+        values = {}
+
+        def read():
+            nonlocal values
             values = {}
             for instance, machine in SCRAPED.items():
                 code, text = self.fleet.type(f"curl -s 127.0.0.1:{METRICS_PORTS[instance[:-2]]}/metrics", machine)
@@ -186,10 +187,11 @@ class Operator:
                 for (name, has), value in values_in("" if code else text).items():
                     if dict(has).get("edge") in (None, *sites) and not name.endswith(OF_THE_HOST):
                         values[name, has | labels] = value
-            if holds(scene := Scene(values, time.time())):
-                return scene
-            assert time.monotonic() < deadline_s, {name: scene(name[9:]) for name, _ in values}
-            time.sleep(0.5)
+            return Scene(values, time.time())
+
+        return wait_until(
+            read, PATIENCE_S, "the metrics are as expected", every_s=0.5, holds=holds, show=lambda: values
+        )
 
     def alerts(self, *scenes):
         return [f"Tidegate{name}" for name in Camera(self.fleet.directory).alerts(*scenes)]

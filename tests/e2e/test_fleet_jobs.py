@@ -21,8 +21,8 @@ from tests.support.machines import is_quoted, steps_of
 from tests.support.markdown import blocks_of, manual
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
-from tests.support.processes import wait_until
 from tests.support.site_gateway import PATIENCE_S, Gateway
+from tests.support.waiting import wait_until
 from tidegate_admin.trust.contexts.store import Context, ContextFile
 from tidegate_admin.trust.enrolment import enrol
 from tidegate_bridge.commands.outcome_shares import ALLOWANCE_BYTES

@@ -12,6 +12,7 @@ from tests.support.device import Device
 from tests.support.ports import free_ports
 from tests.support.processes import TidegatePart
 from tests.support.relay import Relay
+from tests.support.waiting import until
 from tidegate import Consumer
 from tidegate.watermarks import report_requests
 from tidegate_devtools.local import topology
@@ -51,12 +52,6 @@ class Instance:
                     self.closed |= windows.pop(key)
 
 
-async def until(condition):
-    async with asyncio.timeout(120):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.05)
-
-
 async def test_two_instances_close_every_window_whole_through_an_outage_and_a_rebalance(tmp_path, monkeypatch):
     monkeypatch.setattr(report_requests, "FRESH_S", 1)
     monkeypatch.setattr(report_requests, "RETRY_S", Backoff(first=1, longest=1))
@@ -92,21 +87,24 @@ async def test_two_instances_close_every_window_whole_through_an_outage_and_a_re
         async with asyncio.TaskGroup() as tasks:
             runs = [tasks.create_task(one.run()) for one in both]
             await asyncio.to_thread(publish)
-            await until(lambda: all(len(one.consumer.next_offsets) == 4 and one.complete_s.get("lima") for one in both))
+            await until(
+                lambda: all(len(one.consumer.next_offsets) == 4 and one.complete_s.get("lima") for one in both),
+                timeout_s=120,
+            )
 
             link.cut()
             cut_s, end_s = time.time(), await asyncio.to_thread(publish)
-            await until(lambda: min(complete_s("oslo", *both)) >= end_s)
+            await until(lambda: min(complete_s("oslo", *both)) >= end_s, timeout_s=120)
             assert max(complete_s("lima", *both)) <= cut_s
             link.mend()
-            await until(lambda: min(complete_s("lima", *both)) >= end_s)
+            await until(lambda: min(complete_s("lima", *both)) >= end_s, timeout_s=120)
 
             second.consumer.stop()
             await runs[1]
             end_s = await asyncio.to_thread(publish)
-            await until(lambda: len(first.consumer.next_offsets) == 8)
+            await until(lambda: len(first.consumer.next_offsets) == 8, timeout_s=120)
             end_s = max(end_s, time.time())
-            await until(lambda: all(first.complete_s.get(site, 0) >= end_s for site in sites))
+            await until(lambda: all(first.complete_s.get(site, 0) >= end_s for site in sites), timeout_s=120)
             first.consumer.stop()
 
         async with Consumer(*STREAMS, core=core, until_end=True) as consumer:

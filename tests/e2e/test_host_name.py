@@ -5,8 +5,8 @@ from paho.mqtt import publish
 
 from tests.e2e.servers import lose
 from tests.support.commits import V0_4_0
-from tests.support.processes import wait_until
 from tests.support.server import PATIENCE_S, Machine
+from tests.support.waiting import wait_until
 from tidegate_admin.trust.ca.authority import read_certificates
 from tidegate_runtime.enrolment.signing import Statement
 

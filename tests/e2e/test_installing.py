@@ -8,7 +8,8 @@ import pytest
 
 from tests.support.markdown import programs_of
 from tests.support.ports import free_port
-from tests.support.processes import Process, wait_until
+from tests.support.processes import Process
+from tests.support.waiting import wait_until
 from tidegate_devtools.local import topology
 
 ROOT = Path(__file__).parents[2]

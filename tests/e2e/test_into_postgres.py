@@ -11,7 +11,8 @@ import pytest
 from tests.support.cluster import Cluster
 from tests.support.ports import free_ports
 from tests.support.postgres import Postgres, query, row_count
-from tests.support.processes import Process, TidegatePart, wait_until
+from tests.support.processes import Process, TidegatePart
+from tests.support.waiting import wait_until
 from tidegate_devtools.local import topology
 from tidegate_sim.ledger import read_ledger
 

@@ -14,7 +14,7 @@ from paho.mqtt import publish
 from tests.support.markdown import manual, programs_of
 from tests.support.peers import require_peer
 from tests.support.ports import free_ports
-from tests.support.processes import Process, wait_until
+from tests.support.processes import Process
 from tests.support.server import PATIENCE_S, Machine
 
 pytestmark = [pytest.mark.long, pytest.mark.peer("haproxy"), pytest.mark.timeout(900)]
@@ -52,7 +52,7 @@ def welcomed(machine):
 def add_bridge(first, second, directory, advertise):
     command = [sys.executable, "-m", "tidegate", "server", "add", "bridge", "--host=127.0.0.1", f"--host={BALANCER}"]
     with Process([*command, "--wait"], directory / "signer.log", env=os.environ | first.env) as signer:
-        wait_until(lambda: "server join ey" in signer.output(), PATIENCE_S, "the token is printed")
+        signer.wait_for_log("server join ey", PATIENCE_S)
         token = "ey" + signer.output().partition("server join ey")[2].split()[0]
         listeners = {"listen": "uplink", "join_listen": "join", "metrics_listen": "metrics"}
         options = (f"--set={name}=127.0.0.1:{second.ports[port]}" for name, port in listeners.items())
@@ -73,13 +73,10 @@ def test_sites_join_deliver_and_fail_over_through_haproxy(tmp_path):
         command = [require_peer("haproxy"), "-db", "-f", str(config)]
         haproxy = stack.enter_context(Process(command, tmp_path / "haproxy.log"))
 
-        def wait_for(news, times=1):
-            wait_until(lambda: haproxy.output().count(news) >= times, PATIENCE_S, news)
-
-        wait_for("uplink/bridge-2 is DOWN")
+        haproxy.wait_for_log("uplink/bridge-2 is DOWN", PATIENCE_S)
         add_bridge(first, second, tmp_path, f"127.0.0.1:{silent[1]}")
-        wait_for("uplink/bridge-2 is UP")
-        wait_for("join/bridge-2 is UP")
+        haproxy.wait_for_log("uplink/bridge-2 is UP", PATIENCE_S)
+        haproxy.wait_for_log("join/bridge-2 is UP", PATIENCE_S)
         for name, site in zip("ab", sites, strict=True):
             site.must(*site.edge_join(first.token(name)))
         sent = []
@@ -104,12 +101,14 @@ def test_sites_join_deliver_and_fail_over_through_haproxy(tmp_path):
         systemctl(first, "stop", "bridge")
         deliver()
         assert welcomed(second) == {"a", "b"}
-        wait_for("uplink/bridge-1 is DOWN")
+        haproxy.wait_for_log("uplink/bridge-1 is DOWN", PATIENCE_S)
         systemctl(first, "start", "bridge")
-        wait_for("uplink/bridge-1 is UP", downs := haproxy.output().count("uplink/bridge-1 is DOWN"))
+        haproxy.wait_for_log(
+            "uplink/bridge-1 is UP", PATIENCE_S, downs := haproxy.output().count("uplink/bridge-1 is DOWN")
+        )
         second.kill()
         deliver()
         assert welcomed(first) == {"a", "b"}
 
         systemctl(first, "stop", "core")
-        wait_for("uplink/bridge-1 is DOWN", downs + 1)
+        haproxy.wait_for_log("uplink/bridge-1 is DOWN", PATIENCE_S, downs + 1)

@@ -16,7 +16,8 @@ from tests.e2e.chromium import CHROMIUM_OPTIONS
 from tests.e2e.dev_environment import Dev
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
-from tests.support.processes import Process, wait_until
+from tests.support.processes import Process
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("chromium")]
 
@@ -53,10 +54,7 @@ class Screen:
             self._page.wait_for_timeout(50)  # lets the browser's messages in
             return re.search(pattern, self.text()) is not None
 
-        try:
-            wait_until(was_sent, timeout_s, what)
-        except AssertionError as error:
-            raise AssertionError(f"{error}:\n{self.text()[-4000:]}") from None
+        wait_until(was_sent, timeout_s, what, show=lambda: self.text()[-4000:])
         self._received.clear()
 
     def text(self) -> str:
@@ -88,7 +86,7 @@ def test_a_browser_sees_numbers_move_and_walks_the_screens(tmp_path: Path) -> No
         address = f"127.0.0.1:{free_port()}"
         command = [sys.executable, "-m", "tidegate", "tui", "--core", dev.status()["kafka"], "--web", address]
         with Process(command, tmp_path / "web.log", env=dev.environment) as server:
-            wait_until(lambda: address in server.output(), 60, "the monitor is served")
+            server.wait_for_log(address, 60)
             with _browser(f"http://{address}/") as (page, screen):
                 screen.wait_for("connected", "the monitor is connected")
                 screen.wait_for(r"[3-5]\d/s", "events are seen to flow")

@@ -15,7 +15,8 @@ import pytest
 from tests.support.certificates import Authority, tls_options
 from tests.support.forking.client import COMMAND
 from tests.support.peers import require_peer
-from tests.support.processes import TidegatePart, mosquitto_broker, wait_until
+from tests.support.processes import TidegatePart, mosquitto_broker
+from tests.support.waiting import wait_until
 from tidegate_admin.trust.ca.authority import issue
 from tidegate_broker.password_file import PasswordHash
 from tidegate_runtime.tls.identity import TlsIdentity
@@ -54,10 +55,6 @@ class Site:
         secure = [] if identity is None else ["--tls-listen", "127.0.0.1:0"]
         says = "listen" if identity is None else "tls_listen"
         return self.start(name, "edge", "--id", name, "--uplink", uplink, *where, *secure, identity=identity, says=says)
-
-    def wait_for_log(self, name: str, words: str) -> None:
-        part = self.parts[name]
-        wait_until(lambda: words in part.output(), TIMEOUT_S, f"{name} says {words!r}")
 
     def events(self) -> list[str]:
         """What the core has, as kcat reads it."""
@@ -110,7 +107,7 @@ def test_events_come_from_devices_to_the_core_and_nobody_else_s(site: Site, tmp_
         (as_mosquitto_takes_it(late), "its certificate is not accepted: certificate has expired"),
     ):
         assert mosquitto_pub(edge, "nothing", *options).returncode != 0
-        site.wait_for_log("oslo-3", reason)
+        site.parts["oslo-3"].wait_for_log(reason, TIMEOUT_S)
 
     ledger = ["--ledger", str(tmp_path / "ledger.jsonl")]
     certificate = tls_options(site.authority.identity("fleet"))
@@ -129,21 +126,23 @@ def test_an_edge_speaks_for_itself_alone(site: Site) -> None:
     bridge = site.start_bridge("--listen", "127.0.0.1:0")
     other = site.authority.identity("bergen-1")
     site.start_edge("oslo-3", f"mqtts://{bridge}", other)
-    site.wait_for_log("oslo-3", "Not authorized")
-    site.wait_for_log("bridge", "bergen-1, as its certificate names it, may not connect with this client id")
+    site.parts["oslo-3"].wait_for_log("Not authorized", TIMEOUT_S)
+    site.parts["bridge"].wait_for_log(
+        "bergen-1, as its certificate names it, may not connect with this client id", TIMEOUT_S
+    )
 
     certificate = as_mosquitto_takes_it(other)
     for client in ("tidegate-edge-bergen-1", "anybody"):
         spoken = mosquitto_pub(bridge, "{}", *certificate, "-i", client, "-t", "tidegate/v1/oslo-3/hello", "-V", "5")
         assert "Not authorized" in spoken.stderr
-    site.wait_for_log("bridge", "this client may not publish to 'tidegate/v1/oslo-3/hello'")
+    site.parts["bridge"].wait_for_log("this client may not publish to 'tidegate/v1/oslo-3/hello'", TIMEOUT_S)
 
 
 def test_a_certificate_that_is_renewed_is_used_at_once(site: Site) -> None:
     bridge = site.start_bridge("--listen", "127.0.0.1:0")
     edge = site.start_edge("oslo-3", f"mqtts://{bridge}", site.authority.identity("oslo-3", age_days=31))
-    site.wait_for_log("oslo-3", "it says that our certificate has expired")
-    site.wait_for_log("bridge", "certificate has expired")
+    site.parts["oslo-3"].wait_for_log("it says that our certificate has expired", TIMEOUT_S)
+    site.parts["bridge"].wait_for_log("certificate has expired", TIMEOUT_S)
     device = as_mosquitto_takes_it(site.authority.identity("boiler"))
     assert mosquitto_pub(edge, "nothing", *device).returncode != 0
     issue(site.authority.directory, "oslo-3", days=30, renew=True)
@@ -159,12 +158,12 @@ def test_an_uplink_that_does_not_fit_says_so_and_events_wait(site: Site, scheme:
         bridge = site.start_bridge("--listen", "127.0.0.1:0")
         edge = site.start_edge("oslo-3", f"mqtt://{bridge}", None)
         assert mosquitto_pub(edge, "waits").returncode == 0
-        site.wait_for_log("bridge", "it does not speak TLS")
+        site.parts["bridge"].wait_for_log("it does not speak TLS", TIMEOUT_S)
     else:
         bridge = site.start("bridge", "bridge", "--core", site.core, "--listen", "127.0.0.1:0")
         edge = site.start_edge("oslo-3", f"mqtts://{bridge}", identity)
         assert mosquitto_pub(edge, "waits", *as_mosquitto_takes_it(identity)).returncode == 0
-    site.wait_for_log("oslo-3", words)
+    site.parts["oslo-3"].wait_for_log(words, TIMEOUT_S)
 
 
 def test_through_a_broker_that_wants_certificates_and_passwords(site: Site, tmp_path: Path) -> None:

@@ -17,10 +17,10 @@ from paho.mqtt import publish
 from tests.cli.commands.tidegate import in_process
 from tests.e2e.cards import DATA, SETTINGS, boot, card, is_online, new_token, operate, run_edge
 from tests.support.peers import require_peer
-from tests.support.processes import wait_until
 from tests.support.server import Machine
-from tests.support.site_gateway import ACCEPTED, CONNECT, PATIENCE_S, Gateway, heard, wait_for
+from tests.support.site_gateway import ACCEPTED, CONNECT, PATIENCE_S, Gateway, heard
 from tests.support.tmpfs import small_disk
+from tests.support.waiting import wait_until
 from tidegate_admin.fleet.sites.bridge_client import BridgeClient
 from tidegate_admin.trust.ca.inventory import Inventory
 from tidegate_edge.configuration.accounts import StoredAccounts
@@ -344,7 +344,7 @@ def test_a_fresh_card_gets_everything_back_and_the_old_one_stays_out(gateway, tm
     operate(gateway, "device", "add", "mill/pump", with_core=True)
     (fleet := tmp_path / "fleet.toml").write_text("[sites.mill.devices.pump]\nspeed = 3\n")
     operate(gateway, "config", "apply", str(fleet), "--site", "mill", "--no-wait", with_core=True)
-    wait_for(edge, "settings.applied")
+    edge.wait_for_log("settings.applied", PATIENCE_S)
     edge.kill()
     assert "site replace mill" in boot(new)
 
@@ -357,8 +357,8 @@ def test_a_fresh_card_gets_everything_back_and_the_old_one_stays_out(gateway, tm
     data = new / "var/lib/tidegate/edge"
     assert StoredAccounts.read(data).access.requires_login, "before the edge has ever run"
     edge = run_edge(gateway, new)
-    wait_for(edge, "settings.applied")
-    wait_for(edge, "accounts.applied")
+    edge.wait_for_log("settings.applied", PATIENCE_S)
+    edge.wait_for_log("accounts.applied", PATIENCE_S)
     edge.kill()
     assert StoredAccounts.read(data).accounts == Inventory(gateway.pki).accounts("mill")
     assert Stored.read(data / "wanted-settings.json").kept.devices == {"pump": {"speed": 3}}

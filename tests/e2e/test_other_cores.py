@@ -19,7 +19,8 @@ from tests.support.certificates import Authority, tls_options
 from tests.support.kafka_requests import create_topic, produce
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
-from tests.support.processes import TidegatePart, wait_until
+from tests.support.processes import TidegatePart
+from tests.support.waiting import wait_until
 from tidegate import Consumer, Login
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate.kafka_admin.access import set_password

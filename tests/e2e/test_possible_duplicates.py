@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 
-from tests.e2e.server_with_sites import Server, eventually
+from tests.e2e.server_with_sites import Server, wait_for_value
 from tests.support.gateway import Gateway
 from tests.support.waiting import until
 from tidegate_edge.event_log.recovery.backup import back_up, restore
@@ -38,7 +38,7 @@ def reported_after_start(site):
     site.relay.mend()
     site.launch()
     site.deliver(1)
-    eventually(lambda: (one := site.report()).started_ms not in (before, None) and not one.backlog_events, True)
+    wait_for_value(lambda: (one := site.report()).started_ms not in (before, None) and not one.backlog_events, True)
     return site.report().possible_duplicates
 
 

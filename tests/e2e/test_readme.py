@@ -11,17 +11,13 @@ from tests.support.examples import EXAMPLES
 from tests.support.markdown import manual, programs_of
 from tests.support.netns import Network
 from tests.support.peers import require_peer
-from tests.support.processes import Process, wait_until
+from tests.support.processes import Process
+from tests.support.waiting import wait_until
 from tidegate_admin.trust.contexts.running_dev import default_data_dir
 from tidegate_devtools.dev.data_dir import DataDir, EdgeLog
 
 ROOT = Path(__file__).parents[2]
 TEXT = (ROOT / "README.md").read_text(encoding="utf-8")
-
-
-def wait_printed(process, expected):
-    wait_until(lambda: not process.running() or expected in process.output(), 60, f"{expected} is printed")
-    assert expected in process.output()
 
 
 def test_the_tutorial_plots_readings_that_were_taken_during_an_outage(tmp_path):
@@ -42,7 +38,7 @@ def test_the_tutorial_plots_readings_that_were_taken_during_an_outage(tmp_path):
         network.inside(),
         Process(shlex.split(start), tmp_path / "dev.log", environment) as dev,
     ):
-        wait_printed(dev, "mosquitto_pub")
+        dev.wait_for_log("mosquitto_pub", 60)
         first = run(steps[0])
         # A consumer can read an event before its ack reaches the edge, which would count it in the outage's backlog.
         wait_until(lambda: edge_log.read().committed == 3, 60, "the edge has the acks of the first readings")

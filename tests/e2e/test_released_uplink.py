@@ -7,8 +7,8 @@ import pytest
 from tests.support.commits import V0_1_0, every_release, parts_of
 from tests.support.device import Device
 from tests.support.gateway import Gateway, Wiring
-from tests.support.processes import wait_until
 from tests.support.relay import Relay
+from tests.support.waiting import wait_until
 from tidegate_wire.uplink.event import EDGES_STREAM
 
 

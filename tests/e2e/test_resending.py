@@ -8,13 +8,13 @@ from functools import partial
 import pytest
 
 from tests.cli.commands.tidegate import tidegate
-from tests.e2e.server_with_sites import PATIENCE_S, Server, eventually
+from tests.e2e.server_with_sites import PATIENCE_S, Server, wait_for_value
 from tests.support.apache_kafka import ApacheKafka
 from tests.support.cluster import Cluster
 from tests.support.commits import V0_3_0, parts_of
 from tests.support.gateway import Wiring
 from tests.support.postgres import Postgres, query
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -67,14 +67,14 @@ def test_a_snapshot_is_rolled_back_under_a_running_bridge_and_connected_edges(se
     busy.assert_stream_has()
     idle.assert_stream_has()
     hub.assert_stream_has(stream="meters")
-    eventually(busy.resends, {"events": (20, 0, 0, 0)})
-    eventually(idle.resends, {"events": (20, 0, 0, 0)})
-    eventually(hub.resends, {"meters": (12 * 20, 0, 0, 0)})
+    wait_for_value(busy.resends, {"events": (20, 0, 0, 0)})
+    wait_for_value(idle.resends, {"events": (20, 0, 0, 0)})
+    wait_for_value(hub.resends, {"meters": (12 * 20, 0, 0, 0)})
     deliver(1)
     for site, stream in ((busy, "events"), (idle, "events"), (hub, "meters")):
         site.assert_stream_has(stream=stream)
         assert site.losses() == []
-    eventually(lambda: summary(server), (14 * 20, 0, True))
+    wait_for_value(lambda: summary(server), (14 * 20, 0, True))
     assert problems(server) == {}
 
 
@@ -96,7 +96,7 @@ def test_one_backup_is_restored_twice_and_the_second_time_during_the_resend(serv
     site.deliver(10)
     site.assert_stream_has()
     assert site.losses() == []
-    eventually(site.resends, {"events": (500, 0, 0, 0)})
+    wait_for_value(site.resends, {"events": (500, 0, 0, 0)})
 
 
 @pytest.mark.peer("postgres")
@@ -115,9 +115,9 @@ def test_what_an_edge_has_not_kept_is_a_gap_in_status_and_in_sql(server):
 
         keeping.assert_stream_has()
         forgetful.assert_stream_has(forgetful.acknowledged["events"][:10] + forgetful.acknowledged["events"][40:])
-        eventually(forgetful.resends, {"events": (0, 0, 0, 30)})
-        eventually(lambda: [(one["cause"], one["count"]) for one in forgetful.losses()], [("rolled_back", 30)])
-        eventually(lambda: summary(server), (30, 30, False))
+        wait_for_value(forgetful.resends, {"events": (0, 0, 0, 30)})
+        wait_for_value(lambda: [(one["cause"], one["count"]) for one in forgetful.losses()], [("rolled_back", 30)])
+        wait_for_value(lambda: summary(server), (30, 30, False))
         assert "30 events of site plant-2 in stream events, sequences 11 to 40" in str(problems(server))
 
         options = ("--core", server.address("core"), "--dsn", dsn := postgres.dsn(), "--until-end")
@@ -140,9 +140,9 @@ def test_a_deleted_stream_comes_back_only_at_the_operators_command(server):
     server.must("stream", "create", "events", "--if-not-exists")  # the bridge may be first
     site.deliver(5)
     deleted, live = site.acknowledged["events"][:40], site.acknowledged["events"][40:]
-    eventually(site.resends, {"events": (0, 0, 40, 0)})
+    wait_for_value(site.resends, {"events": (0, 0, 40, 0)})
     site.assert_stream_has(live)
-    eventually(lambda: [(one["cause"], one["count"], one["kept"]) for one in site.losses()], [("deleted", 40, 40)])
+    wait_for_value(lambda: [(one["cause"], one["count"], one["kept"]) for one in site.losses()], [("deleted", 40, 40)])
     assert "`tidegate site resend plant`" in problems(server)["withheld"]["hint"]
 
     server.must("stream", "alter", "events", "--set=cleanup.policy=compact", "--yes")
@@ -151,8 +151,8 @@ def test_a_deleted_stream_comes_back_only_at_the_operators_command(server):
     assert site.resends() == {"events": (0, 0, 40, 0)}
     server.must("site", "resend", "plant", "--replace-newer")
     site.assert_stream_has(live + deleted)
-    eventually(lambda: [one.get("recovered") for one in site.losses()], [None, 40])
-    eventually(lambda: summary(server), (40, 0, True))
+    wait_for_value(lambda: [one.get("recovered") for one in site.losses()], [None, 40])
+    wait_for_value(lambda: summary(server), (40, 0, True))
     assert problems(server) == {}
     server.must("site", "resend", "plant")
     site.deliver(1)
@@ -176,7 +176,7 @@ def test_a_metered_link_resends_little_by_itself_and_much_only_at_a_command(serv
     little.assert_stream_has()
     events = much.acknowledged["events"]
     much.assert_stream_has(events[:10] + events[510:])
-    eventually(much.resends, {"events": (0, 0, 500, 0)})
+    wait_for_value(much.resends, {"events": (0, 0, 500, 0)})
     assert much.relay.bytes_up - sent_bytes < 100_000
     much.edge.kill()  # the events stay withheld, and kept
     much.launch()
@@ -184,7 +184,7 @@ def test_a_metered_link_resends_little_by_itself_and_much_only_at_a_command(serv
     much.assert_stream_has(events[:10] + events[510:])
     server.must("site", "resend", "plant-2")
     much.assert_stream_has(events[:10] + events[510:] + events[10:510])
-    eventually(lambda: summary(server), (520, 0, True))
+    wait_for_value(lambda: summary(server), (520, 0, True))
 
 
 def assert_nothing_is_resent(site):
@@ -195,7 +195,7 @@ def assert_nothing_is_resent(site):
     wait_until(lambda: site.relay.connections > connections, PATIENCE_S, "the edge has reconnected")
     site.deliver(1)
     assert site.stored() == site.acknowledged["events"][-1:]
-    eventually(lambda: (site.report().has_receipts, site.report().checks), (True, {}))
+    wait_for_value(lambda: (site.report().has_receipts, site.report().checks), (True, {}))
     assert (site.resends(), site.losses()) == ({}, [])
 
 
@@ -204,7 +204,7 @@ def test_retention_and_a_planned_move_cause_no_resend(server, tmp_path):
     site = server.site("plant")
     site.deliver(30)
     server.must("stream", "alter", "events", "--retention", "1s", "--yes")
-    eventually(site.stored, [])
+    wait_for_value(site.stored, [])
     server.must("stream", "alter", "events", "--retention", "7d", "--yes")
     server.kill("core")
     server.start("core")
@@ -238,7 +238,7 @@ def test_an_alarm_overtakes_a_resend_that_keeps_to_the_rate_cap(server, tmp_path
     site.publish(1, "alarms")
     site.assert_stream_has(stream="alarms")
     assert len(site.stored()) < 1_001
-    eventually(lambda: any(waiting for _, waiting, _, _ in site.resends().values()), True)
+    wait_for_value(lambda: any(waiting for _, waiting, _, _ in site.resends().values()), True)
     site.assert_stream_has()
     assert site.relay.bytes_up - sent_bytes < 1.1 * cap_bytes_per_s * (time.monotonic() - since_s)
 
@@ -258,7 +258,7 @@ def test_an_edge_of_0_3_0_keeps_delivering_beside_one_that_resends(server):
         site.deliver(5)
     new.assert_stream_has()
     old.assert_stream_has(old.acknowledged["events"][:10] + old.acknowledged["events"][30:])
-    eventually(lambda: (old.report().has_receipts, new.report().has_receipts), (False, True))
+    wait_for_value(lambda: (old.report().has_receipts, new.report().has_receipts), (False, True))
 
     assert old.edge.terminate() == 0
     old.launch()  # it is upgraded, and from now on it keeps what it delivers
@@ -293,8 +293,8 @@ def test_apache_kafka_is_rolled_back_under_a_running_bridge(tmp_path):
         kafka.start()
 
         for site, stream in ((busy, "events"), (idle, "events"), (hub, "meters")):  # Kafka does not keep their order
-            eventually(lambda: sorted(site.stored(stream)), sorted(site.acknowledged[stream]))  # noqa: B023
-        eventually(idle.resends, {"events": (20, 0, 0, 0)})
+            wait_for_value(lambda: sorted(site.stored(stream)), sorted(site.acknowledged[stream]))  # noqa: B023
+        wait_for_value(idle.resends, {"events": (20, 0, 0, 0)})
         deliver(1)
         for site, stream in ((busy, "events"), (idle, "events"), (hub, "meters")):
             assert (sorted(site.stored(stream)), site.losses()) == (sorted(site.acknowledged[stream]), [])

@@ -10,8 +10,8 @@ import pytest
 from paho.mqtt import MQTTException, publish
 
 from tests.e2e.servers import Gateway, joined, lose
-from tests.support.processes import wait_until
 from tests.support.server import PATIENCE_S
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(900)]
 

@@ -14,7 +14,7 @@ from tests.support.cluster import Cluster
 from tests.support.commits import V0_1_0, every_release, parts_of
 from tests.support.device import Device
 from tests.support.gateway import Gateway, Wiring
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 from tidegate import Consumer
 from tidegate_cli.commands import make_app
 

@@ -17,8 +17,8 @@ from tests.support.markdown import manual
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
 from tests.support.postgres import Postgres
-from tests.support.processes import wait_until
 from tests.support.server import PATIENCE_S, Machine
+from tests.support.waiting import wait_until
 from tidegate import BlockingConsumer, Consumer, Login
 from tidegate.errors import RefusedError
 from tidegate_admin.install import systemd

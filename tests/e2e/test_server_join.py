@@ -11,8 +11,9 @@ from paho.mqtt import publish
 
 from tests.e2e.servers import Gateway, added, free_settings, joined
 from tests.support import site_gateway
-from tests.support.processes import TidegatePart, wait_until
+from tests.support.processes import TidegatePart
 from tests.support.server import PATIENCE_S, Machine
+from tests.support.waiting import wait_until
 from tidegate_admin.fleet.sites.registry import SiteRegistry
 from tidegate_admin.install.server import join
 from tidegate_admin.install.server.invitation import invite

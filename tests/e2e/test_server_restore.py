@@ -11,8 +11,8 @@ from paho.mqtt import publish
 from tests.e2e.servers import Gateway, joined, lose
 from tests.support.markdown import manual
 from tests.support.postgres import Postgres
-from tests.support.processes import wait_until
 from tests.support.server import PATIENCE_S
+from tests.support.waiting import wait_until
 from tidegate_admin.fleet.sites.registry import SiteRegistry
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]

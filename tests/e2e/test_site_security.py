@@ -10,8 +10,8 @@ import pytest
 
 from tests.cli.commands.tidegate import tidegate
 from tests.support.certificates import Authority
-from tests.support.processes import wait_until
-from tests.support.site_gateway import ACCEPTED, API_VERSIONS, CONNECT, PATIENCE_S, Gateway, heard, local, wait_for
+from tests.support.site_gateway import ACCEPTED, API_VERSIONS, CONNECT, PATIENCE_S, Gateway, heard, local
+from tests.support.waiting import wait_until
 from tidegate_admin.fleet.sites.registry import SiteRegistry
 from tidegate_admin.observe.doctor.findings import CheckResult
 from tidegate_admin.observe.doctor.site_list import check_against_folder, check_at_bridge
@@ -100,7 +100,7 @@ def test_every_listener_against_every_kind_of_certificate(gateway, tmp_path):
 
     assert {name: {at for at, yes in served(name, one).items() if yes} for name, one in clients.items()} == OPENS
 
-    wait_for(gateway.parts["home"], "uplink.producer_taken")
+    gateway.parts["home"].wait_for_log("uplink.producer_taken", PATIENCE_S)
     without_role = gateway.authority.identity("home")
     gateway.parts["home"].kill()
     wait_until(lambda: opens_uplink(gateway.uplink, without_role, "home"), PATIENCE_S, "a known edge needs no role")
@@ -124,7 +124,7 @@ def test_a_revocation_survives_a_restore_and_a_bridge_that_is_down(gateway, tmp_
     gateway.registry.open(join=gateway.join, uplink=f"mqtts://{gateway.uplink}")
     gateway.parts["bridge-1"].kill()
     gateway.site("revoke", "stolen")
-    wait_for(gateway.start("stolen"), "its certificate is revoked")
+    gateway.start("stolen").wait_for_log("its certificate is revoked", PATIENCE_S)
     for name in ("stolen", "bridge-2", "core-1"):
         gateway.parts[name].kill()
     with pytest.raises(UnreachableError, match="kept-out is not locked out yet"):
@@ -133,7 +133,7 @@ def test_a_revocation_survives_a_restore_and_a_bridge_that_is_down(gateway, tmp_
     restored = tidegate("cluster", "restore", backup, "--replace", "--data-dir", data, timeout_s=PATIENCE_S)
     assert "tidegate site sync" in restored.stdout + restored.stderr
     restart("core-1", "bridge-2")
-    wait_for(gateway.parts["bridge-2"], "site_list_out_of_date")
+    gateway.parts["bridge-2"].wait_for_log("site_list_out_of_date", PATIENCE_S)
     assert not admits("stolen")
     assert not admits("kept")
     listed = tidegate("site", "list", cwd=gateway.directory, timeout_s=PATIENCE_S)
@@ -152,7 +152,7 @@ def test_a_revocation_survives_a_restore_and_a_bridge_that_is_down(gateway, tmp_
     restart("core-1", "bridge-2")
     wait_until(lambda: heard(gateway.uplink, gateway.admin, CONNECT) == ACCEPTED, PATIENCE_S, "it has read the list")
     assert not admits("stolen")
-    wait_for(gateway.parts["bridge-2"], "does not list the join of stolen")
+    gateway.parts["bridge-2"].wait_for_log("does not list the join of stolen", PATIENCE_S)
     gateway.site("sync")
     assert (admits("stolen"), admits("kept")) == (False, True)
     assert [finding.verdict for finding in check_against_folder(gateway.pki)] == [CheckResult.OK]

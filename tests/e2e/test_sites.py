@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, pkcs7
 from tests.cli.commands.tidegate import tidegate
 from tests.support.certificates import Authority, tls_options
 from tests.support.peers import require_peer
-from tests.support.processes import TidegatePart, mosquitto_broker, wait_until
+from tests.support.processes import TidegatePart, mosquitto_broker
 from tests.support.site_gateway import (
     ACCEPTED,
     API_VERSIONS,
@@ -33,8 +33,8 @@ from tests.support.site_gateway import (
     connect,
     heard,
     local,
-    wait_for,
 )
+from tests.support.waiting import wait_until
 from tidegate import Consumer
 from tidegate_admin.fleet.sites.registry import SiteRegistry
 from tidegate_admin.trust.enrolment import enrol
@@ -134,7 +134,7 @@ def test_a_certificate_that_has_ended_is_renewed_for_a_year(gateway, tmp_path):
     assert b"more than a year ago" in heard(gateway.join, identity, b'{"ask": "check"}\n')
     ended(100)
     edge = gateway.start("winter")
-    wait_for(edge, "uplink.producer_taken")
+    edge.wait_for_log("uplink.producer_taken", PATIENCE_S)
     assert identity.validity().ends > now + timedelta(days=360)
     assert edge.terminate() == 0
 
@@ -312,7 +312,7 @@ def test_a_removed_site_leaves_nothing_at_a_broker_and_does_not_come_back_throug
             gateway.registry.revoke("far", remove=True, force=True)
             wait_until(lambda: retained() == b"none\n", PATIENCE_S, "it is cleared")
             with gateway.start("far") as edge:
-                wait_for(bridge, "it was removed")
+                bridge.wait_for_log("it was removed", PATIENCE_S)
                 assert "uplink.producer_taken" not in edge.output()
             wait_until(lambda: retained() == b"none\n", PATIENCE_S, "and cleared again")
 

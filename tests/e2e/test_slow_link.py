@@ -5,7 +5,7 @@ import asyncio
 from tests.cli.commands.tidegate import tidegate
 from tests.support.gateway import Gateway, Wiring
 from tests.support.markdown import manual, programs_of
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 from tidegate import Table
 from tidegate_wire.uplink.event import EDGES_STREAM
 

@@ -12,7 +12,7 @@ from tests.sinks.rig import page
 from tests.support.forking.running import search_path
 from tests.support.gateway import Gateway
 from tests.support.markdown import programs_of
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 from tidegate_admin.trust.contexts.store import Context, ContextFile
 
 
@@ -28,7 +28,7 @@ def test_metrics_have_names_before_and_after_the_births_are_deleted(tmp_path, mo
     with Gateway(tmp_path) as gateway:
         gateway.start("core", "bridge", "edge")
         # The recipe runs on `tidegate dev`, which has the stream from its start. Here the handshake creates it.
-        wait_until(lambda: "uplink.producer_taken" in gateway.part("edge").output(), 60, "the stream exists")
+        gateway.part("edge").wait_for_log("uplink.producer_taken", 60)
         core = gateway.address("core")
         addresses = {"127.0.0.1:11883": gateway.address("edge"), "127.0.0.1:19092": core}
         text = page("data/recipes", addresses, "Read Sparkplug B")

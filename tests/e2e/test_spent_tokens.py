@@ -7,8 +7,8 @@ import pytest
 
 from tests.e2e.cards import boot, card, new_token, operate
 from tests.observability.scrape import scrape
-from tests.support.processes import wait_until
 from tests.support.site_gateway import PATIENCE_S, Gateway
+from tests.support.waiting import wait_until
 from tidegate_bridge.status.spent_tokens import KEPT_S, SpentTokens
 from tidegate_wire.uplink.bridge_report import UNREPORTED_SITES_MAX
 

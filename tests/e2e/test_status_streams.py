@@ -10,7 +10,7 @@ import pytest
 from confluent_kafka import Consumer, TopicPartition
 
 from tests.support.gateway import Gateway, Wiring
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 from tidegate_wire.uplink.event import BATCHES_STREAM, BRIDGES_STREAM, EDGES_STREAM
 
 DEVICES = 3

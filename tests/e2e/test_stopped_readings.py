@@ -3,7 +3,7 @@
 import pytest
 
 from tests.e2e.server_with_sites import Server
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(300)]
 

@@ -5,8 +5,8 @@ import pytest
 from tests.support.commits import V0_2_0_PREVIEW, parts_of
 from tests.support.device import Device
 from tests.support.gateway import Gateway, Wiring
-from tests.support.processes import wait_until
 from tests.support.relay import Relay
+from tests.support.waiting import wait_until
 from tidegate_wire.mqtt.packets import Puback, Publish, Suback, Subscribe, Subscription
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]

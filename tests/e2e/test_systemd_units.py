@@ -18,7 +18,8 @@ import pytest
 from tests.support.machines import INSTALLED, UNITS, unit_setting
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
-from tests.support.processes import TidegatePart, wait_until
+from tests.support.processes import TidegatePart
+from tests.support.waiting import wait_until
 from tidegate_core.settings import CoreSettings
 from tidegate_runtime.signals import REPORT_S, STOP_DEADLINE_S
 

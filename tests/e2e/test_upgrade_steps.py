@@ -4,7 +4,6 @@ tests/machines/test_from_release.py does the same with the Debian packages.
 """
 
 import json
-import time
 from importlib.metadata import version
 
 import pytest
@@ -13,19 +12,22 @@ from paho.mqtt.publish import multiple
 from tests.alarms.receivers import webhook
 from tests.support.commits import V0_3_0, V0_4_0, V0_5_0, every_release
 from tests.support.postgres import Postgres, query, row_count
-from tests.support.processes import wait_until
 from tests.support.server import PATIENCE_S, Machine
+from tests.support.waiting import wait_until
 from tidegate_admin.install.installation import shipped
 
 VALUES = "SELECT field, value FROM readings_fields WHERE topic = 'tags' ORDER BY value"
 RULE = '[[alarm]]\nname = "hot oven"\ntopic = "tags"\nfield = "values.oven"\nabove = 4\n'
 
 
-def eventually(machine, *words, printing=""):
-    deadline_s = time.monotonic() + PATIENCE_S
-    while (done := machine.run(*words)).returncode or printing not in done.stdout:
-        assert time.monotonic() < deadline_s, done.stdout + done.stderr
-        time.sleep(1)
+def wait_for_success(machine, *words, printing):
+    wait_until(
+        lambda: machine.run(*words),
+        PATIENCE_S,
+        f"{words} prints {printing!r}",
+        every_s=1,
+        holds=lambda done: done.returncode == 0 and printing in done.stdout,
+    )
 
 
 @pytest.mark.long
@@ -81,9 +83,9 @@ def test_the_manuals_steps_leave_nothing_that_needs_attention(tmp_path, release)
         ).read_text()
         assert "tidegate.alarms*" in server.must("acl", "list", "other-bridge").stdout
         assert "warning" not in server.must("reader", "list").stderr
-        eventually(server, "version", "--all", printing=f"all run {version('tidegate')}")
-        eventually(server, "site", "desired", printing="version 1")
-        eventually(server, "status", "--check", printing="Nothing needs attention")
+        wait_for_success(server, "version", "--all", printing=f"all run {version('tidegate')}")
+        wait_for_success(server, "site", "desired", printing="version 1")
+        wait_for_success(server, "status", "--check", printing="Nothing needs attention")
         for machine, *component in ((server,), (server, "bridge"), (server, "sink-postgres"), (plant, "edge")):
             findings = json.loads(machine.must("doctor", *component, "--json").stdout)["findings"]
             problems = [one for one in findings if one["verdict"] not in ("ok", "skipped")]

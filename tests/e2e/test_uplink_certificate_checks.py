@@ -12,8 +12,9 @@ import pytest
 
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
-from tests.support.processes import mosquitto_broker, wait_until
-from tests.support.site_gateway import ACCEPTED, CONNECT, PATIENCE_S, Gateway, heard, local, wait_for
+from tests.support.processes import mosquitto_broker
+from tests.support.site_gateway import ACCEPTED, CONNECT, PATIENCE_S, Gateway, heard, local
+from tests.support.waiting import wait_until
 from tidegate_runtime.enrolment.signing import Signer, pem, read_key
 from tidegate_runtime.tls.identity import read_certificate
 from tidegate_wire.uplink.certificate_check import CheckAnswer
@@ -80,7 +81,7 @@ def test_a_certificate_that_is_due_is_renewed_once_and_revocations_still_arrive(
     identity.certificate.write_bytes(pem(due))
     gateway.words["east"] += ["--tls-listen", local()]
     with gateway.start("east") as edge:
-        wait_for(edge, "certificate_renewed")
+        edge.wait_for_log("certificate_renewed", PATIENCE_S)
         gateway.registry.revoke("east/boiler", remove=False, force=True)
         wait_until(lambda: "east/boiler" in revoked(tmp_path), PATIENCE_S, "the edge is notified")
         assert edge.output().count("certificate_renewed") == 1
@@ -90,7 +91,7 @@ def test_a_bridge_on_another_host_than_the_join_port_gets_no_checks(gateway, tmp
     gateway.enrolled("west", tmp_path)
     gateway.registry.revoke("west/boiler", remove=False, force=True)
     with start_edge(gateway, "west", join_port, host="localhost") as edge:
-        wait_for(edge, "uplink.producer_taken")
+        edge.wait_for_log("uplink.producer_taken", PATIENCE_S)
         assert was_asked(join_port, within_s=20)
     assert not revoked(tmp_path)
 
@@ -105,6 +106,6 @@ def test_a_broker_gets_no_checks_even_with_a_bridges_certificate(gateway, tmp_pa
         message = ["-q", "1", "-r", "-t", "tidegate/v1/far/welcome", "-m", forged]
         subprocess.run([require_peer("mosquitto_pub"), "-h", "127.0.0.1", "-p", str(plain_port), *message], check=True)
         with start_edge(gateway, "far", join_port, "--uplink", f"mqtts://127.0.0.1:{port}") as edge:
-            wait_for(edge, "uplink.connected")
+            edge.wait_for_log("uplink.connected", PATIENCE_S)
             assert was_asked(join_port, within_s=20)
     assert not revoked(tmp_path / "far")

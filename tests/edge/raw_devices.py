@@ -7,9 +7,10 @@ import ssl
 import struct
 import subprocess
 import sys
-import time
 from contextlib import contextmanager
 from pathlib import Path
+
+from tests.support.waiting import wait_until
 
 TIDEGATE = [sys.executable, "-m", "tidegate"]
 
@@ -51,13 +52,6 @@ def publish(link: socket.socket, messages, first_byte: int = 0x32) -> None:
         receive(link, 4 * len(some))
 
 
-def wait_for(condition, what: str) -> None:
-    deadline_s = time.monotonic() + 600
-    while not condition():
-        assert time.monotonic() < deadline_s, what
-        time.sleep(0.1)
-
-
 @contextmanager
 def running(directory: Path, component: str, *options: str):
     (ready := directory / f"{component}.ready").unlink(missing_ok=True)
@@ -67,7 +61,9 @@ def running(directory: Path, component: str, *options: str):
         subprocess.Popen(command, cwd=directory, stderr=log) as process,
     ):
         try:
-            wait_for(lambda: ready.exists() or process.poll() is not None, f"the {component} is ready")
+            wait_until(
+                lambda: ready.exists() or process.poll() is not None, 600, f"the {component} is ready", every_s=0.1
+            )
             assert process.poll() is None, Path(log.name).read_text()[-2000:]
             yield process
         finally:

@@ -2,7 +2,6 @@
 
 # ruff: noqa: F811 # a test's argument has the name of an imported fixture
 
-import asyncio
 import shutil
 import sqlite3
 from contextlib import closing
@@ -14,6 +13,7 @@ from tests.edge.clocks import (
 )
 from tests.edge.support import open_log
 from tests.support.seeds import seeded
+from tests.support.waiting import until
 from tidegate_edge.event_log import writer
 
 
@@ -58,8 +58,7 @@ async def test_a_power_cut_keeps_the_age_of_an_idle_backlog(tmp_path, machine, m
     async with open_log(tmp_path / "running") as log:
         await machine.receive(log)
         machine.wait(3 * DAY_MS)
-        while log.stats.clock_saved_ms < 3 * DAY_MS:  # noqa: ASYNC110 # the timer has no event
-            await asyncio.sleep(0.01)
+        await until(lambda: log.stats.clock_saved_ms >= 3 * DAY_MS, "the clock is saved", 300)
         shutil.copytree(tmp_path / "running", tmp_path / "cut", ignore=shutil.ignore_patterns("*-reserve", "*-shm"))
     machine.reboot(wall_ms=0)
     async with open_log(tmp_path / "cut") as log:

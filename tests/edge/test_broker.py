@@ -8,9 +8,9 @@ from paho.mqtt.client import MQTTv31
 
 from tests.support.certificates import Authority
 from tests.support.device import Device
-from tests.support.processes import wait_until
 from tests.support.site import DEADLINE_S, Site
 from tests.support.tmpfs import small_disk
+from tests.support.waiting import wait_until
 from tidegate_broker import EndpointStats
 from tidegate_broker.password_file import PasswordHash
 from tidegate_edge.devices.sys_topics import SysTopics
@@ -42,7 +42,7 @@ def test_below_the_disks_minimum_the_site_goes_on_and_no_event_is_acknowledged(t
         lamp = site.client("lamp", clean_session=False).listen("#")
         event = site.client("meter").publish("meter", "7", qos=1)
         assert lamp.hear() == ("meter", "7")
-        wait_until(lambda: "disk_full" in site.edge.output(), DEADLINE_S, "the edge says so")
+        site.edge.wait_for_log("disk_full", DEADLINE_S)
         site.client("switch").say("lamp/set", "on", qos=2, retain=True)
         assert lamp.hear() == ("lamp/set", "on")
         assert not event.is_published()

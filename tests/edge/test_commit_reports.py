@@ -12,7 +12,7 @@ from structlog.testing import capture_logs
 from tests.edge.courier import drained
 from tests.support.device import Device
 from tests.support.ports import free_port
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 from tidegate_edge.agent import Agent
 from tidegate_edge.devices.table import DeviceTable
 from tidegate_edge.event_log import Change

@@ -10,6 +10,7 @@ import pytest
 
 from tests.edge.logs import cut
 from tests.edge.support import event, open_log, query, small_disk, stored
+from tests.support.waiting import until
 from tidegate_edge.errors import (
     BatchSetConflict,
     EventLogClosed,
@@ -216,10 +217,7 @@ async def test_disk_space_is_given_back_after_a_drain(tmp_path: Path) -> None:
         assert full > 20_000_000
         (batch,) = await cut(log, 1, 40_000)
         await log.change(SettleBatchSet(cut=batch.cut))
-        deadline = asyncio.get_running_loop().time() + 20
-        while path.stat().st_size > 6_000_000:
-            assert asyncio.get_running_loop().time() < deadline, path.stat().st_size
-            await asyncio.sleep(0.02)
+        await until(lambda: path.stat().st_size, "the file shrinks", every_s=0.02, holds=lambda size: size <= 6_000_000)
         assert log.stats.used_bytes < 200_000
 
 

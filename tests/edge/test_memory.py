@@ -13,9 +13,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.edge.raw_devices import TIDEGATE, connect, packet, publish, receive, running, text, wait_for
+from tests.edge.raw_devices import TIDEGATE, connect, packet, publish, receive, running, text
 from tests.support.markdown import manual
 from tests.support.ports import free_port
+from tests.support.waiting import wait_until
 from tidegate_admin.observe.doctor.checks import make_plan
 from tidegate_broker.password_file import PasswordHash
 from tidegate_edge.configuration.accounts import StoredAccounts
@@ -140,7 +141,7 @@ class Site:
         core = f"127.0.0.1:{free_port()}"
         stack.enter_context(running(self.directory, "core", f"--listen={core}", "--data-dir=core"))
         stack.enter_context(running(self.directory, "bridge", f"--listen=127.0.0.1:{self.uplink}", f"--core={core}"))
-        wait_for(lambda: self.logged("producer_taken"), "the uplink is available")
+        wait_until(lambda: self.logged("producer_taken"), 600, "the uplink is available", every_s=0.1)
         list(pool.map(camera, links[200:212]))
         time.sleep(10)  # the edge sends batches meanwhile
         self.measure("draining the backlog")

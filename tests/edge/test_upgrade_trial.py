@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.device import Device
 from tests.support.gateway import Gateway, Wiring
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 from tidegate_edge.upgrade.installer import Request
 from tidegate_edge.upgrade.remote import FILE_NAME
 

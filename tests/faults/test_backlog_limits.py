@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from tests.support.gateway import DEFAULT_STREAM, Gateway, Wiring
-from tests.support.processes import wait_until
 from tests.support.relay import Relay
 from tests.support.seeds import seeded
+from tests.support.waiting import wait_until
 
 EVENTS_MAX = 2_000
 OBSERVED_S = 1.5
@@ -37,7 +37,7 @@ def test_a_full_backlog_that_refuses_acknowledges_nothing_until_the_uplink_made_
         relay.cut()
         fleet = gateway.start_fleet(devices=10, rate_hz=100.0, seconds=5)
         edge = gateway.part("edge")
-        wait_until(lambda: "backlog_full" in edge.output(), 20, "the edge says that its backlog is full")
+        edge.wait_for_log("backlog_full", 20)
         stored = gateway.backlog()
         wait_until(lambda: gateway.published() > gateway.acknowledged() >= stored, 20, "the ledger has caught up")
         time.sleep(OBSERVED_S)

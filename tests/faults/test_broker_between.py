@@ -12,8 +12,9 @@ import pytest
 from tests.support.gateway import DEFAULT_STREAM, Gateway, PartName, Wiring
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
-from tests.support.processes import mosquitto_broker, wait_until
+from tests.support.processes import mosquitto_broker
 from tests.support.seeds import seeded
+from tests.support.waiting import wait_until
 from tidegate_devtools.local.amqtt_broker import amqtt_broker
 
 BRIDGES: tuple[PartName, ...] = ("bridge", "bridge-2")

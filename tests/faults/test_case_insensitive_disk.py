@@ -14,7 +14,7 @@ from tests.cli.commands.tidegate import tidegate
 from tests.sinks.rig import create_stream, event, running_core
 from tests.support.commits import V0_3_0, parts_of
 from tests.support.peers import require_peer
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 from tidegate_core.cluster import backup
 from tidegate_sinks.parquet.stores import Folder
 from tidegate_sinks.parquet.target import PartitionFiles

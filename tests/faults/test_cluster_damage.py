@@ -10,7 +10,7 @@ from confluent_kafka import Producer, TopicPartition
 from tests.admin.observe.looking import see, watching
 from tests.faults.damage import flip
 from tests.support.cluster import Cluster
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 from tidegate import Consumer
 
 

@@ -15,10 +15,10 @@ from confluent_kafka import Producer
 
 from tests.support.cluster import Cluster
 from tests.support.injection import failing_syncs, slow_syncs
-from tests.support.processes import wait_until
 from tests.support.seeds import seeded
 from tests.support.tmpfs import SmallDisk, small_disk
 from tests.support.trial import HEALED_S, PARTITIONS, TOPIC, Trial, round_timeout_s, rounds, trial
+from tests.support.waiting import wait_until
 
 DISK_BYTES = 48 * 1024 * 1024
 FREE_BYTES_MIN = 8 * 1024 * 1024
@@ -140,13 +140,13 @@ def led_by_all_of(under: Trial, nodes: Sequence[int]) -> bool:
 
 def wait_still(under: Trial) -> None:
     """Return when events are not acknowledged any more."""
-    deadline_s = time.monotonic() + 30
-    while True:
+
+    def is_still():
         acknowledged = under.load.history.acknowledged
         time.sleep(OBSERVED_S)
-        if under.load.history.acknowledged == acknowledged:
-            return
-        assert time.monotonic() < deadline_s, "events are acknowledged although the disks are full"
+        return under.load.history.acknowledged == acknowledged
+
+    wait_until(is_still, 30, "no event is acknowledged while the disks are full")
 
 
 @pytest.mark.peer("strace")

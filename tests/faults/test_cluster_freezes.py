@@ -13,9 +13,9 @@ from confluent_kafka import Producer
 from tests.support.cluster import Cluster
 from tests.support.gateway import Gateway, Wiring
 from tests.support.injection import SYNCS, injected
-from tests.support.processes import wait_until
 from tests.support.seeds import seeded
 from tests.support.trial import HEALED_S, PARTITIONS, TOPIC, round_timeout_s, rounds, trial
+from tests.support.waiting import wait_until
 
 FREEZES = 2
 FROZEN_S = 4.0

@@ -10,9 +10,10 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster import Cluster
-from tests.support.processes import Process, wait_until
+from tests.support.processes import Process
 from tests.support.seeds import seeded
 from tests.support.trial import PARTITIONS, TOPIC, round_timeout_s, rounds, trial
+from tests.support.waiting import wait_until
 from tidegate_devtools.local.topology import TIDEGATE
 
 STOPS = 3

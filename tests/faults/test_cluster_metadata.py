@@ -9,10 +9,10 @@ import pytest
 
 from tests.support.cluster import Cluster
 from tests.support.netns import Network
-from tests.support.processes import wait_until
 from tests.support.seeds import seeded
 from tests.support.topics_history import TopicsLoad
 from tests.support.trial import round_timeout_s, rounds
+from tests.support.waiting import wait_until
 
 FAULTS = 2
 CHANGES_AFTER = 20

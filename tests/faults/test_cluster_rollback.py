@@ -11,7 +11,7 @@ from confluent_kafka import Producer
 
 from tests.support.cluster import SERVES_TIMEOUT_S, Cluster
 from tests.support.load import QUICK, encode, read_log
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 from tidegate_wire.records import BatchHeader, iter_batches
 
 TOPIC = "events"

@@ -13,8 +13,8 @@ import pytest
 from confluent_kafka import Producer
 
 from tests.support.cluster import Cluster
-from tests.support.processes import wait_until
 from tests.support.seeds import seeded
+from tests.support.waiting import wait_until
 
 STREAM, GROUP, EVENTS = "events", "demo", 400
 ROUNDS = 3

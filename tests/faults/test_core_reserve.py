@@ -17,8 +17,8 @@ from tests.support.cluster import Cluster
 from tests.support.commits import V0_4_0
 from tests.support.gateway import Gateway, Wiring
 from tests.support.kafka_requests import produce
-from tests.support.processes import wait_until
 from tests.support.tmpfs import SmallDisk, small_disk
+from tests.support.waiting import wait_until
 from tidegate_core.log.reserve import Pool, Reserve, take_spare, using_reserve
 from tidegate_wire.kafka.messages import ErrorCode
 

@@ -14,8 +14,8 @@ from paho.mqtt.enums import CallbackAPIVersion
 
 from tests.support.device import Device
 from tests.support.gateway import DEFAULT_STREAM, Gateway
-from tests.support.processes import wait_until
 from tests.support.seeds import seeded
+from tests.support.waiting import wait_until
 from tidegate_wire.mqtt.packets import ProtocolVersion, Puback, Pubcomp, Pubrec, Pubrel
 
 

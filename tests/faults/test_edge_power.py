@@ -18,9 +18,8 @@ from tests.faults.power_cuts import (
 )
 from tests.support.device import Device
 from tests.support.gateway import DEFAULT_STREAM
-from tests.support.processes import wait_until
 from tests.support.seeds import seeded
-from tests.support.waiting import until
+from tests.support.waiting import until, wait_until
 from tidegate_wire.mqtt.packets import Puback, Publish
 from tidegate_wire.uplink.commands import COMMANDS_STREAM
 

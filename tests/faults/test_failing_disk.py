@@ -9,8 +9,8 @@ import pytest
 from tests.support.device import Device
 from tests.support.gateway import DEFAULT_STREAM, Gateway
 from tests.support.injection import failing_syncs, injected
-from tests.support.processes import wait_until
 from tests.support.seeds import seeded
+from tests.support.waiting import wait_until
 from tidegate_wire.mqtt.packets import Puback, Publish, Suback, Subscribe, Subscription
 
 
@@ -27,7 +27,7 @@ def test_an_edge_whose_sync_fails_says_so_and_goes_on_by_itself_when_the_disk_wo
         edge = gateway.part("edge")
         with failing_syncs(edge.pid, tmp_path / "strace.log", first=chance.randrange(1, 60)):
             wait_until(lambda: "EIO" in (tmp_path / "strace.log").read_text(), 90, "a sync fails")  # on a busy disk
-            wait_until(lambda: "event_log.disk_failed" in edge.output(), 20, "the edge notices")
+            edge.wait_for_log("event_log.disk_failed", 20)
             gateway.assert_holds(20)
         assert "the event log in" in edge.output()
         assert "Traceback" not in edge.output()
@@ -51,12 +51,12 @@ def test_an_event_whose_sync_failed_is_not_acknowledged_and_what_was_acknowledge
         edge = gateway.part("edge")
         with failing_syncs(edge.pid, tmp_path / "strace.log"):
             device.publish(b"unsafe", packet_id=101)
-            wait_until(lambda: "event_log.disk_failed" in edge.output(), 20, "the edge notices")
+            edge.wait_for_log("event_log.disk_failed", 20)
             with pytest.raises(TimeoutError):
                 device.receive(Puback, 0.5)
         with pytest.raises(ConnectionError):
             device.receive(Puback)
-        wait_until(lambda: edge.output().count("edge.ready") == 2, 20, "the edge opens its log again")
+        edge.wait_for_log("edge.ready", 20, times=2)
         gateway.start("core", "bridge")
         device.connect()
         device.publish(b"unsafe", packet_id=101, dup=True)  # whether or not it is on the disk after all
@@ -75,7 +75,7 @@ def test_a_used_up_quota_is_waited_out_like_a_full_disk(tmp_path: Path) -> None:
         edge = gateway.part("edge")
         with injected(edge.pid, tmp_path / "strace.log", ["pwrite64", "fallocate"], "error=EDQUOT"):
             device.publish(b"meanwhile", packet_id=101)
-            wait_until(lambda: "disk_full" in edge.output(), 30, "the edge says that it has no room")
+            edge.wait_for_log("disk_full", 30)
         assert device.receive(Puback).packet_id == 101
         assert gateway.query_edge("SELECT payload FROM all_events") == [(b"before",), (b"meanwhile",)]
 

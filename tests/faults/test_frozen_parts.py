@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.gateway import DEFAULT_STREAM, Gateway, PartName, Wiring
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 FROZEN_S = 10.0
 

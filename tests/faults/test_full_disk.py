@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from tests.support.gateway import DEFAULT_STREAM, Gateway, Wiring
-from tests.support.processes import wait_until
 from tests.support.relay import Relay
 from tests.support.tmpfs import SmallDisk, small_disk
+from tests.support.waiting import wait_until
 
 _MIB = 1024 * 1024
 EDGE_DISK_BYTES = 48 * _MIB
@@ -43,14 +43,16 @@ def edge_on_small_disk(directory: Path, *options: str) -> Iterator[tuple[Gateway
 
 def assert_nothing_is_acknowledged(gateway: Gateway) -> None:
     """Once the fleet has written down what was acknowledged before, on a busy machine some time later."""
-    deadline_s = time.monotonic() + STILL_WITHIN_S
-    while True:
+
+    def is_still():
         acknowledged, published = gateway.acknowledged(), gateway.published()
         time.sleep(OBSERVED_S)
-        if gateway.acknowledged() == acknowledged:
-            break
-        assert time.monotonic() < deadline_s, "events are acknowledged although there is no room"
-    assert acknowledged < published, "the fleet does not publish, so that nothing was tested"
+        if gateway.acknowledged() != acknowledged:
+            return False
+        assert acknowledged < published, "the fleet does not publish, so that nothing was tested"
+        return True
+
+    wait_until(is_still, STILL_WITHIN_S, "no event is acknowledged while there is no room")
 
 
 @pytest.mark.slow
@@ -60,7 +62,7 @@ def test_an_edge_whose_disk_another_program_fills_goes_on_by_itself_when_there_i
         wait_until(lambda: gateway.acknowledged() > 200, 20, "the edge takes events")
         disk.fill()
         edge = gateway.part("edge")
-        wait_until(lambda: "event_log.appends_wait" in edge.output(), 20, "the edge says that its disk is full")
+        edge.wait_for_log("event_log.appends_wait", 20)
         assert "disk_full" in edge.output()
         gateway.wait_drained(20)  # what it has still runs to the core, and is freed
         assert_nothing_is_acknowledged(gateway)
@@ -79,11 +81,11 @@ def test_an_edge_whose_backlog_fills_its_disk_goes_on_when_the_uplink_is_back(tm
         (disk.path / "somebody-elses").write_bytes(bytes(disk.free_bytes - _MIB))
         fleet = gateway.start_fleet(devices=20, rate_hz=500.0, arguments=("--flash-events", "60000"))
         edge = gateway.part("edge")
-        wait_until(lambda: "event_log.appends_wait" in edge.output(), 60, "the backlog fills the disk")
+        edge.wait_for_log("event_log.appends_wait", 60)
         assert disk.free_bytes < EDGE_DISK_BYTES / 4
         assert_nothing_is_acknowledged(gateway)
         relay.mend()
-        wait_until(lambda: "event_log.appends_resume" in edge.output(), 30, "there is room again")
+        edge.wait_for_log("event_log.appends_resume", 30)
         before = gateway.acknowledged()
         wait_until(lambda: gateway.acknowledged() > before, 30, "the edge takes events again")
         fleet.terminate()
@@ -98,7 +100,7 @@ def test_an_edge_killed_while_its_disk_is_full_loses_nothing(tmp_path: Path) -> 
         wait_until(lambda: gateway.acknowledged() > 200, 20, "the edge takes events")
         disk.fill()
         edge = gateway.part("edge")
-        wait_until(lambda: "event_log.appends_wait" in edge.output(), 20, "the edge says that its disk is full")
+        edge.wait_for_log("event_log.appends_wait", 20)
         gateway.kill("edge")
         acknowledged = gateway.acknowledged()
         disk.fill()

@@ -8,8 +8,8 @@ import pytest
 
 from tests.faults.devices import connect
 from tests.support.gateway import Gateway, Wiring
-from tests.support.processes import wait_until
 from tests.support.site import DEADLINE_S
+from tests.support.waiting import wait_until
 from tidegate_wire.uplink.event import LOSS_STREAM
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]

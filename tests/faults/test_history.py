@@ -15,7 +15,7 @@ from tests.support.history import Commit, CommittedSeen, History, Read, Sent, Ve
 from tests.support.injection import lying_syncs
 from tests.support.load import Load, encode
 from tests.support.power_cut import PowerCutDisks
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 TOPIC = "events"
 

@@ -14,8 +14,8 @@ import psutil
 import pytest
 
 from tests.support.gateway import Gateway
-from tests.support.processes import wait_until
 from tests.support.seeds import seeded
+from tests.support.waiting import wait_until
 from tidegate_wire.mqtt.encode import encode
 from tidegate_wire.mqtt.packets import Connect, ProtocolVersion, Publish, Subscribe, Subscription
 

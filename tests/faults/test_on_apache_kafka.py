@@ -24,10 +24,11 @@ from tests.admin.observe.looking import see, watching
 from tests.cli.commands.tidegate import in_process
 from tests.support.apache_kafka import DOWNLOAD_TIMEOUT_S, RECOVERY_TIMEOUT_S, ApacheKafkaCluster
 from tests.support.gateway import Gateway, Wiring
-from tests.support.processes import Process, wait_until
+from tests.support.processes import Process
 from tests.support.relay import Relay
 from tests.support.seeds import seeded
 from tests.support.trial import rounds
+from tests.support.waiting import wait_until
 from tidegate_devtools.local.topology import EAGER_UPLINK
 
 SITES = ("north", "south", "west")
@@ -160,7 +161,11 @@ class Rig:
         for site in sites:
             site.uplink.drop_publishes(b"/ack")
         for site, before in zip(sites, dropped, strict=True):
-            wait(lambda: site.uplink.packets_dropped > before and site.unacknowledged(), "an ack is lost")  # noqa: B023
+            wait_until(
+                lambda: site.uplink.packets_dropped > before and site.unacknowledged(),  # noqa: B023
+                RECOVERY_TIMEOUT_S,
+                "an ack is lost",
+            )
         self.pause()
         yield
         for site in sites:
@@ -180,7 +185,7 @@ class Rig:
                 os.kill(follower, signal.SIGCONT)
             return victim not in self.kafka.running()
 
-        wait(try_to_kill, "batches wait for the frozen follower")
+        wait_until(try_to_kill, RECOVERY_TIMEOUT_S, "batches wait for the frozen follower")
 
     def are_batches_held_up(self):
         before = [site.unacknowledged() for site in self.sites]
@@ -192,13 +197,17 @@ class Rig:
         for site in self.sites:
             assert site.fleet.running(), site.fleet.output()
             count = site.gateway.acknowledged(site.name)
-            wait(lambda: site.gateway.acknowledged(site.name) > count, f"{site.name} gets events")  # noqa: B023
+            wait_until(
+                lambda: site.gateway.acknowledged(site.name) > count,  # noqa: B023
+                RECOVERY_TIMEOUT_S,
+                f"{site.name} gets events",
+            )
             last = site.backlog()[1] or 0
-            wait(lambda: (site.backlog()[0] or last + 1) > last, f"{site.name} forwards its backlog")  # noqa: B023
-
-
-def wait(condition, what):
-    wait_until(condition, RECOVERY_TIMEOUT_S, what)
+            wait_until(
+                lambda: (site.backlog()[0] or last + 1) > last,  # noqa: B023
+                RECOVERY_TIMEOUT_S,
+                f"{site.name} forwards its backlog",
+            )
 
 
 def tidegate(kafka, line):
@@ -207,15 +216,20 @@ def tidegate(kafka, line):
 
 def wait_for_health(kafka, is_expected):
     """Return the first report of `tidegate cluster health` whose problems are as expected."""
-    deadline_s = time.monotonic() + RECOVERY_TIMEOUT_S
-    while True:
+
+    def health():
         result = tidegate(kafka, "cluster health --json")
         report = json.loads(result.stdout)
         assert result.exit_code == (3 if report["problems"] else 0)
-        if is_expected(report["problems"]):
-            return report
-        assert time.monotonic() < deadline_s, report
-        time.sleep(0.25)
+        return report
+
+    return wait_until(
+        health,
+        RECOVERY_TIMEOUT_S,
+        "the problems are as expected",
+        every_s=0.25,
+        holds=lambda report: is_expected(report["problems"]),
+    )
 
 
 def check_one_node_down(kafka, node):

@@ -9,7 +9,7 @@ from tests.support.device import Device
 from tests.support.gateway import Gateway, Wiring
 from tests.support.injection import failing_syncs
 from tests.support.power_cut import PowerCutDisks
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 from tidegate_devtools.local.processes import TIDEGATE
 from tidegate_wire.mqtt.packets import Puback, Publish, Suback, Subscribe, Subscription
 
@@ -59,10 +59,6 @@ def wait_for_status(gateway, text):
     wait_until(lambda: text in subprocess.run(command, capture_output=True, text=True, check=False).stdout, 60, text)
 
 
-def wait_for_log(gateway, event, count=1):
-    wait_until(lambda: gateway.part("edge").output().count(event) >= count, 60, event)
-
-
 def subscribed(device, topic):
     device.connect()
     device.send(Subscribe(packet_id=1, subscriptions=(Subscription(topic_filter=topic),)))
@@ -95,10 +91,10 @@ def test_an_edge_that_starts_on_a_read_only_card_forwards_its_backlog_once_throu
     wait_for_status(gateway, "SD card or disk has failed")
     end(gateway, "edge")
     gateway.start("edge")
-    wait_for_log(gateway, "uplink.resumed", 2)
+    gateway.part("edge").wait_for_log("uplink.resumed", 60, 2)
     starts = gateway.part("edge").output().count("edge.ready")
     remount(gateway, "rw")
-    wait_for_log(gateway, "edge.ready", starts + 1)
+    gateway.part("edge").wait_for_log("edge.ready", 60, starts + 1)
     publish(gateway, "meter", [b"after"])
     gateway.wait_drained(60)
     assert (stored(gateway), len(stored(gateway, "alarms"))) == ([*READINGS, b"after"], len(ALARMS))
@@ -110,7 +106,7 @@ def test_devices_stay_connected_when_the_file_system_aborts(gateway):
         subscribed(panel, "home/lamp")
         remount(gateway, "abort")
         panel.publish(b"not stored", 1)
-        wait_for_log(gateway, "event_log.disk_failed")
+        gateway.part("edge").wait_for_log("event_log.disk_failed", 60)
         assert_only_local_topics_work(gateway)
         assert panel.receive(Publish).payload == b"on"
     gateway.start("core", "bridge")
@@ -176,11 +172,11 @@ def test_when_the_card_works_again_retained_messages_stay_and_qos_0_events_get_a
     with Device(gateway.ports["edge"], "lamp") as lamp:
         with failing_syncs(gateway.part("edge").pid, tmp_path / "strace.log"):
             lamp.connect()
-            wait_for_log(gateway, "event_log.disk_failed")
+            gateway.part("edge").wait_for_log("event_log.disk_failed", 60)
             lamp.publish(b"nobody resends this", 0, qos=0)
             lamp.send(Publish(topic="home/state", payload=b"on", qos=1, packet_id=1, retain=True))
             lamp.receive(Puback)
-        wait_for_log(gateway, "edge.ready", 2)
+        gateway.part("edge").wait_for_log("edge.ready", 60, 2)
         subscribed(lamp, "home/state")
         assert lamp.receive(Publish).payload == b"on"
     gateway.start("core", "bridge")

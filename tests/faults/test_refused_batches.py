@@ -12,9 +12,9 @@ from confluent_kafka.cimpl import NewTopic
 
 from tests.support.device import Device
 from tests.support.gateway import DEFAULT_STREAM, Gateway, Wiring
-from tests.support.processes import wait_until
 from tests.support.relay import Relay
 from tests.support.seeds import seeded
+from tests.support.waiting import wait_until
 from tidegate_wire.records import read_records
 
 OTHER_STREAM = "vibration"
@@ -75,7 +75,7 @@ def test_a_stream_that_the_bridge_does_not_allow_waits_at_the_edge_until_it_does
         allowed = events(b"allowed", 500)
         device.publish_acknowledged(allowed)
         wait_read(gateway, DEFAULT_STREAM, allowed)
-        wait_until(lambda: "uplink.stream_not_" in gateway.part("edge").output(), 20, "the edge says why it waits")
+        gateway.part("edge").wait_for_log("uplink.stream_not_", 20)
         assert payloads(gateway, OTHER_STREAM) == sent
         gateway.kill("edge")
         gateway.start("edge")

@@ -15,8 +15,8 @@ import pytest
 
 from tests.support.device import Device
 from tests.support.gateway import DEFAULT_STREAM, Gateway, Wiring
-from tests.support.processes import wait_until
 from tests.support.relay import Relay
+from tests.support.waiting import wait_until
 
 QUICK = ["--keepalive-s", "1", "--reconnect-delay-max-s", "0.2"]
 LOG_NAME = "event-log.db"

@@ -11,8 +11,9 @@ import pytest
 from tests.support.clock import JumpingClock
 from tests.support.injection import failing_syncs, slow_syncs
 from tests.support.power_cut import PowerCutDisks
-from tests.support.processes import Process, wait_until
+from tests.support.processes import Process
 from tests.support.tmpfs import small_disk
+from tests.support.waiting import wait_until
 
 SYNC_FOREVER = """
 import os, sys, time

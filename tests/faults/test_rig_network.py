@@ -15,7 +15,8 @@ import pytest
 
 from tests.support.link_emulator import Impairment, Link
 from tests.support.netns import CLIENTS, Network
-from tests.support.processes import Process, wait_until
+from tests.support.processes import Process
+from tests.support.waiting import wait_until
 
 PORT = 5000
 ECHO = f"""

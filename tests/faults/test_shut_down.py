@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.gateway import Gateway, PartName, Wiring
-from tests.support.processes import wait_until
 from tests.support.seeds import seeded
+from tests.support.waiting import wait_until
 
 VICTIMS: tuple[PartName, ...] = ("edge", "bridge", "core")
 ROUNDS = 2

@@ -14,8 +14,8 @@ from tests.observability.scrape import scrape, value_of
 from tests.support.forking.client import COMMAND
 from tests.support.gateway import Gateway, Wiring
 from tests.support.power_cut import PowerCutDisks
-from tests.support.processes import wait_until
 from tests.support.site import DEADLINE_S
+from tests.support.waiting import wait_until
 from tidegate_wire.uplink.event import EDGES_STREAM
 from tidegate_wire.uplink.status_report import StatusReport
 

@@ -12,9 +12,8 @@ from tests.faults.power_cuts import cut_power, site  # noqa: F401 # a fixture
 from tests.observability.scrape import scrape, value_of
 from tests.support.clock import JumpingClock
 from tests.support.device import Device
-from tests.support.processes import wait_until
 from tests.support.relay import Relay
-from tests.support.waiting import until
+from tests.support.waiting import until, wait_until
 from tidegate import Table
 from tidegate_runtime.address import Address
 from tidegate_wire.mqtt.packets import Puback

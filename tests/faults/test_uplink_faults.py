@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from tests.support.gateway import Gateway, Wiring
-from tests.support.processes import wait_until
 from tests.support.relay import Relay
 from tests.support.seeds import seeded
+from tests.support.waiting import wait_until
 
 DEVICES = 10
 RATE_HZ = 50.0

@@ -25,8 +25,13 @@ async def kafka_forgets(address, stream, partition=1):
     try:
         batch = cut((await client.init_producer_id())[0], 0, [b"control"])
         first = await client.produce(stream, partition, batch)
-        while await client.produce(stream, partition, batch) == first:  # noqa: ASYNC110
-            await asyncio.sleep(0.05)
+        await until(
+            lambda: client.produce(stream, partition, batch),
+            "Kafka forgets the batch",
+            300,
+            every_s=0.05,
+            holds=lambda result: result != first,
+        )
     finally:
         await client.close()
 

@@ -19,8 +19,7 @@ from tests.interop import kafka_duplicate_checks as duplicates
 from tests.sdk.streams import Core
 from tests.support.commits import V0_2_0, parts_of
 from tests.support.gateway import Gateway
-from tests.support.processes import wait_until
-from tests.support.waiting import until
+from tests.support.waiting import until, wait_until
 from tidegate.kafka_admin import KafkaAdmin, stream_safety, streams
 from tidegate.kafka_admin.access import add_acls, remove_acls
 from tidegate.kafka_admin.errors import RequestRefused
@@ -183,13 +182,12 @@ async def check_records_follow_their_topics(address, monkeypatch):
             assert await retention_of(stream) == "60000"
 
             await add_acls(admin, [deny])
-            while await retention_of(stream) is not None:  # noqa: ASYNC110  # it is unknown, and not "forever"
-                await asyncio.sleep(0.05)
+            # The retention is unknown, and not "forever".
+            await until(lambda: retention_of(stream), "it is unknown", 300, every_s=0.05, holds=lambda ms: ms is None)
             with pytest.raises(RequestRefused, match=r"tidegate\.retention"):
                 await streams.alter_settings(admin, stream, {"retention.ms": "-1"})
             await remove_acls(admin, [AclFilter(*deny)])
-            while await retention_of(stream) != "60000":  # noqa: ASYNC110
-                await asyncio.sleep(0.05)
+            await until(lambda: retention_of(stream), "it is set", 300, every_s=0.05, holds=lambda ms: ms == "60000")
 
             # An operator takes the stream over with Kafka's tools, and later makes it unlimited.
             await streams._store(admin, stream, {"retention.ms": "999999999"}, only_check=False)
@@ -260,8 +258,9 @@ async def check_missing_permission(address):
             assert any("--allow delete --stream guarded" in finding.remedy for finding in findings)
             assert await events() == 8
             await remove_acls(admin, [AclFilter(*deny)])
-            while await events() or retention.warnings:  # noqa: ASYNC110
-                await asyncio.sleep(0.1)
+            await until(
+                events, "the events are deleted", 300, every_s=0.1, holds=lambda left: not (left or retention.warnings)
+            )
         finally:
             await stop(running)
             await client.close()

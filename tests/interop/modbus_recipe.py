@@ -10,7 +10,7 @@ import pytest
 from tests.interop.telegraf_to_sql import DEADLINE_S, gateway_with_sink, printed_rows, telegraf, wait_for_rows
 from tests.support.markdown import manual, programs_of
 from tests.support.postgres import query
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 RECIPE = manual("data/recipes", "Read Modbus devices with Telegraf")
 FOR_TELEGRAF, FOR_EDGE = programs_of(RECIPE, "toml")

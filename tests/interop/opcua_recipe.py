@@ -17,7 +17,8 @@ from tests.interop.telegraf_to_sql import DEADLINE_S, gateway_with_sink, printed
 from tests.support.markdown import manual, programs_of
 from tests.support.ports import free_port
 from tests.support.postgres import query
-from tests.support.processes import Process, accepts_connections, wait_until
+from tests.support.processes import Process, accepts_connections
+from tests.support.waiting import wait_until
 
 ASYNCUA = "asyncua==2.1.0"
 RECIPE = manual("data/recipes", "Read an OPC UA server with Telegraf")

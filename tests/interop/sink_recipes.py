@@ -18,7 +18,8 @@ from tests.support.apache_kafka import BRIEF
 from tests.support.markdown import programs_of
 from tests.support.peers import require_peer
 from tests.support.ports import free_port, free_ports
-from tests.support.processes import Process, accepts_connections, wait_until
+from tests.support.processes import Process, accepts_connections
+from tests.support.waiting import wait_until
 
 DEADLINE_S = 300
 TIME_MS = 1_700_000_000_123

@@ -19,8 +19,9 @@ import yaml
 
 from tests.support.netns import Network
 from tests.support.peers import require_peer
-from tests.support.processes import Process, wait_until
+from tests.support.processes import Process
 from tests.support.site import DEADLINE_S, Site
+from tests.support.waiting import wait_until
 
 HOME_ASSISTANT = "homeassistant==2026.12.2"
 ITS_INTEGRATIONS_NEED = (
@@ -172,8 +173,7 @@ class HomeAssistant:
 def test_home_assistant_finds_switches_and_misses_a_plug_of_zigbee2mqtt(hass, node_modules, tmp_path, protocol, level):
     with lonely_site(tmp_path) as site:
         zigbee, plug = launch_zigbee2mqtt(site, node_modules, level), "switch.kuche_licht"
-        wait_until(lambda: "Zigbee2MQTT started" in zigbee.output() or not zigbee.running(), START_S, "zigbee2mqtt")
-        assert zigbee.running()
+        zigbee.wait_for_log("Zigbee2MQTT started", START_S)
         home = HomeAssistant(site, hass, protocol)
 
         def turn(state):
@@ -260,7 +260,7 @@ def test_esphome_shows_the_log_of_a_device_and_clears_what_it_left(esphome, tmp_
         device.say("porch/debug", "the lamp is on", retain=True)
         device.say(discovery, "{}", retain=True)
         logs = launch(site, "logs", "env", "PYTHONUNBUFFERED=1", esphome, "logs", config, "--device", "MQTT")
-        wait_until(lambda: "the lamp is on" in logs.output(), DEADLINE_S, "the log is shown")
+        logs.wait_for_log("the lamp is on", DEADLINE_S)
         assert device.listen(discovery).hear() == (discovery, "{}")
         launch(site, "clean", esphome, "clean-mqtt", config)
         assert device.hear() == (discovery, "")

@@ -7,7 +7,8 @@ import psycopg
 from tests.interop.site_programs import telegraf_with
 from tests.support.gateway import Gateway, Wiring
 from tests.support.postgres import Postgres, query
-from tests.support.processes import Process, TidegatePart, wait_until
+from tests.support.processes import Process, TidegatePart
+from tests.support.waiting import wait_until
 
 DEADLINE_S = 120
 PLUGINS = ("inputs.modbus", "inputs.opcua_listener", "processors.starlark", "outputs.mqtt", "serializers.json")

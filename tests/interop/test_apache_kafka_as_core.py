@@ -28,7 +28,7 @@ from tests.interop.forgetful_kafka import kafka  # noqa: F401 # a fixture
 from tests.support.apache_kafka import DOWNLOAD_TIMEOUT_S, ApacheKafka
 from tests.support.gateway import Gateway
 from tests.support.peers import require_peer
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate.kafka_admin.streams import create_stream
 from tidegate_admin.observe.doctor.core import measure_core

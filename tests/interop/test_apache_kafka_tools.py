@@ -15,7 +15,7 @@ from confluent_kafka import Producer
 from tests.cli.commands.stream_checks import Operator
 from tests.support.apache_kafka import DOWNLOAD_TIMEOUT_S, KafkaTools, java_command, json_lines
 from tests.support.cluster import Cluster
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(DOWNLOAD_TIMEOUT_S + 120)
 

@@ -11,7 +11,8 @@ from confluent_kafka.admin import AdminClient
 
 from tests.support.apache_kafka import DOWNLOAD_TIMEOUT_S, KafkaTools, json_lines
 from tests.support.cluster import Cluster
-from tests.support.processes import Process, wait_until
+from tests.support.processes import Process
+from tests.support.waiting import wait_until
 
 NEW = {"group.protocol": "consumer"}
 TIMEOUT_S = 60

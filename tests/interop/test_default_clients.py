@@ -13,8 +13,8 @@ from tests.support.commits import V0_3_0, parts_of
 from tests.support.device import Device
 from tests.support.gateway import Gateway, Wiring
 from tests.support.peers import require_peer
-from tests.support.processes import wait_until
 from tests.support.relay import Relay
+from tests.support.waiting import wait_until
 
 KAFKAJS = "kafkajs@2.2.4"
 PACKAGES = ("kafka-python==3.0.13", "faststream[kafka]==0.7.8", "aiokafka==0.14.0", "fast-depends==3.0.11")
@@ -76,7 +76,7 @@ def check_backlog_is_read(clients, gateway):
             device.publish_acknowledged(readings[start : start + 100], topic=f"freezers/{start}")
         device.publish_acknowledged([b"x" * 500_000], topic="frames")
         device.publish_acknowledged(readings[:20], topic="dense")
-    wait_until(lambda: "expired" in gateway.part("edge").output(), 60, "events have expired")
+    gateway.part("edge").wait_for_log("expired", 60)
     gateway.start("bridge")
 
     def has_copies():

@@ -24,7 +24,7 @@ from tests.support.apache_kafka import POM, ApacheKafka, kafka_jars
 from tests.support.gateway import Gateway, Wiring
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate_alarms.journal import create_streams
 from tidegate_bridge.kafka.api import TopicSpec

@@ -17,9 +17,10 @@ from tests.support.markdown import manual
 from tests.support.mosquitto import mosquitto_version
 from tests.support.peers import require_peer
 from tests.support.ports import free_ports
-from tests.support.processes import Process, TidegatePart, accepts_connections, wait_until
+from tests.support.processes import Process, TidegatePart, accepts_connections
 from tests.support.server import Machine
 from tests.support.site import DEADLINE_S, Paho
+from tests.support.waiting import wait_until
 from tidegate_broker.password_file import PasswordHash
 
 pytestmark = pytest.mark.peer("mosquitto")

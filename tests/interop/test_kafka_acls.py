@@ -27,7 +27,8 @@ from tests.interop.kafka_clients import client_options, tidegate
 from tests.support.apache_kafka import KafkaTools
 from tests.support.certificates import Authority, tls_options
 from tests.support.cluster import Cluster
-from tests.support.processes import TidegatePart, wait_until
+from tests.support.processes import TidegatePart
+from tests.support.waiting import wait_until
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate_runtime.tls.identity import TlsIdentity
 
@@ -164,7 +165,7 @@ def test_librdkafkas_admin_sets_acls_and_each_part_says_which_one_it_lacks(
         options = ["--core", core, *tls_options(authority.identity("bridge-1"))]
         with TidegatePart(["bridge", "--listen", "127.0.0.1:0", *options], tmp_path) as bridge:
             lacks = "a bridge needs ACLs for Write and Create on its topics, and for Read on those named tidegate.*"
-            wait_until(lambda: lacks in bridge.output(), TIMEOUT_S, "the bridge says what it lacks")
+            bridge.wait_for_log(lacks, TIMEOUT_S)
             doctor = tidegate("doctor", *options)
             assert "User:bridge-1 may not describe the cluster" in doctor.stdout
             picture = tmp_path / "monitor.svg"
@@ -184,7 +185,7 @@ def test_librdkafkas_admin_sets_acls_and_each_part_says_which_one_it_lacks(
             wanted.append(acl("tidegate.producers", AclOperation.READ))
             for made in client.create_acls(wanted).values():
                 made.result(TIMEOUT_S)
-            wait_until(lambda: "topic_created" in bridge.output(), TIMEOUT_S, "the bridge goes on")
+            bridge.wait_for_log("topic_created", TIMEOUT_S)
             assert bridge.terminate() == 0
         everything = AclBindingFilter(*ANY_ACL)
         assert set(client.describe_acls(everything).result(TIMEOUT_S)) == set(wanted)

@@ -33,8 +33,8 @@ from kafka.admin import NewTopic as KafkaPythonTopic
 
 from tests.interop.kafka_clients import start_core
 from tests.support.peers import require_peer
-from tests.support.processes import TidegatePart, wait_until
-from tests.support.waiting import until
+from tests.support.processes import TidegatePart
+from tests.support.waiting import until, wait_until
 
 of_admin: Any = confluent_kafka.admin  # its stubs do not export what stands in it
 

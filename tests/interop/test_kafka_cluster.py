@@ -24,7 +24,7 @@ from kafka.errors import KafkaConnectionError
 from tests.interop.kafka_clients import what_clients_left_open  # noqa: F401 # a fixture
 from tests.support.cluster import Cluster
 from tests.support.peers import require_peer
-from tests.support.processes import wait_until
+from tests.support.waiting import until, wait_until
 
 of_admin: Any = confluent_kafka.admin  # its stubs do not export what stands in it
 
@@ -192,16 +192,22 @@ def _kill_coordinator(cluster: Cluster, group: str) -> int:
 
     Each attempt uses a new client, because librdkafka's admin client keeps asking the coordinator that it found first.
     """
-    deadline = time.monotonic() + TIMEOUT_S
-    while True:
+
+    def described():
         admin = AdminClient({"bootstrap.servers": cluster.bootstrap})
         answer = admin.describe_consumer_groups([group])[group]
-        if (error := answer.exception(15)) is None:
-            break
-        assert error.args[0].code() in COORDINATOR_MOVES, error
-        assert time.monotonic() < deadline, error
-        time.sleep(0.2)
-    coordinator = int(answer.result().coordinator.id)
+        error = answer.exception(15)
+        assert error is None or error.args[0].code() in COORDINATOR_MOVES, error
+        return error or answer.result()
+
+    description = wait_until(
+        described,
+        TIMEOUT_S,
+        "the group is described",
+        every_s=0.2,
+        holds=lambda answer: not isinstance(answer, Exception),
+    )
+    coordinator = int(description.coordinator.id)
     cluster.kill(coordinator)
     return coordinator
 
@@ -243,17 +249,15 @@ def test_a_group_of_confluent_goes_on_when_its_coordinator_dies(cluster: Cluster
             values += [m.value() or b"" for m in consumer.consume(count - len(values), 0.2) if m.error() is None]
         return values
 
+    def try_to_commit():
+        try:
+            consumer.commit(asynchronous=False)
+        except confluent_kafka.KafkaException as error:
+            return error
+        return None
+
     def commit() -> None:
-        deadline = time.monotonic() + TIMEOUT_S
-        while True:
-            try:
-                consumer.commit(asynchronous=False)
-            except confluent_kafka.KafkaException:
-                if time.monotonic() > deadline:
-                    raise
-                time.sleep(0.2)
-            else:
-                return
+        wait_until(try_to_commit, TIMEOUT_S, "the commit succeeds", every_s=0.2, holds=lambda error: error is None)
 
     with closing(consumer):
         _group_reads_over_death(cluster, topic, group, read, commit)
@@ -313,15 +317,15 @@ async def test_a_group_of_aiokafka_goes_on_when_its_coordinator_dies(cluster: Cl
                 batches = await consumer.getmany(timeout_ms=200, max_records=until - len(values))
                 values.extend(record.value for records in batches.values() for record in records)
 
+    async def try_to_commit():
+        try:
+            await consumer.commit()
+        except aiokafka.errors.KafkaError as error:  # it reports a coordinator that is gone, and looks for the next one
+            return error
+        return None
+
     async def commit() -> None:
-        async with asyncio.timeout(TIMEOUT_S):
-            while True:
-                try:
-                    await consumer.commit()
-                except aiokafka.errors.KafkaError:  # it tells of a coordinator that is gone, and looks for the next one
-                    await asyncio.sleep(0.2)
-                else:
-                    return
+        await until(try_to_commit, "the commit succeeds", TIMEOUT_S, every_s=0.2, holds=lambda error: error is None)
 
     await read(COUNT // 2)
     await commit()

@@ -25,6 +25,7 @@ from tests.support.certificates import Authority
 from tests.support.gateway import Gateway, Wiring
 from tests.support.ports import free_ports
 from tests.support.token_server import TokenServer
+from tests.support.waiting import until
 from tidegate import Consumer
 from tidegate.errors import RefusedError
 from tidegate.kafka_admin.access import add_acls, list_acls, list_users, remove_acls, remove_user, set_password
@@ -101,11 +102,14 @@ def hosted(tmp_path_factory):
             await admin.call_any(compose(AlterClientQuotasRequest, {"entries": [quota]}))
             await add_acls(admin, [Acl.from_words(["topic", "literal", "*", "User:guest", "*", "write", "allow"])])
             await set_password(admin, "anna", SECRET)
-            while True:  # until the broker has it all from the controller, and has loaded what TLS needs
+
+            async def logged_in():
                 try:
                     return await cluster_at(*way("SCRAM-SHA-512"))
-                except (LoginRefused, CoreUnreachable):
-                    await asyncio.sleep(0.05)
+                except (LoginRefused, CoreUnreachable):  # the broker still loads the accounts, or what TLS needs
+                    return None
+
+            return await until(logged_in, "the login works", 300, every_s=0.05)
 
     with TokenServer("anna", SECRET) as tokens:
         keys.write_text(tokens.key_set())

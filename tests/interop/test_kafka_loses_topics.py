@@ -6,6 +6,7 @@ from random import Random
 import pytest
 
 from tests.support.apache_kafka import RECOVERY_TIMEOUT_S, ApacheKafkaCluster
+from tests.support.waiting import until
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate.kafka_admin.streams import create_stream, delete_stream
 from tidegate_admin.cluster import streams
@@ -45,16 +46,22 @@ async def test_a_deleted_stream_comes_back_and_a_wiped_cluster_is_refused(kafka,
         ClusterFence(client, tmp_path / "cluster.json")
         await create_stream(admin, "kilns", partitions=2, replicas=None, settings=YEAR)
         await finder.find("plant-1", ["kilns"])
-        while "kilns" not in (records := await finder.catalog.read()):  # noqa: ASYNC110 # the handshake may not wait
-            await asyncio.sleep(0.1)
+        records = await until(
+            finder.catalog.read,
+            "the catalog has the stream",
+            300,
+            every_s=0.1,
+            holds=lambda records: "kilns" in records,
+        )
 
         await delete_stream(admin, "kilns")
         assert await finder.find("plant-1", ["kilns"]) == {"kilns": 2}
         settings = (await streams.describe(admin, "kilns")).settings
         assert {name: settings[name].value for name in YEAR} == YEAR
         assert await finder.was_deleted("kilns", records["kilns"].topic_id)
-        while not (returned := await read_returned(admin, 0)).notes:  # noqa: ASYNC110 # as above
-            await asyncio.sleep(0.1)
+        returned = await until(
+            lambda: read_returned(admin, 0), "there is a note", 300, every_s=0.1, holds=lambda returned: returned.notes
+        )
         assert "2 partitions and retention 365d" in returned.notes[0]
 
         for name in (await admin.describe_cluster()).topics:

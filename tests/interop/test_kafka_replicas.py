@@ -8,7 +8,7 @@ from tests.interop.kafka_retention_checks import deliver_old_events, held
 from tests.sdk.streams import Core
 from tests.support.apache_kafka import ApacheKafkaCluster
 from tests.support.gateway import Gateway
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 

@@ -21,7 +21,7 @@ from tests.interop.kafka_clients import TIMEOUT_S, client_options, tidegate
 from tests.support.certificates import Authority, tls_options
 from tests.support.cluster import Cluster
 from tests.support.peers import require_peer
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 from tidegate_runtime.address import Address
 from tidegate_runtime.tls.identity import TlsIdentity
 

@@ -12,9 +12,9 @@ import pytest
 from tests.support.apache_kafka import ApacheKafka
 from tests.support.markdown import manual
 from tests.support.ports import free_port
-from tests.support.processes import wait_until
 from tests.support.server import Machine
 from tests.support.site_gateway import ACCEPTED, CONNECT, heard
+from tests.support.waiting import wait_until
 from tidegate import Consumer, Gateway, Login
 from tidegate_admin.trust.enrolment import enrol
 from tidegate_runtime.tls.identity import TlsIdentity

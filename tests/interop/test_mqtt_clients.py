@@ -18,7 +18,7 @@ from paho.mqtt.reasoncodes import ReasonCode
 from paho.mqtt.subscribeoptions import SubscribeOptions
 
 from tests.support.peers import require_peer
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 from tidegate_broker import EndpointLimits, MqttEndpoint
 from tidegate_runtime.address import Address
 from tidegate_wire.mqtt import ReceivedMessage

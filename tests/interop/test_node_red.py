@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.netns import Network
 from tests.support.peers import require_peer
-from tests.support.processes import Process, wait_until
+from tests.support.processes import Process
 from tests.support.site import DEADLINE_S, Site
 
 VERSION = "4.1.18"
@@ -64,7 +64,7 @@ def test_a_flow_is_born_passes_messages_on_and_is_missed_in_each_version(node_re
 
         watcher.say("in", "retained", qos=2, retain=True)
         with Process([*node_red, "--userDir", str(tmp_path), "--no-telemetry"], tmp_path / "node-red.log") as red:
-            wait_until(lambda: "Started flows" in red.output(), 5 * DEADLINE_S, "Node-RED runs")
+            red.wait_for_log("Started flows", 5 * DEADLINE_S)
             assert sorted(watcher.hear()[1] for _ in 2 * LEVELS) == ["online"] * 3 + ["retained"] * 3
             for payload in ("21.5 °C", "x" * 200_000):
                 watcher.say("in", payload, qos=2)

@@ -14,8 +14,9 @@ from paho.mqtt.publish import multiple
 from tests.interop.site_programs import installed
 from tests.support.gateway import Gateway, Wiring
 from tests.support.markdown import manual, programs_of
-from tests.support.processes import Process, wait_until
+from tests.support.processes import Process
 from tests.support.relay import Relay
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer, pytest.mark.timeout(600)]
 

@@ -17,7 +17,8 @@ from tests.faults.cluster_commands import produce, typed
 from tests.interop.kafka_clients import what_clients_left_open  # noqa: F401 # a fixture
 from tests.support.apache_kafka import DOWNLOAD_TIMEOUT_S, KafkaTools
 from tests.support.cluster import Cluster
-from tests.support.processes import Process, wait_until
+from tests.support.processes import Process
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -93,9 +94,7 @@ def test_consumers_that_reset_to_the_latest_offset_get_every_new_event_and_no_co
                 assert not [one.result() for one in running if one.done()]
                 return all(last in got for got in readers.values())
 
-            with suppress(AssertionError):
-                wait_until(has_all, WITHIN_S, f"every consumer has {last}")
-            assert has_all(), readers
+            wait_until(has_all, WITHIN_S, f"every consumer has {last}", show=lambda: readers)
 
         running = []
         try:

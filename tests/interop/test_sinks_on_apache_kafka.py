@@ -11,7 +11,7 @@ from tests.sinks.rig import DEADLINE_S, copy_to_end
 from tests.sinks.rollback_checks import check_running_sinks
 from tests.support.apache_kafka import ApacheKafka
 from tests.support.postgres import Postgres, query
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.peer("java"), pytest.mark.timeout(900)]
 

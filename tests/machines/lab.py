@@ -28,7 +28,7 @@ import pytest
 from tests.machines.roots import bootable_root, run
 from tests.support.netns import Network
 from tests.support.peers import require_peer
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 from tidegate_runtime.address import Address
 
 DEBIAN: Final = int(os.environ.get("TIDEGATE_TEST_DEBIAN", "12"))

@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Final, Self
 
 from tests.machines.lab import PATIENCE_S, Lab, Machine
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 from tidegate_wire.mqtt.decode import Decoder
 from tidegate_wire.mqtt.encode import encode
 from tidegate_wire.mqtt.packets import Connect, ProtocolVersion, Puback, Publish
@@ -82,12 +82,21 @@ def assert_table_is_complete(lab: Lab, pump: Pump, table: str = "readings", *, o
     pump.wait_for_more()
     acknowledged = dict(pump.acknowledged)
     query = f"SELECT json FROM {table} WHERE edge = '{pump.site}' AND topic = 'sensors/pump'"
-    deadline = time.monotonic() + PATIENCE_S
-    rows: Counter[int] = Counter()
-    while max(acknowledged) not in rows:
-        assert time.monotonic() < deadline, "\n".join(one.journal() for one in lab.machines.values() if one.is_on)
-        time.sleep(1)
+
+    def read():
         done = lab[on].attempt(f'cd /; sudo -u postgres psql -At sensors -c "{query}"')
-        rows = Counter(map(int, done.stdout.split() if done.returncode == 0 else ()))
+        return Counter(map(int, done.stdout.split() if done.returncode == 0 else ()))
+
+    def journals():
+        return "\n".join(machine.journal() for machine in lab.machines.values() if machine.is_on)
+
+    rows = wait_until(
+        read,
+        PATIENCE_S,
+        "the table has the last reading",
+        every_s=1,
+        holds=lambda rows: max(acknowledged) in rows,
+        show=journals,
+    )
     assert [number for number, count in rows.items() if count > 1] == []
     assert sorted(acknowledged.keys() - rows.keys()) == []

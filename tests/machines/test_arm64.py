@@ -10,7 +10,8 @@ from tests.machines.roots import run, unpacked_root
 from tests.support.device import Device
 from tests.support.gateway import Gateway
 from tests.support.peers import require_peer
-from tests.support.processes import Process, wait_until
+from tests.support.processes import Process
+from tests.support.waiting import wait_until
 from tidegate_devtools.local import topology
 
 pytestmark = [pytest.mark.arm64, pytest.mark.peer("qemu-aarch64-static"), pytest.mark.timeout(1800)]

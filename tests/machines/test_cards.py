@@ -7,7 +7,7 @@ import pytest
 from tests.machines import lab as lab_module
 from tests.machines.gateway import add_site, install_from_files, on_own_machines
 from tests.machines.lab import PATIENCE_S, Lab
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.slow, pytest.mark.peer("systemd-nspawn"), pytest.mark.timeout(2400)]
 

@@ -21,8 +21,8 @@ from tests.machines.upgrades import (
     wait_for_phase,
     wait_until_half_unpacked,
 )
-from tests.support.processes import wait_until
 from tests.support.proxies import squid
+from tests.support.waiting import wait_until
 from tidegate_runtime.proxy import ProxyUrl
 
 pytestmark = [pytest.mark.long, pytest.mark.slow, pytest.mark.peer("systemd-nspawn"), pytest.mark.timeout(2400)]

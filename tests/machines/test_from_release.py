@@ -9,7 +9,7 @@ from tests.machines.packages import Packages
 from tests.machines.readings import assert_table_is_complete
 from tests.machines.roots import run
 from tests.support.commits import CHECKOUT, V0_3_0, V0_4_0, every_release
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 PAGE = "operate/upgrade"
 RULE = '[[alarm]]\nname = "pump runs backwards"\ntopic = "sensors/pump"\nbelow = -1\n'

@@ -13,6 +13,7 @@ from tests.machines.history import History
 from tests.machines.lab import PATIENCE_S, Lab
 from tests.machines.manual import follow
 from tests.machines.readings import DATABASE_PASSWORD, assert_table_is_complete, start_database
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.slow, pytest.mark.peer("systemd-nspawn"), pytest.mark.timeout(2400)]
 
@@ -69,9 +70,7 @@ def numbers(server, query):
 
 def wait_for(server, what, condition):
     began_s = time.monotonic()
-    while not condition():
-        assert time.monotonic() < began_s + PATIENCE_S, f"{what}: never\n{status(server)}\n{server.journal()}"
-        time.sleep(2)
+    wait_until(condition, PATIENCE_S, what, every_s=2, show=lambda: f"{status(server)}\n{server.journal()}")
     print(f"{what}: after {time.monotonic() - began_s:.0f} s, {free_bytes(server) // MIB} MiB free")  # noqa: T201
 
 

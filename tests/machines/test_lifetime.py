@@ -21,7 +21,7 @@ from tests.machines.lab import PATIENCE_S
 from tests.machines.manual import follow
 from tests.machines.readings import assert_table_is_complete
 from tests.machines.roots import run
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.packages, pytest.mark.peer("systemd-nspawn"), pytest.mark.timeout(2400)]
 

@@ -12,8 +12,8 @@ from tests.machines.lab import DEBIAN, PATIENCE_S, Lab
 from tests.machines.manual import follow
 from tests.machines.readings import DATABASE_PASSWORD, assert_table_is_complete, start_database
 from tests.machines.roots import run
-from tests.support.processes import wait_until
 from tests.support.server import file_stamps
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.slow, pytest.mark.peer("systemd-nspawn"), pytest.mark.timeout(2400)]
 

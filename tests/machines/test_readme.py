@@ -11,7 +11,7 @@ from tests.machines.lab import PATIENCE_S, Lab
 from tests.machines.manual import README, commands_of, follow
 from tests.machines.readings import Pump, assert_table_is_complete
 from tests.machines.upgrades import start_upgrade
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.packages, pytest.mark.peer("systemd-nspawn"), pytest.mark.timeout(2400)]
 

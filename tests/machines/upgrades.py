@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import json
 import platform
-import time
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from itertools import pairwise
 
 from tests.machines.lab import PATIENCE_S, Lab, Machine
 from tests.machines.readings import Pump
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 TRIAL_S = 90
 
@@ -54,10 +53,8 @@ def wait_for_phase(machine: Machine, version: str, phase: str) -> None:
 def wait_until_half_unpacked(machine: Machine) -> None:
     """Wait until dpkg is writing the package's files, and flush those that it has written."""
     (code,) = machine.path("/usr/lib/tidegate/lib").glob("*/site-packages")
-    deadline_s = time.monotonic() + PATIENCE_S
-    while not (code / "tidegate_admin/__init__.py.dpkg-new").exists():
-        assert time.monotonic() < deadline_s, machine.journal()
-        time.sleep(0.005)
+    unpacked = code / "tidegate_admin/__init__.py.dpkg-new"
+    wait_until(unpacked.exists, PATIENCE_S, "dpkg unpacks", every_s=0.005, show=machine.journal)
     machine.run("sync --file-system /usr")
 
 

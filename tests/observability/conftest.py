@@ -11,7 +11,7 @@ import pytest
 from tests.observability.scrape import scrape, value_of
 from tests.support.gateway import Gateway, PartName, Wiring
 from tests.support.ports import free_port
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 from tidegate import Consumer
 
 EVENTS_AT_LEAST = 50

@@ -36,9 +36,10 @@ from tests.support.injection import failing_syncs, slow_syncs
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
 from tests.support.postgres import Postgres
-from tests.support.processes import TidegatePart, mosquitto_broker, wait_until
+from tests.support.processes import TidegatePart, mosquitto_broker
 from tests.support.relay import Relay
 from tests.support.tmpfs import small_disk
+from tests.support.waiting import until, wait_until
 from tidegate import Gateway
 from tidegate_admin.observe.state.causes import NEEDED
 from tidegate_admin.trust.ca.authority import issue
@@ -634,8 +635,13 @@ def a_site_gets_an_empty_disk(gateway):
                 "plant", None, update.encode(), topic=ACCOUNTS_HANDLER, timeout_s=TIMEOUT_S
             )
             assert outcome.ok, outcome
-            while (await commands.status_reports())["plant"].accounts != "present":  # noqa: ASYNC110
-                await asyncio.sleep(0.5)
+            await until(
+                commands.status_reports,
+                "the site has its accounts",
+                300,
+                every_s=0.5,
+                holds=lambda reports: reports["plant"].accounts == "present",
+            )
 
     asyncio.run(send_accounts())
     gateway.parts["plant"].kill()

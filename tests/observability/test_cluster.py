@@ -10,7 +10,7 @@ import pytest
 from tests.observability.scrape import get, readiness, scrape, values_in
 from tests.support.cluster import Cluster
 from tests.support.ports import free_ports
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 TOPIC = "readings"
 

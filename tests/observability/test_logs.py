@@ -18,7 +18,7 @@ import pytest
 
 from tests.support.device import Device
 from tests.support.gateway import Gateway, PartName, Wiring
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 from tidegate_wire.mqtt.packets import Puback
 from tidegate_wire.records import RecordBatchBuilder
 

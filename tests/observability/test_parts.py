@@ -14,7 +14,8 @@ from tests.observability.conftest import EVENTS_AT_LEAST, ObservedGateway
 from tests.observability.scrape import get, metrics_in, readiness, scrape, value_of, values_in
 from tests.support.gateway import Gateway, Wiring
 from tests.support.ports import free_port
-from tests.support.processes import TidegatePart, wait_until
+from tests.support.processes import TidegatePart
+from tests.support.waiting import wait_until
 
 PARTS = ("core", "bridge", "edge")
 
@@ -147,7 +148,7 @@ def test_a_bridge_without_its_broker_says_that_there_is_no_way_in(observed: Obse
     at = f"127.0.0.1:{free_port()}"
     arguments = ["bridge", "--broker", f"mqtt://127.0.0.1:{free_port()}", "--core", observed.gateway.address("core")]
     with TidegatePart([*arguments, "--metrics-listen", at], tmp_path) as bridge:
-        wait_until(lambda: "metrics_served" in bridge.output(), 20, "the endpoint serves")
+        bridge.wait_for_log("metrics_served", 20)
         status, fields = readiness(at)
         (missing,) = fields["missing"]
         assert status == 503
@@ -202,7 +203,7 @@ def test_a_voter_without_its_majority_is_alive_and_not_ready(tmp_path: Path) -> 
     voters = f"1@127.0.0.1:{own},2@127.0.0.1:{other}"
     arguments = ["core", "--node-id", "1", "--listen", f"127.0.0.1:{own}", "--data-dir", str(tmp_path / "core")]
     with TidegatePart([*arguments, "--voters", voters, "--metrics-listen", at], tmp_path) as core:
-        wait_until(lambda: "metrics_served" in core.output(), 20, "the endpoint serves")
+        core.wait_for_log("metrics_served", 20)
         status, fields = readiness(at)
         assert get(at, "/healthz").status == 200
         assert status == 503

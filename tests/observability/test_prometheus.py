@@ -15,7 +15,8 @@ from tests.observability.conftest import ObservedGateway
 from tests.observability.scrape import get
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
-from tests.support.processes import Process, accepts_connections, wait_until
+from tests.support.processes import Process, accepts_connections
+from tests.support.waiting import wait_until
 
 DOCS = Path(__file__).parents[2] / "docs"
 

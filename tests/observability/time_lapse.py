@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from tests.observability.promtool import PROMETHEUS, promtool
 from tests.observability.scrape import scrape, values_in
 from tests.support.ports import free_port
+from tests.support.waiting import wait_until
 
 RULES = PROMETHEUS / "alerts.yml"
 USED = set(re.findall(r"tidegate_\w+", RULES.read_text()))
@@ -76,11 +77,13 @@ class Camera:
         return ["--metrics-listen", address]
 
     def when(self, holds):
-        deadline = time.monotonic() + TIMEOUT_S
-        while not holds(scene := self._scrape()):
-            assert time.monotonic() < deadline, "\n".join(f"{name} {scene(name[9:])}" for name in sorted(USED))
-            time.sleep(0.1)
-        return scene
+        def metrics():
+            scene = self._scrape()
+            return "\n".join(f"{name} {scene(name[9:])}" for name in sorted(USED))
+
+        return wait_until(
+            self._scrape, TIMEOUT_S, "the metrics are as expected", every_s=0.1, holds=holds, show=metrics
+        )
 
     def _scrape(self):
         values = {}

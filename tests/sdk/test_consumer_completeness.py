@@ -14,7 +14,8 @@ import pytest
 
 from tests.sdk.streams import Core
 from tests.support.ports import free_ports
-from tests.support.processes import TidegatePart, wait_until
+from tests.support.processes import TidegatePart
+from tests.support.waiting import until, wait_until
 from tidegate import BlockingConsumer, CompletenessTracker, Consumer, StreamPartition
 from tidegate.errors import ConfigError
 from tidegate_devtools.local import topology
@@ -48,11 +49,14 @@ def seconds(times):
 
 async def reaches(consumer, wanted, read=None):
     """Wait for exactly this time. With a list in `read`, read events into it meanwhile."""
-    async with asyncio.timeout(60):
-        while seconds(await consumer.complete_up_to()) != wanted:
-            if read is not None:
-                read += [int(event.payload) for event in await anext(consumer.batches(yield_empty=True))]
-            await asyncio.sleep(0.02)
+
+    async def complete_s():
+        reached = seconds(await consumer.complete_up_to())
+        if reached != wanted and read is not None:
+            read.extend(int(event.payload) for event in await anext(consumer.batches(yield_empty=True)))
+        return reached
+
+    await until(complete_s, f"it is complete up to {wanted}", every_s=0.02, holds=lambda reached: reached == wanted)
 
 
 @pytest.fixture

@@ -16,8 +16,8 @@ from confluent_kafka import KafkaError, KafkaException
 from tests.sdk.refusing_core import RefusingCore
 from tests.sdk.streams import Core, assert_in_order, numbers
 from tests.support.ports import free_ports
-from tests.support.processes import TidegatePart, wait_until
-from tests.support.waiting import until
+from tests.support.processes import TidegatePart
+from tests.support.waiting import until, wait_until
 from tidegate import Consumer, ConsumerLimits, Event, kafka_errors
 from tidegate.errors import CommitRefusedError
 from tidegate.reading.group_offsets import GroupOffsets

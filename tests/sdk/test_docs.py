@@ -17,7 +17,8 @@ import tidegate.errors
 from tests.sdk.streams import Core
 from tests.support.examples import EXAMPLES, example
 from tests.support.markdown import manual, programs_of
-from tests.support.processes import Process, wait_until
+from tests.support.processes import Process
+from tests.support.waiting import wait_until
 from tidegate import Consumer, ConsumerLimits, Event
 from tidegate_wire.uplink.status_report import StatusReport
 

@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from tests.support.gateway import Gateway
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 from tidegate import BlockingConsumer, Event, frames
 from tidegate.errors import ConfigError
 from tidegate.frames import to_arrow, to_pandas

@@ -13,6 +13,7 @@ from confluent_kafka import Consumer, Producer, TopicPartition
 from tests.sdk.streams import Core
 from tests.support.cluster import Cluster
 from tests.support.ports import free_port
+from tests.support.waiting import until
 from tidegate.errors import RefusedError, UnknownStreamError
 from tidegate.event import StreamPartition
 from tidegate.kafka_admin import (
@@ -187,12 +188,13 @@ async def test_nobody_at_the_address_is_said_so_and_at_once_the_second_time() ->
 
 async def _reported_in_sync(admin: KafkaAdmin, partition: int) -> PartitionInfo:
     """A partition whose replicas are in step, and the node that is asked was told so, which is done now and then."""
-    async with asyncio.timeout(20):
-        while True:
-            info = (await admin.describe_cluster()).topics[STREAM].partitions[partition]
-            if set(info.in_sync) == set(info.replicas):
-                return info
-            await asyncio.sleep(0.05)
+
+    async def describe():
+        return (await admin.describe_cluster()).topics[STREAM].partitions[partition]
+
+    return await until(
+        describe, "the replicas are in sync", every_s=0.05, holds=lambda info: set(info.in_sync) == set(info.replicas)
+    )
 
 
 @pytest.mark.slow
@@ -232,13 +234,12 @@ async def test_a_cluster_without_one_of_its_nodes_is_still_described(cluster: Cl
             cluster.wait_serving(STREAM, PARTITIONS)
             with pytest.raises(CoreUnreachable):
                 await admin.probe(victim)
-            async with asyncio.timeout(30):
-                while True:
-                    described = await admin.describe_cluster()
-                    leaders = {part.leader for part in described.topics[STREAM].partitions}
-                    if victim not in leaders and None not in leaders:
-                        break
-                    await asyncio.sleep(0.1)
+            await until(
+                admin.describe_cluster,
+                "the other nodes lead",
+                every_s=0.1,
+                holds=lambda now: all(part.leader not in (victim, None) for part in now.topics[STREAM].partitions),
+            )
             ends = await admin.list_offsets([StreamPartition(STREAM, index) for index in range(PARTITIONS)], LATEST)
             assert len(ends) == PARTITIONS
             await admin.list_groups()

@@ -13,6 +13,7 @@ from tests.sdk.snapshots import BuiltInSnapshots, KafkaSnapshots
 from tests.sdk.streams import numbers
 from tests.sinks.rig import DEADLINE_S, create_stream
 from tests.support.apache_kafka import ApacheKafka
+from tests.support.waiting import until
 from tidegate import Consumer, ConsumerLimits, Table
 from tidegate.checkpoint import Checkpoint
 from tidegate.errors import CommitRefusedError
@@ -56,12 +57,6 @@ class Program:
 
 def produce(core, first, last, stream="events"):
     core.produce(stream, last - first + 1, first=first, partitions=1)
-
-
-async def until(condition):
-    async with asyncio.timeout(DEADLINE_S):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.05)
 
 
 def committed(core, group):
@@ -173,12 +168,12 @@ async def test_running_readers_notice_a_rollback_but_not_a_restart(cluster, monk
         )
         assert numbers([await anext(slow) for _ in range(100)])[-1] == 100
         await slow.commit()
-        await until(lambda: all(len(one.numbers) == 100 for one in programs))
+        await until(lambda: all(len(one.numbers) == 100 for one in programs), timeout_s=DEADLINE_S)
         await asyncio.to_thread(cluster.take)
         produce(core, 101, 300)
         while (await anext(slow)).sequence < 300:
             pass
-        await until(lambda: all(300 in one.numbers for one in programs) and 300 in table)
+        await until(lambda: all(300 in one.numbers for one in programs) and 300 in table, timeout_s=DEADLINE_S)
         assert not any(one.rewinds for one in programs)
 
         # This blocks the event loop, so no reader gets to see the partition while it is shorter than its position.
@@ -191,7 +186,7 @@ async def test_running_readers_notice_a_rollback_but_not_a_restart(cluster, monk
         assert committed(core, "slow") == 100
         assert (await anext(slow)).sequence == 1001
         new = set(range(1001, 1401))
-        await until(lambda: all(new <= set(one.numbers) for one in programs) and 1400 in table)
+        await until(lambda: all(new <= set(one.numbers) for one in programs) and 1400 in table, timeout_s=DEADLINE_S)
         assert all(one.rewinds for one in programs)
         assert set(table) == {*range(1, 101), *new}
 
@@ -231,8 +226,8 @@ async def test_a_program_that_has_read_all_after_a_restore_has_no_lag(tmp_path):
         produce(core, 301, 310)
         async with asyncio.TaskGroup() as tasks:
             running = tasks.create_task(program.run(until_end=False))
-            await until(lambda: 310 in program.numbers)
-            await until(lambda: committed(core, "own") > 310)
+            await until(lambda: 310 in program.numbers, timeout_s=DEADLINE_S)
+            await until(lambda: committed(core, "own") > 310, every_s=0.05, timeout_s=DEADLINE_S)
             running.cancel()
 
 
@@ -302,15 +297,15 @@ async def test_a_group_does_not_wait_for_the_session_of_a_client_that_could_not_
         async with asyncio.TaskGroup() as tasks:
             reading = tasks.create_task(program.run(until_end=False))
             produce(core, 1, 100)
-            await until(lambda: 100 in program.numbers)
+            await until(lambda: 100 in program.numbers, timeout_s=DEADLINE_S)
             cluster.take()
             produce(core, 101, 200)
-            await until(lambda: 200 in program.numbers)
+            await until(lambda: 200 in program.numbers, timeout_s=DEADLINE_S)
             monkeypatch.setattr(ReaderConnection, "replace_client", replace_client)
             cluster.roll_back()
-            await until(is_back.is_set)
+            await until(is_back.is_set, timeout_s=DEADLINE_S)
             produce(core, 201, 300)
-            await until(lambda: 300 in program.numbers)
+            await until(lambda: 300 in program.numbers, timeout_s=DEADLINE_S)
             reading.cancel()
 
 
@@ -342,9 +337,13 @@ async def test_running_consumers_continue_on_a_cluster_that_their_clients_reject
             tasks = await stack.enter_async_context(asyncio.TaskGroup())
             for one in programs:
                 stack.callback(tasks.create_task(one.run(until_end=False)).cancel)
-            await until(lambda: committed(core, "plain") == 0)
+            await until(lambda: committed(core, "plain") == 0, every_s=0.05, timeout_s=DEADLINE_S)
             produce(core, 1, 100)
-            await until(lambda: all(100 in one.numbers for one in programs) and committed(core, "plain") == 100)
+            await until(
+                lambda: all(100 in one.numbers for one in programs) and committed(core, "plain") == 100,
+                timeout_s=DEADLINE_S,
+                every_s=0.05,
+            )
             if loss == "wiped":
                 cluster.stop()
                 shutil.rmtree(cluster.data)
@@ -357,7 +356,7 @@ async def test_running_consumers_continue_on_a_cluster_that_their_clients_reject
                     await asyncio.sleep(1)  # time to learn the epoch; the test also holds if the clients miss it
                 cluster.roll_back()
             produce(core, 101, 300)
-            await until(lambda: all(300 in one.numbers for one in programs))
+            await until(lambda: all(300 in one.numbers for one in programs), timeout_s=DEADLINE_S)
     for one in programs:
         assert one.numbers == [*range(1, 301)]
         assert len(one.rewinds) == (loss == "wiped")

@@ -11,6 +11,7 @@ import pytest
 import tidegate
 from tests.sdk.streams import Core
 from tests.support.gateway import Gateway, Wiring
+from tests.support.waiting import until
 from tidegate import Consumer, ConsumerLimits, StreamPartition, Table
 from tidegate.errors import CommitRefusedError, UnreachableError
 
@@ -83,9 +84,11 @@ async def test_a_consumer_outlives_the_calls_that_time_out(gateway):
             await stopping.commit()
 
         gateway.start("core")
-        async with asyncio.timeout(90):
-            while await asyncio.gather(committing.commit(events[0]), return_exceptions=True) != [None]:  # noqa: ASYNC110
-                await asyncio.sleep(0.1)
+
+        async def commit():
+            return await asyncio.gather(committing.commit(events[0]), return_exceptions=True)
+
+        await until(commit, "the commit succeeds", 90, every_s=0.1, holds=lambda errors: errors == [None])
     async with asyncio.timeout(90), Consumer(stream, group="commits", core=core.address) as successor:
         assert (await anext(successor)).offset == 3
 

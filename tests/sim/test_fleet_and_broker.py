@@ -18,7 +18,8 @@ from paho.mqtt.enums import CallbackAPIVersion
 
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
-from tests.support.processes import Process, accepts_connections, wait_until
+from tests.support.processes import Process, accepts_connections
+from tests.support.waiting import wait_until
 from tidegate_sim.errors import FleetFilesError, NoTargetAnsweredError
 from tidegate_sim.ledger import read_ledger
 from tidegate_sim.service import run

@@ -9,7 +9,8 @@ from paho.mqtt.enums import CallbackAPIVersion, MQTTProtocolVersion
 
 from tests.sinks.rig import DEADLINE_S
 from tests.support.peers import require_peer
-from tests.support.processes import mosquitto_broker, wait_until
+from tests.support.processes import mosquitto_broker
+from tests.support.waiting import wait_until
 from tidegate_sinks.mqtt.settings import MqttSettings
 from tidegate_sinks.mqtt.target import MqttTarget
 

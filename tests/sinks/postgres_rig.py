@@ -17,7 +17,7 @@ import pytest
 from tests.machines.roots import run, unpacked_root
 from tests.sinks.rig import DEADLINE_S, PARTITION, SOURCES, batch_of, event
 from tests.support.postgres import Postgres, query, row_count
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 from tidegate.errors import RefusedError
 from tidegate.mappings import TopicMapping, TopicMappings
 from tidegate_sinks.postgres import upkeep

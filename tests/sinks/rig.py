@@ -15,7 +15,8 @@ from tests.sdk.streams import Core
 from tests.support.forking.client import COMMAND
 from tests.support.markdown import manual
 from tests.support.peers import require_peer
-from tests.support.processes import Process, TidegatePart, wait_until
+from tests.support.processes import Process, TidegatePart
+from tests.support.waiting import wait_until
 from tidegate import Event, StreamPartition
 from tidegate_devtools.local import topology
 from tidegate_sinks.target import Batch, Source

@@ -9,7 +9,7 @@ from tests.sinks.parquet_rig import select
 from tests.sinks.postgres_rig import sequences
 from tests.sinks.rig import DEADLINE_S, create_stream, sink
 from tests.support.postgres import query
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 
 
 def produce(core, *ranges):

@@ -13,8 +13,9 @@ from tests.support.markdown import programs_of
 from tests.support.peers import require_peer
 from tests.support.ports import free_ports
 from tests.support.postgres import PASSWORD, query, row_count
-from tests.support.processes import mosquitto_broker, wait_until
+from tests.support.processes import mosquitto_broker
 from tests.support.server import Machine
+from tests.support.waiting import wait_until
 from tidegate_sinks.parquet.files import encode_file
 from tidegate_sinks.postgres.retention.guard import consequence
 

@@ -15,8 +15,8 @@ import pytest
 
 from tests.sinks.rig import DEADLINE_S, create_stream, running_core, sink, tidegate
 from tests.support.postgres import Postgres, query, row_count
-from tests.support.processes import wait_until
 from tests.support.tmpfs import small_disk
+from tests.support.waiting import wait_until
 from tidegate.errors import ConfigError, RefusedError
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate_runtime.disks.usage import USAGE_SETTING, NodeUsage, usage_in
@@ -96,7 +96,7 @@ def test_the_notice_comes_before_the_pause_and_survives_restarts(tmp_path, monke
             wait_until(lambda: row_count(dsn) == sent, DEADLINE_S, "the sink has caught up")
             leave_free(disk, 45 * MIB)
             produce(producer, 100)
-            wait_until(lambda: "sink_paused" in process.output(), DEADLINE_S, "the sink pauses")
+            process.wait_for_log("sink_paused", DEADLINE_S)
             assert process.terminate() == 0
         remedy = [f"--{one.replace('_', '-')}" for one in re.findall(r"--set (\w+=\d+)", notice)]
         assert "--yes`" in notice

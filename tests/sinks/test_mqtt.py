@@ -10,9 +10,8 @@ import pytest
 from tests.sinks.mqtt_rig import broker, opened, subscriber
 from tests.sinks.rig import DEADLINE_S, batch_of, event, hostile_events, sink, tidegate
 from tests.support.peers import require_peer
-from tests.support.processes import wait_until
 from tests.support.relay import Relay
-from tests.support.waiting import until
+from tests.support.waiting import until, wait_until
 from tidegate.errors import RefusedError
 from tidegate_sinks.target import NothingAcceptedError, TargetUnavailableError
 from tidegate_wire.uplink.event import HEADER_CLOCK, HEADER_EXPIRY, HEADER_RECEIVED, HEADER_RETAIN
@@ -175,7 +174,7 @@ def test_every_event_arrives_in_order_through_an_outage_and_a_kill(core, tmp_pat
 
         link.cut()
         with sink("mqtt", core, stream, tmp_path, *options) as first:
-            wait_until(lambda: "sink_waits_for_target" in first.output(), DEADLINE_S, "the sink waits for the broker")
+            first.wait_for_log("sink_waits_for_target", DEADLINE_S)
             link.mend()
             wait_for(100)
             link.swallow(up=True)

@@ -9,8 +9,8 @@ from paho.mqtt.publish import single
 
 from tests.sinks.mqtt_rig import broker, opened, subscriber
 from tests.sinks.rig import DEADLINE_S, batch_of, create_stream, sink
-from tests.support.processes import TidegatePart, wait_until
-from tests.support.waiting import until
+from tests.support.processes import TidegatePart
+from tests.support.waiting import until, wait_until
 from tidegate import Event
 from tidegate_devtools.local import topology
 from tidegate_sinks.mqtt.loops import LoopGuard

@@ -24,7 +24,7 @@ from tests.sinks.rig import (
     tidegate,
 )
 from tests.support.ports import free_ports
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 from tidegate.errors import IntegrityError, RefusedError
 from tidegate_sinks.parquet.settings import ParquetSettings
 from tidegate_sinks.parquet.stores import Folder
@@ -188,7 +188,7 @@ def test_s3_gets_each_event_once_through_an_outage_and_a_kill(core, tmp_path):
         before = file_count(s3)
     core.produce(stream, 2_000, first=1_001)
     with sink("parquet", core, stream, tmp_path, *options, "--batch-events-max", "100") as running:
-        wait_until(lambda: "sink_waits_for_target" in running.output(), DEADLINE_S, "the sink waits for S3")
+        running.wait_for_log("sink_waits_for_target", DEADLINE_S)
         with minio(tmp_path, *ports) as s3:
             wait_until(lambda: file_count(s3) > before, DEADLINE_S, "the sink continues")
             running.kill()

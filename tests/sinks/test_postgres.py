@@ -29,7 +29,7 @@ from tests.sinks.rig import (
 )
 from tests.support.ports import free_port
 from tests.support.postgres import PASSWORD, query, row_count
-from tests.support.processes import wait_until
+from tests.support.waiting import until
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.writing.target import PostgresTarget
 from tidegate_sinks.runner import Runner
@@ -154,9 +154,13 @@ async def test_a_refused_first_event_waits_for_a_later_one_and_then_blocks_nothi
     runner = Runner("postgres", settings, PostgresTarget(settings))
     running = asyncio.create_task(runner.run())
     try:
-        async with asyncio.timeout(DEADLINE_S):
-            while "over quota" not in str((await runner.readiness()).missing):  # noqa: ASYNC110
-                await asyncio.sleep(0.05)
+        await until(
+            runner.readiness,
+            "the sink reports the quota",
+            DEADLINE_S,
+            every_s=0.05,
+            holds=lambda readiness: "over quota" in str(readiness.missing),
+        )
         core.produce("refused-first", 2, first=2, partitions=1)
         await asyncio.to_thread(wait_for_rows, dsn, 2)
     finally:
@@ -241,11 +245,11 @@ def test_sinks_share_a_stream_through_a_freeze_and_kills_of_a_sink_and_the_datab
     with sink("postgres", core, stream, tmp_path, *options, name="first") as first:
         wait_for_rows(dsn, 100)
         with sink("postgres", core, stream, tmp_path, *options, name="second") as second:
-            wait_until(lambda: "sink_assigned" in second.output(), DEADLINE_S, "the second sink has partitions")
+            second.wait_for_log("sink_assigned", DEADLINE_S)
             core.produce(stream, 3_000, first=3_001)
             postgres.kill()
             core.produce(stream, 1_000, first=6_001)
-            wait_until(lambda: "sink_waits_for_target" in second.output(), DEADLINE_S, "the sink waits")
+            second.wait_for_log("sink_waits_for_target", DEADLINE_S)
             postgres.start()
             wait_for_rows(dsn, 7_000)
             first.send_signal(signal.SIGSTOP)

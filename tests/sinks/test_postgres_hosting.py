@@ -10,7 +10,7 @@ from tests.sinks import proxies
 from tests.sinks.postgres_rig import create_earlier_tables, expire, keep_up, opened, replay, sequences
 from tests.sinks.rig import DEADLINE_S, batch_of, event, tidegate
 from tests.support.postgres import PASSWORD, Postgres, pgbouncer, query, row_count
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 from tidegate_sinks.postgres.database import TimedOutError
 from tidegate_sinks.postgres.tables.definitions import PRIVILEGES
 from tidegate_sinks.postgres.tables.schema import Schema

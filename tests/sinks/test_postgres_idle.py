@@ -7,6 +7,7 @@ import pytest
 
 from tests.sinks.rig import DEADLINE_S, create_stream
 from tests.support.postgres import query
+from tests.support.waiting import until
 from tidegate_sinks.postgres import service
 from tidegate_sinks.postgres.losses.pacing import Pacing, StoredTime
 from tidegate_sinks.postgres.settings import PostgresSettings
@@ -57,10 +58,14 @@ async def test_only_the_rows_of_a_busy_site_are_written_until_the_hour_ends(core
 
     async def until_complete(count, second):
         counting = "SELECT count(*) FROM readings_complete WHERE complete_up_to = to_timestamp(%s)"
-        async with asyncio.timeout(DEADLINE_S):
-            while await asyncio.to_thread(query, dsn, counting, HOUR_S + second) != [(count,)]:
-                assert not sink.done(), sink.result()
-                await asyncio.sleep(0.1)
+        await until(
+            lambda: asyncio.to_thread(query, dsn, counting, HOUR_S + second),
+            "the rows are counted",
+            DEADLINE_S,
+            every_s=0.1,
+            holds=lambda rows: rows == [(count,)] or sink.done(),
+        )
+        assert not sink.done(), sink.result()
 
     report([*SITES, "busy"], 0)
     await service.run(finite)

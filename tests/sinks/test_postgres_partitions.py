@@ -23,7 +23,7 @@ from tests.sinks.postgres_rig import (
 from tests.sinks.rig import DEADLINE_S, batch_of, create_stream, sink
 from tests.support.commits import V0_4_0
 from tests.support.postgres import PASSWORD, Postgres, query, row_count
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 from tidegate_sinks.postgres.tables.marker import TableLostError
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.target import TargetUnavailableError

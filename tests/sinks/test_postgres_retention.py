@@ -14,7 +14,7 @@ from tests.cli.commands.tidegate import in_process
 from tests.sinks.postgres_rig import DAY_MS, add_trigger, keep_up, opened, reading, wait_for_rows
 from tests.sinks.rig import DEADLINE_S, batch_of, create_stream, sink
 from tests.support.postgres import PASSWORD, query, row_count
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 from tidegate.mappings import TopicMappings
 from tidegate_sinks.postgres.retention import expired
 from tidegate_sinks.postgres.settings import PostgresSettings

@@ -7,8 +7,7 @@ import pytest
 
 from tests.sinks.rig import DEADLINE_S, create_stream
 from tests.support.postgres import query
-from tests.support.processes import wait_until
-from tests.support.waiting import until
+from tests.support.waiting import until, wait_until
 from tidegate_runtime.tasks import cancel_and_wait
 from tidegate_sinks.postgres import service
 from tidegate_sinks.postgres.losses.completeness import CompleteTable

@@ -16,7 +16,7 @@ from tests.sinks.postgres_rig import expire, keep_up, opened, replay
 from tests.sinks.readings import Feed, Reading, add_gap, event_of
 from tests.sinks.rig import DEADLINE_S, SOURCES, batch_of, event
 from tests.support.postgres import query, row_count
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 from tidegate import StreamPartition
 from tidegate_sinks.postgres import upkeep
 from tidegate_sinks.postgres.settings import PostgresSettings
@@ -166,17 +166,24 @@ async def test_a_gap_without_a_start_ends_the_value_before_it(dsn):
 
 
 async def test_a_running_upkeep_follows_gaps_and_stores_spans_between_its_full_rounds(dsn, monkeypatch):
-    async def until(condition):
-        await asyncio.to_thread(wait_until, condition, DEADLINE_S, "the upkeep has done it")
-
     monkeypatch.setattr(upkeep, "INTERVAL_S", 0.05)
     monkeypatch.setattr(upkeep, "SLOW_INTERVAL_S", 3600)
     async with opened(dsn) as target, aclosing(upkeep.Upkeep(PostgresSettings(core=["127.0.0.1:1"], dsn=dsn))) as work:
         running = asyncio.create_task(work.keep_running())
         await Feed(target).write(Reading(START_S, 1), Reading(START_S + 1800, 2))
-        await until(lambda: query(dsn, "SELECT covered_ms FROM readings_spans") == [(1_800_000,)])
+        await asyncio.to_thread(
+            wait_until,
+            lambda: query(dsn, "SELECT covered_ms FROM readings_spans") == [(1_800_000,)],
+            DEADLINE_S,
+            "the upkeep has run",
+        )
         add_gap(dsn, START_S + 600, START_S + 700)
-        await until(lambda: query(dsn, "SELECT covered_ms FROM readings_spans") == [(600_000,)])
+        await asyncio.to_thread(
+            wait_until,
+            lambda: query(dsn, "SELECT covered_ms FROM readings_spans") == [(600_000,)],
+            DEADLINE_S,
+            "the upkeep has run",
+        )
         running.cancel()
         await asyncio.wait([running])
 

@@ -12,6 +12,7 @@ import pytest
 from tests.sinks.postgres_rig import add_trigger, opened
 from tests.sinks.rig import DEADLINE_S, create_stream, running_core, tidegate
 from tests.support.postgres import query
+from tests.support.waiting import until
 from tidegate import StreamPartition
 from tidegate.errors import RefusedError
 from tidegate.kafka_admin import KafkaAdmin
@@ -70,14 +71,14 @@ async def running(sink):
     """Yield a function that waits for a condition while the sink runs."""
     task = asyncio.create_task(sink)
 
-    async def until(condition):
-        async with asyncio.timeout(DEADLINE_S):
-            while not await asyncio.to_thread(condition):
-                assert not task.done(), task.result()
-                await asyncio.sleep(0.1)
+    async def sink_reaches(condition):
+        await until(
+            lambda: task.done() or asyncio.to_thread(condition), "the sink has written", DEADLINE_S, every_s=0.1
+        )
+        assert not task.done(), task.result()
 
     try:
-        yield until
+        yield sink_reaches
     finally:
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
@@ -97,20 +98,20 @@ async def test_new_tables_get_later_streams_and_are_complete_only_with_all_of_th
     report(core, now_ms, delivered("events", 2), StreamStatus(name="modbus", stored=3, freed=0, complete_ms=now_ms - 9))
     loss = {"edge": "plant-7", "stream": "never-created", "first_sequence": 1, "last_sequence": 4}
     write(core, "tidegate.losses", json.dumps(loss))
-    async with running(postgres_service.run(settings)) as until:
-        await until(lambda: query(dsn, "SELECT to_regclass('readings_complete')")[0][0] and query(dsn, COMPLETE))
+    async with running(postgres_service.run(settings)) as sink_reaches:
+        await sink_reaches(lambda: query(dsn, "SELECT to_regclass('readings_complete')")[0][0] and query(dsn, COMPLETE))
         assert query(dsn, COMPLETE) == [(["events"], now_ms - 9)]
         assert query(dsn, "SELECT stream, count FROM readings_gaps") == [("never-created", 4)]
 
         add_stream(core, "modbus", 3)
         report(core, now_ms + 1, delivered("events", 2), delivered("modbus", 3))
-        await until(lambda: now_ms + 1 in [time_ms for _, time_ms in query(dsn, COMPLETE)])
+        await sink_reaches(lambda: now_ms + 1 in [time_ms for _, time_ms in query(dsn, COMPLETE)])
         assert query(dsn, ROWS) == [("events", 2), ("modbus", 3)]
 
         core.delete("modbus")
         core.produce("events", 1, first=3, partitions=1)
         report(core, now_ms + 2, delivered("events", 3), delivered("modbus", 3))
-        await until(lambda: query(dsn, COMPLETE) == [(["events", "modbus"], now_ms + 2)])
+        await sink_reaches(lambda: query(dsn, COMPLETE) == [(["events", "modbus"], now_ms + 2)])
         assert query(dsn, "SELECT cause FROM readings_gaps WHERE stream = 'modbus'") == [("unknown",)]
 
     add_stream(core, "after-restart", 1)
@@ -179,12 +180,12 @@ class Recorder(ParquetTarget):
 async def test_a_sink_that_skips_the_history_misses_nothing_of_a_later_stream(core, tmp_path):
     settings = ParquetSettings(core=[core.address], to=str(tmp_path), stream=["*"], batch_wait_s=0.05)
     target = Recorder(settings)
-    async with running(Runner("mqtt", settings, target, start="latest").run()) as until:
-        await until(lambda: getattr(target, "offsets", None) == {StreamPartition("events", 0): 2})
+    async with running(Runner("mqtt", settings, target, start="latest").run()) as sink_reaches:
+        await sink_reaches(lambda: getattr(target, "offsets", None) == {StreamPartition("events", 0): 2})
         core.produce("events", 1, first=3, partitions=1)
-        await until(lambda: target.events)
+        await sink_reaches(lambda: target.events)
         add_stream(core, "modbus", 2)
-        await until(lambda: len(target.events) >= 3)
+        await sink_reaches(lambda: len(target.events) >= 3)
     assert target.events == [("events", 2), ("modbus", 0), ("modbus", 1)]
 
 

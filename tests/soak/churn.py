@@ -9,6 +9,7 @@ from tests.soak.gateway import systemctl
 from tests.support.device import Device
 from tests.support.postgres import query
 from tests.support.server import PATIENCE_S
+from tests.support.waiting import NotInTimeError, wait_until
 from tidegate_wire.mqtt.packets import Puback
 
 FREEZERS = 10
@@ -36,14 +37,17 @@ class Churn:
 
     def count_readings(self):
         """Wait for the sink, and compare its table with what the edges have acknowledged."""
-        deadline_s = time.monotonic() + PATIENCE_S
-        while True:
+
+        def count_copies():
             stored = Counter(payload for (payload,) in query(self._gateway.dsn, "SELECT payload FROM readings"))
-            copies = [stored[payload] for payload in self._acknowledged]
-            if all(copies) or time.monotonic() > deadline_s:
-                duplicated = sum(count > 1 for count in copies)
-                return {"acknowledged": len(copies), "missing": copies.count(0), "duplicated": duplicated}
-            time.sleep(2)
+            return [stored[payload] for payload in self._acknowledged]
+
+        try:
+            copies = wait_until(count_copies, PATIENCE_S, "the table has each reading", every_s=2, holds=all)
+        except NotInTimeError as error:
+            copies = error.value
+        duplicated = sum(count > 1 for count in copies)
+        return {"acknowledged": len(copies), "missing": copies.count(0), "duplicated": duplicated}
 
     def _connect(self, site):
         port = self._gateway.sites[site].ports["devices"]

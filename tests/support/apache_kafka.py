@@ -27,7 +27,8 @@ from kio.static.primitive import i32
 from tests.support.kafka_requests import PartitionView, ask, view_cluster
 from tests.support.peers import require_peer
 from tests.support.ports import free_ports
-from tests.support.processes import Process, wait_until
+from tests.support.processes import Process
+from tests.support.waiting import wait_until
 from tidegate_devtools.local import apache_kafka
 from tidegate_devtools.local.apache_kafka import STARTED, class_archive, plan_cluster
 from tidegate_wire.kafka.messages import MessageError

@@ -18,7 +18,8 @@ from confluent_kafka.cimpl import NewTopic
 
 from tests.support.kafka_requests import ClusterView, view_caught_up, view_cluster
 from tests.support.ports import free_ports
-from tests.support.processes import READY_TIMEOUT_S, TidegatePart, accepts_connections, of_threads, wait_until
+from tests.support.processes import READY_TIMEOUT_S, TidegatePart, accepts_connections, of_threads
+from tests.support.waiting import wait_until
 from tidegate_devtools.local import topology
 from tidegate_runtime.address import Address
 from tidegate_wire.kafka.messages import MessageError
@@ -279,16 +280,13 @@ class Cluster:
         admin = AdminClient({"bootstrap.servers": self.bootstrap})
         config = {key.replace("_", "."): value for key, value in settings.items()}
         topic = NewTopic(name, partitions, replicas or len(self.node_ids), config=config)
-        deadline = time.monotonic() + SERVES_TIMEOUT_S
-        while True:
+
+        def refusal():
             try:
                 admin.create_topics([topic], request_timeout=10)[name].result(15)
-            except KafkaException as error:
-                if error.args[0].name() != "TOPIC_ALREADY_EXISTS" and time.monotonic() > deadline:
-                    raise
-                if error.args[0].name() == "TOPIC_ALREADY_EXISTS":
-                    break
-                time.sleep(0.1)  # the cluster has no controller yet, or has just lost it
-            else:
-                break
+            except KafkaException as error:  # the cluster has no controller yet, or has just lost it
+                return None if error.args[0].name() == "TOPIC_ALREADY_EXISTS" else error
+            return None
+
+        wait_until(refusal, SERVES_TIMEOUT_S, f"{name} is created", every_s=0.1, holds=lambda error: error is None)
         self.wait_serving(name, partitions)

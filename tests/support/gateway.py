@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
-import time
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -12,7 +11,8 @@ from types import TracebackType
 from typing import Any, Literal, Self
 
 from tests.support.ports import free_port
-from tests.support.processes import Process, TidegatePart, wait_until
+from tests.support.processes import Process, TidegatePart
+from tests.support.waiting import NotInTimeError, wait_until
 from tidegate import Consumer, Event
 from tidegate.errors import UnknownStreamError
 from tidegate_devtools.local import topology
@@ -177,10 +177,16 @@ class Gateway:
 
     def verify_when_drained(self, timeout_s: float, *streams: str) -> Verdict:
         """The same once nothing acknowledged is missing, or after `timeout_s`."""
-        deadline = time.monotonic() + timeout_s
-        while (verdict := self.verify(*streams)).lost and time.monotonic() < deadline:
-            time.sleep(0.2)
-        return verdict
+        try:
+            return wait_until(
+                lambda: self.verify(*streams),
+                timeout_s,
+                "nothing is missing",
+                every_s=0.2,
+                holds=lambda verdict: not verdict.lost,
+            )
+        except NotInTimeError as error:
+            return error.value
 
     def assert_holds(self, timeout_s: float, *streams: str, context: str = "") -> Verdict:
         """Everything acknowledged is read once and in order, within `timeout_s`."""

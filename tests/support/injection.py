@@ -13,7 +13,8 @@ import psutil
 import pytest
 
 from tests.support.peers import require_peer
-from tests.support.processes import of_threads, wait_until
+from tests.support.processes import of_threads
+from tests.support.waiting import wait_until
 
 SYNCS: Final = ("fdatasync", "fsync")
 _ATTEMPTS: Final = 3

@@ -16,7 +16,7 @@ from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, KafkaExcepti
 
 from tests.support.history import Commit, CommittedSeen, History, Log, Read, Sent, Verdict, check
 from tests.support.kafka_requests import produce
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 from tidegate_runtime.address import Address
 from tidegate_wire.kafka.messages import ErrorCode, MessageError
 
@@ -142,14 +142,22 @@ class Load:
         An event that was on its way is no progress: only what was sent after `since_s` counts.
         """
         wanted = set(partitions or range(self.partitions))  # a victim may have handed over all it led just before
-        deadline_s = since_s + timeout_s
-        while not wanted <= (first := self.first_ack_after(since_s)).keys():
-            assert time.monotonic() < deadline_s, (
-                f"no acknowledged produce within {timeout_s} s after {what} on {sorted(wanted - first.keys())}"
-            )
-            assert not self._failures, self._failures
-            assert not self.client_errors, self.client_errors
-            time.sleep(_TICK_S)
+
+        def missing():
+            if left := sorted(wanted - self.first_ack_after(since_s).keys()):
+                assert not self._failures, self._failures
+                assert not self.client_errors, self.client_errors
+            return left
+
+        left_s = since_s + timeout_s - time.monotonic()
+        wait_until(
+            missing,
+            left_s,
+            f"each partition acknowledges within {timeout_s} s after {what}",
+            every_s=_TICK_S,
+            holds=lambda left: not left,
+        )
+        first = self.first_ack_after(since_s)
         return max(first[index] for index in wanted) - since_s
 
     def produce_directly(self, address: Address, partition: int, timeout_s: float) -> bool:

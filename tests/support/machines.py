@@ -25,7 +25,8 @@ from tests.support.forking.client import VARIABLE
 from tests.support.forking.running import search_path
 from tests.support.homes import clean_environment, private_home
 from tests.support.markdown import blocks_of
-from tests.support.processes import Process, wait_until
+from tests.support.processes import Process
+from tests.support.waiting import wait_until
 from tidegate_admin.trust.contexts.store import Context, ContextFile
 
 UNITS: Final = Path(__file__).parents[2] / "packaging" / "systemd"

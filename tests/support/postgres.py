@@ -15,7 +15,8 @@ import pytest
 
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
-from tests.support.processes import Process, wait_until
+from tests.support.processes import Process
+from tests.support.waiting import wait_until
 
 PASSWORD = "correct-horse"
 

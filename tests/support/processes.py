@@ -6,8 +6,7 @@ import os
 import signal
 import socket
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import TracebackType
@@ -15,17 +14,10 @@ from typing import ClassVar, Self
 
 from tests.support.forking.client import fork
 from tests.support.ports import free_port
+from tests.support.waiting import wait_until
 from tidegate_devtools.local import processes
 
 READY_TIMEOUT_S = processes.READY_TIMEOUT_S
-
-
-def wait_until(condition: Callable[[], bool], timeout_s: float, what: str) -> None:
-    """Poll `condition` until it holds; an AssertionError names `what` never came."""
-    deadline = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < deadline, f"{what}: not within {timeout_s} s"
-        time.sleep(0.02)
 
 
 def of_threads(pid: int, name: str) -> list[str]:
@@ -62,6 +54,16 @@ class Process(processes.Process):
 
     def output(self) -> str:
         return self.log_path.read_text(encoding="utf-8", errors="replace")
+
+    def wait_for_log(self, words: str, timeout_s: float, times: int = 1) -> None:
+        """Wait until the log has these words so many times. Fail at once if the process exits without them."""
+
+        def is_logged() -> bool:
+            return self.output().count(words) >= times
+
+        what = f"{self.name} logs {words!r} {times} times"
+        wait_until(lambda: is_logged() or not self.running(), timeout_s, what, show=lambda: self.output()[-4000:])
+        assert is_logged(), f"{what}: it has exited\n{self.output()[-4000:]}"
 
     def terminate(self, timeout_s: float = 20.0) -> int:
         """SIGTERM, as an init system sends it; returns the exit code, and fails if the process does not end."""

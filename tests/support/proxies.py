@@ -9,7 +9,7 @@ from pathlib import Path
 
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 from tidegate_runtime.address import Address
 
 

@@ -8,7 +8,8 @@ from contextlib import suppress
 from tests.cli.commands.tidegate import tidegate
 from tests.support.certificates import Authority, tls_options
 from tests.support.ports import free_port
-from tests.support.processes import TidegatePart, wait_until
+from tests.support.processes import TidegatePart
+from tests.support.waiting import wait_until
 from tidegate_admin.fleet.sites.registry import SiteRegistry
 from tidegate_admin.trust.enrolment import enrol
 from tidegate_runtime.address import Address
@@ -92,7 +93,3 @@ def answer(connection, question=b""):
 def heard(address, identity, question):
     with connect(address, identity) as connection:
         return answer(connection, question)
-
-
-def wait_for(part, words):
-    wait_until(lambda: words in part.output(), PATIENCE_S, words)

@@ -19,6 +19,7 @@ from typing import Final
 from tests.support.cluster import Cluster
 from tests.support.history import Verdict
 from tests.support.load import Load
+from tests.support.waiting import wait_until
 
 TOPIC: Final = "events"
 PARTITIONS: Final = 6
@@ -112,14 +113,16 @@ class Trial:
         """
         others = [node_id for node_id in self.cluster.node_ids if node_id != without]
         waiting = set(partitions)
-        while waiting:
-            assert time.monotonic() < since_s + HEALED_S, f"nothing on {waiting} within {HEALED_S} s after {self.fault}"
+
+        def produce_to_each():
             leaders = self.cluster.leaders(TOPIC, *others)
             for index in [index for index in waiting if leaders.get(index, without) != without]:
                 if self.load.produce_directly(self.cluster.plans[leaders[index]].address, index, timeout_s=2.0):
                     waiting.discard(index)
-            if waiting:
-                time.sleep(0.02)
+            return not waiting
+
+        left_s = since_s + HEALED_S - time.monotonic()
+        wait_until(produce_to_each, left_s, f"each partition takes events after {self.fault}", show=lambda: waiting)
         took_s = time.monotonic() - since_s
         self.recovery_s.append(took_s)
         return took_s

@@ -8,7 +8,6 @@ import re
 import signal
 import subprocess
 import sys
-import time
 import urllib.request
 from pathlib import Path
 
@@ -19,6 +18,7 @@ from textual.binding import Binding
 
 from tests.support.markdown import manual, section_of
 from tests.support.ports import free_port
+from tests.support.waiting import wait_until
 from tidegate_tui.navigation import SCREENS
 from tidegate_tui.screens.base import MonitorScreen
 from tidegate_tui.widgets.table import LiveTable
@@ -70,15 +70,16 @@ def test_the_web_server_ends_cleanly_on_a_signal(number: signal.Signals) -> None
     port = free_port()
     command = [sys.executable, "-m", "tidegate", "tui", "--core", "127.0.0.1:1", "--web", str(port)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as server:
-        deadline = time.monotonic() + 40
-        while True:
+
+        def is_served():
             try:
                 with urllib.request.urlopen(f"http://127.0.0.1:{port}/", timeout=5) as page:
                     assert page.status == 200
-                break
             except OSError:
-                assert time.monotonic() < deadline
-                time.sleep(0.1)
+                return False
+            return True
+
+        wait_until(is_served, 40, "the page is served", every_s=0.1)
         os.kill(server.pid, number)
         _, stderr = server.communicate(timeout=30)
         assert server.returncode == 0

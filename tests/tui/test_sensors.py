@@ -1,6 +1,5 @@
 """Tests the list of sensors and the plot of several sensors, from payloads to the screen."""
 
-import asyncio
 import json
 from dataclasses import replace
 
@@ -9,6 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.admin.observe.states import cluster, topic
+from tests.support.waiting import until
 from tests.tui import pictures
 from tests.tui.driving import SMALL, feed_of, monitor, screen_text
 from tests.tui.pictures import NOW_MS
@@ -183,9 +183,12 @@ def test_the_list_starts_with_the_recent_events_of_every_partition():
 
 
 async def shows(app, *words):
-    async with asyncio.timeout(30):
-        while not all(one in screen_text(app) for one in words):  # noqa: ASYNC110 # a screen sends no signal
-            await asyncio.sleep(0.05)
+    await until(
+        lambda: screen_text(app),
+        f"the screen shows {words}",
+        every_s=0.05,
+        holds=lambda text: all(word in text for word in words),
+    )
 
 
 @pytest.mark.slow

@@ -17,6 +17,7 @@ import aiohttp
 import psutil
 import pytest
 
+from tests.support.waiting import until
 from tidegate_runtime.address import Address
 from tidegate_tui.web import WebSettings, serve
 from tidegate_wire.errors import ConfigError
@@ -82,9 +83,7 @@ async def test_the_servers_end_ends_open_tabs_and_their_processes() -> None:
         message = await asyncio.wait_for(receiving, 20)
         assert message.type in (aiohttp.WSMsgType.CLOSE, aiohttp.WSMsgType.CLOSED, aiohttp.WSMsgType.CLOSING)
         await tab.close()
-    async with asyncio.timeout(20):
-        while psutil.pid_exists(pid) or not transport.is_closing():  # noqa: ASYNC110 - neither has an event
-            await asyncio.sleep(0.01)
+    await until(lambda: not psutil.pid_exists(pid) and transport.is_closing(), "the process exits")
 
 
 async def test_an_address_in_use_is_said_with_what_to_type() -> None:

@@ -13,8 +13,9 @@ import pytest
 from tests.admin.fleet.redirection import REDIRECTION
 from tests.cli.commands.tidegate import in_process, tidegate
 from tests.support.gateway import Gateway
-from tests.support.processes import TidegatePart, wait_until
+from tests.support.processes import TidegatePart
 from tests.support.proxies import tinyproxy
+from tests.support.waiting import wait_until
 from tidegate_admin.fleet.sites.upgrades import parse_version
 from tidegate_devtools.local import topology
 from tidegate_edge.upgrade.installer import Request, _upstream

@@ -12,7 +12,8 @@ import pytest
 from tests.cli.commands.tidegate import in_process
 from tests.support.device import Device
 from tests.support.gateway import Gateway
-from tests.support.processes import TidegatePart, wait_until
+from tests.support.processes import TidegatePart
+from tests.support.waiting import wait_until
 from tidegate_admin.fleet.rollout.engine import Cluster, Pace, Rollout, SiteRequest
 from tidegate_admin.fleet.rollout.outcomes import Status, WaveSent
 from tidegate_admin.trust.contexts.login import LoginOptions

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 from tidegate_admin.install.containers import requests
 from tidegate_admin.install.containers.declared import Applied
 from tidegate_admin.install.containers.jobs import is_backup_due

@@ -12,8 +12,8 @@ from tests.cli.commands.tidegate import in_process
 from tests.support.device import Device
 from tests.support.gateway import Gateway
 from tests.support.machine_disk import is_machine_disk_nearly_full
-from tests.support.processes import wait_until
 from tests.support.tmpfs import small_disk
+from tests.support.waiting import wait_until
 from tests.tui.driving import ROOMY, monitor, screen_text
 from tidegate.event import StreamPartition
 from tidegate.kafka_admin import GroupListing

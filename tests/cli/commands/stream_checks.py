@@ -9,7 +9,7 @@ from confluent_kafka import Consumer, TopicPartition
 
 from tests.cli.commands.tidegate import in_process
 from tests.sdk.streams import Core
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 from tidegate.sink_report import SinkReport
 
 DAY_MS = 86_400_000

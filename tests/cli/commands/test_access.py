@@ -13,7 +13,6 @@ from typer.testing import CliRunner
 from tests.support.gateway import Gateway, Wiring
 from tests.support.markdown import manual
 from tests.support.ports import free_port
-from tests.support.processes import wait_until
 from tidegate_cli.commands import make_app
 
 
@@ -114,7 +113,7 @@ def test_a_bridge_waits_for_its_user_and_the_roles_are_enough(run, office, tmp_p
     with Gateway(tmp_path, Wiring(options={"bridge": [*login.split(), "bridge"]})) as gateway:
         gateway.ports["core"] = office
         gateway.start("bridge", "edge")
-        wait_until(lambda: "core_login_refused" in gateway.part("bridge").output(), 60, "the bridge says why it waits")
+        gateway.part("bridge").wait_for_log("core_login_refused", 60)
         for name in ("bridge", "monitor"):
             assert run(f"acl add {name} --role {name}").exit_code == 0
             assert run(f"user add {name}", "the same\n").exit_code == 0

@@ -13,7 +13,7 @@ from tests.observability.scrape import get
 from tests.support.certificates import Authority, tls_options
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
-from tests.support.processes import Process, TidegatePart, wait_until
+from tests.support.processes import Process, TidegatePart
 from tidegate_admin.install.installation import Installation
 from tidegate_admin.observe.doctor.running import Running, judge_card, judge_running
 from tidegate_admin.trust.contexts.store import visible
@@ -90,7 +90,7 @@ def test_systemd_hears_that_a_part_is_ready_and_lives_and_its_certificate_is_wat
             assert [systemd.recv(100) for _ in range(3)].count(b"WATCHDOG=1") >= 2
             (sample,) = (line for line in get(metrics, "/metrics").body.splitlines() if b'name="plant-7"' in line)
             assert float(sample.split()[-1]) == identity.validity().ends.timestamp()
-            wait_until(lambda: "certificate_ends_soon" in edge.output(), 60, "the log warns")
+            edge.wait_for_log("certificate_ends_soon", 60)
 
 
 @pytest.mark.peer("mosquitto_pub")

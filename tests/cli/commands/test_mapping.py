@@ -16,7 +16,7 @@ from tests.sdk.streams import Core
 from tests.support.gateway import Gateway, Wiring
 from tests.support.markdown import manual, programs_of
 from tests.support.ports import free_port
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 from tidegate import BlockingConsumer, Login, Table
 from tidegate.errors import RefusedError
 from tidegate.mapping_store import read_mappings

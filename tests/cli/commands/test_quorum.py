@@ -10,7 +10,8 @@ import pytest
 from tests.cli.commands.tidegate import tidegate
 from tests.sdk.streams import Core
 from tests.support.ports import free_port
-from tests.support.processes import TidegatePart, wait_until
+from tests.support.processes import TidegatePart
+from tests.support.waiting import wait_until
 
 UNREACHABLE = 3
 REFUSED = 4

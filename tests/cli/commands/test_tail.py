@@ -16,7 +16,8 @@ import pytest
 from tests.cli.commands.tidegate import tidegate
 from tests.sdk.streams import Core
 from tests.support.ports import free_port
-from tests.support.processes import of_threads, wait_until
+from tests.support.processes import of_threads
+from tests.support.waiting import wait_until
 
 
 @contextmanager

@@ -12,6 +12,7 @@ import pytest
 
 from tests.core.log.support import synced
 from tests.core.metadata.support import FOUR, ONE, THREE, TWO, Majority, metadata_of
+from tests.support.waiting import until
 from tidegate_core.cluster.metadata import controller as controller_module
 from tidegate_core.cluster.metadata.controller import PRODUCER_ID_BLOCK, Controller, NewTopic
 from tidegate_core.cluster.metadata.image import NodeInfo
@@ -391,8 +392,5 @@ async def test_many_changes_at_once_are_made_one_after_the_other(controller: Con
 
 async def _written(majority: Majority, end: int) -> None:
     """The controller has written so far, and it is on this disk."""
-    deadline_s = asyncio.get_running_loop().time() + 10
-    while majority.partition.log_end_offset < end:  # the partition has no event for it
-        assert asyncio.get_running_loop().time() < deadline_s
-        await asyncio.sleep(0)
+    await until(lambda: majority.partition.log_end_offset >= end, "the controller has written", every_s=0)
     await synced(majority.partition, majority.partition.log_end_offset)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from random import Random
@@ -14,6 +14,7 @@ from uuid import UUID
 import pytest
 
 from tests.core.raft.group import TIMING, MemoryLog
+from tests.support.waiting import until
 from tidegate_core.cluster.replication.election.vote_store import VoteStore
 from tidegate_core.cluster.replication.election.voting import Elections
 from tidegate_core.cluster.replication.hosted_replica import HostedReplica
@@ -77,12 +78,6 @@ async def voting(directory: Path) -> AsyncIterator[tuple[Voter, VoteStore]]:
         await network.close()
 
 
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(DEADLINE_S):
-        while not condition():  # noqa: ASYNC110  # what it looks at sets no event
-            await asyncio.sleep(0)
-
-
 async def test_a_vote_is_on_the_disk_before_the_candidate_hears_of_it(tmp_path: Path) -> None:
     async with voting(tmp_path) as (voter, votes):
         answers = await voter.elections.on_votes(Votes([(KEY, STANDS)]), lambda _hosted: False)
@@ -120,9 +115,9 @@ async def test_a_replica_that_is_not_here_has_no_vote(tmp_path: Path) -> None:
 async def test_a_candidate_that_is_gone_before_its_answer_leaves_the_voter_able_to_vote(tmp_path: Path) -> None:
     async with voting(tmp_path) as (voter, votes):
         asked = asyncio.create_task(voter.elections.on_votes(Votes([(KEY, STANDS)]), lambda _hosted: False))
-        await until(voter.is_saving)
+        await until(voter.is_saving, timeout_s=DEADLINE_S, every_s=0)
         asked.cancel()  # as a connection does that breaks
         await asyncio.gather(asked, return_exceptions=True)
         assert asked.cancelled()
-        await until(lambda: not voter.is_saving())
+        await until(lambda: not voter.is_saving(), timeout_s=DEADLINE_S, every_s=0)
         assert votes.get(KEY) == VoteState(EPOCH, CANDIDATE)

@@ -5,7 +5,7 @@ from uuid import UUID
 
 import pytest
 
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 from tidegate_core.cluster.replication.hosted_replica import Committed
 from tidegate_core.cluster.replication.rollback.marker import RollbackMarker, changed_ns
 from tidegate_core.raft.messages import ReplicaKey

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
+from functools import partial
 from typing import Any
 
 from tests.core.groups.driver import subscription
 from tests.core.server.harness import REPLY_TIMEOUT_S, RawClient, seconds
+from tests.support.waiting import until
 from tidegate_core.protocol.versions import Api
 from tidegate_wire.kafka.messages import ErrorCode
 
@@ -20,14 +21,14 @@ JOIN: dict[str, Any] = {
 
 async def coordinated(client: RawClient, *group_ids: str) -> None:
     """Do what clients do first: ask who keeps the groups, until there is somebody who has read their records."""
-    async with asyncio.timeout(REPLY_TIMEOUT_S):
-        for group_id in group_ids or ("g",):
-            while True:
-                found = await client.ask(Api.FIND_COORDINATOR, 4, key_type=0, coordinator_keys=(group_id,))
-                described = await client.ask(Api.DESCRIBE_GROUPS, 5, groups=(group_id,))
-                if not (found.coordinators[0].error_code or described.groups[0].error_code):
-                    break
-                await asyncio.sleep(0.01)
+
+    async def is_loaded(group_id):
+        found = await client.ask(Api.FIND_COORDINATOR, 4, key_type=0, coordinator_keys=(group_id,))
+        described = await client.ask(Api.DESCRIBE_GROUPS, 5, groups=(group_id,))
+        return not (found.coordinators[0].error_code or described.groups[0].error_code)
+
+    for group_id in group_ids or ("g",):
+        await until(partial(is_loaded, group_id), f"the group {group_id} is loaded", REPLY_TIMEOUT_S, every_s=0.01)
 
 
 async def join(client: RawClient, group_id: str = "g", version: int = 9, **fields: Any) -> Any:

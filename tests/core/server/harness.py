@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from tests.support.ports import free_ports
+from tests.support.waiting import until
 from tidegate_core.protocol.translate import compose
 from tidegate_core.protocol.versions import Api, newest
 from tidegate_core.service import run
@@ -33,12 +34,9 @@ async def running_core(directory: Path, **settings: Any) -> AsyncIterator[Addres
     chosen: dict[str, Any] = {"listen": "127.0.0.1:0", "data_dir": directory / "data", "ready_file": ready} | settings
     task = asyncio.create_task(run(CoreSettings(**chosen)))
     try:
-        deadline = asyncio.get_running_loop().time() + REPLY_TIMEOUT_S
-        while not ready.exists():
-            assert asyncio.get_running_loop().time() < deadline, "the node is not ready"
-            if task.done():
-                await task
-            await asyncio.sleep(0.005)
+        await until(lambda: ready.exists() or task.done(), "the node is ready", REPLY_TIMEOUT_S)
+        if not ready.exists():
+            await task
         yield Address.parse(json.loads(ready.read_text())["listen"])
     finally:
         task.cancel()
@@ -86,15 +84,22 @@ class ClusterNodes:
 
     async def controller(self) -> int:
         """The node that all running ones take for the controller."""
-        async with asyncio.timeout(REPLY_TIMEOUT_S):
-            while True:
-                said = set()
-                for node_id in self.running:
-                    async with RawClient.connect(self.addresses[node_id]) as client:
-                        said.add((await client.ask(Api.DESCRIBE_CLUSTER)).controller_id)
-                if len(said) == 1 and said <= self.running.keys():
-                    return int(said.pop())
-                await asyncio.sleep(0.02)
+
+        async def controllers():
+            named = set()
+            for node_id in self.running:
+                async with RawClient.connect(self.addresses[node_id]) as client:
+                    named.add((await client.ask(Api.DESCRIBE_CLUSTER)).controller_id)
+            return named
+
+        (controller,) = await until(
+            controllers,
+            "the nodes agree on a controller",
+            REPLY_TIMEOUT_S,
+            every_s=0.02,
+            holds=lambda named: len(named) == 1 and named <= self.running.keys(),
+        )
+        return int(controller)
 
 
 class RawClient:

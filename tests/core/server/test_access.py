@@ -7,6 +7,7 @@ import dataclasses
 import struct
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -37,6 +38,7 @@ from tests.core.server.harness import (
     values_of,
 )
 from tests.support.certificates import Authority
+from tests.support.waiting import until
 from tidegate_core.cluster.metadata import controller
 from tidegate_core.cluster.replication.transport.codec import decode, encode
 from tidegate_core.cluster.replication.transport.messages import PEER_API, Forward, Refused
@@ -241,9 +243,13 @@ async def test_who_may_only_write_finds_a_topic_that_is_made_just_now_on_every_n
         await grant(admin, acl(ResourceType.TOPIC, "*", Operation.WRITE))
         missing = {"topics": [{"name": "missing"}], "allow_auto_topic_creation": False}
         for client in writers:  # each node hears of the ACL
-            async with asyncio.timeout(REPLY_TIMEOUT_S):
-                while ErrorCode.topic_authorization_failed in (await names_seen(client, **missing)).values():  # noqa: ASYNC110 # nobody tells
-                    await asyncio.sleep(0.01)
+            await until(
+                partial(names_seen, client, **missing),
+                "the node knows the permissions",
+                REPLY_TIMEOUT_S,
+                every_s=0.01,
+                holds=lambda seen: ErrorCode.topic_authorization_failed not in seen.values(),
+            )
         for number in range(5):
             name = f"plant-{number}"
             wanted = {"topics": [{"name": name}], "allow_auto_topic_creation": True}
@@ -283,8 +289,7 @@ async def test_a_node_that_does_not_hear_of_the_acls_turns_clients_away(
         for node_id in nodes.addresses:
             await nodes.stop(node_id)
         starting = asyncio.create_task(nodes.start(3))
-        while not await accepts(nodes.addresses[3]):  # noqa: ASYNC110 # nobody tells
-            await asyncio.sleep(0.01)
+        await until(lambda: accepts(nodes.addresses[3]), "node 3 listens", 300, every_s=0.01)
         async with RawClient.connect(nodes.addresses[3], reader) as client:
             client.send(Api.METADATA, topics=None)
             async with asyncio.timeout(REPLY_TIMEOUT_S / 2):  # then the node itself is given up, with all connections

@@ -10,6 +10,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 
 from tests.core.log.support import make_batch
 from tests.core.server.harness import RawClient, running_cluster, running_core, seconds, values_of
+from tests.support.waiting import until
 from tidegate_core.protocol.versions import Api
 from tidegate_wire.kafka.messages import ErrorCode
 
@@ -59,14 +60,18 @@ async def test_the_last_three_are_three_with_an_election_after_each(tmp_path):
 
 
 async def ask_leader(nodes, api, **part):
-    while True:
+    async def ask_each_node():
         for address in nodes.addresses.values():
             async with RawClient.connect(address) as client:
                 topics = [{"name": "t", "partitions": [{"partition_index": 0} | part]}]
                 answer = (await client.ask(api, topics=topics, timeout=seconds(10))).topics[0].partitions[0]
             if answer.error_code is ErrorCode.none:
-                return answer
-        await asyncio.sleep(0.05)
+                break
+        return answer
+
+    return await until(
+        ask_each_node, "a leader answers", 300, every_s=0.05, holds=lambda answer: answer.error_code is ErrorCode.none
+    )
 
 
 async def test_a_producer_goes_on_in_a_topic_that_was_made_anew(tmp_path):

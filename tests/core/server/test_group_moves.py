@@ -11,6 +11,7 @@ import pytest
 from confluent_kafka import OFFSET_STORED, Consumer, Message, TopicPartition
 
 from tests.core.server.harness import REPLY_TIMEOUT_S, ClusterNodes, RawClient, batch_of, running_cluster, seconds
+from tests.support.waiting import until
 from tidegate_core.cluster.groups.records import OFFSETS_TOPIC
 from tidegate_core.protocol.versions import Api
 from tidegate_wire.kafka.messages import ErrorCode
@@ -48,27 +49,35 @@ async def ask(cluster: ClusterNodes, node_id: int, api: Api, **fields: Any) -> A
 
 async def leader_of(cluster: ClusterNodes, topic: str) -> int:
     """The leader of a topic's only partition, in whose name all nodes agree."""
-    async with asyncio.timeout(REPLY_TIMEOUT_S):
-        while True:
-            said = set()
-            for node_id in cluster.running:
-                answer = await ask(cluster, node_id, Api.METADATA, topics=[{"name": topic}])
-                said |= {part.leader_id for part in answer.topics[0].partitions} or {-1}
-            if len(said) == 1 and -1 not in said:
-                return int(said.pop())
-            await asyncio.sleep(0.02)
+
+    async def leaders():
+        named = set()
+        for node_id in cluster.running:
+            answer = await ask(cluster, node_id, Api.METADATA, topics=[{"name": topic}])
+            named |= {part.leader_id for part in answer.topics[0].partitions} or {-1}
+        return named
+
+    (leader,) = await until(
+        leaders,
+        "the nodes agree on a leader",
+        REPLY_TIMEOUT_S,
+        every_s=0.02,
+        holds=lambda named: len(named) == 1 and -1 not in named,
+    )
+    return int(leader)
 
 
 async def coordinator_of(cluster: ClusterNodes) -> int:
     """Who keeps the group `g`, once that node has read its records."""
-    async with asyncio.timeout(REPLY_TIMEOUT_S):
-        while True:
-            found = (await ask(cluster, 1, Api.FIND_COORDINATOR, coordinator_keys=("g",))).coordinators[0]
-            if found.error_code is ErrorCode.none:
-                described = await ask(cluster, found.node_id, Api.DESCRIBE_GROUPS, groups=("g",))
-                if described.groups[0].error_code is ErrorCode.none:
-                    return int(found.node_id)
-            await asyncio.sleep(0.02)
+
+    async def loaded_coordinator():
+        found = (await ask(cluster, 1, Api.FIND_COORDINATOR, coordinator_keys=("g",))).coordinators[0]
+        if found.error_code is not ErrorCode.none:
+            return None
+        described = await ask(cluster, found.node_id, Api.DESCRIBE_GROUPS, groups=("g",))
+        return int(found.node_id) if described.groups[0].error_code is ErrorCode.none else None
+
+    return await until(loaded_coordinator, "the group is loaded", REPLY_TIMEOUT_S, every_s=0.02)
 
 
 async def move_coordinator(cluster: ClusterNodes) -> None:

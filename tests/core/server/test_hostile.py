@@ -213,13 +213,15 @@ async def test_more_connections_than_allowed_are_closed_and_room_is_used_again(t
             async with RawClient.connect(address) as one_more:
                 with pytest.raises((OSError, asyncio.IncompleteReadError)):
                     await one_more.ask(Api.API_VERSIONS, 3)
-        async with asyncio.timeout(REPLY_TIMEOUT_S):
-            while True:
-                try:
-                    assert await is_serving(address)
-                    break
-                except (OSError, asyncio.IncompleteReadError):
-                    await asyncio.sleep(0.01)  # the node has not seen the others go yet
+
+        async def serves():
+            try:
+                assert await is_serving(address)
+            except (OSError, asyncio.IncompleteReadError):  # the node has not seen the others go yet
+                return False
+            return True
+
+        await until(serves, "the node serves", REPLY_TIMEOUT_S, every_s=0.01)
 
 
 async def test_connections_that_ask_nothing_keep_neither_clients_nor_nodes_out(

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from tests.core.server.harness import RawClient, batch_of, running_core, seconds, values_of
+from tests.support.waiting import until
 from tidegate_core.protocol.versions import VERSIONS, Api
 from tidegate_wire.kafka.messages import ErrorCode, decode_response, response_type
 
@@ -316,11 +317,12 @@ async def test_a_deletion_that_a_crash_cut_short_is_finished(tmp_path: Path) -> 
         await client.create_topic("t")
         shutil.copytree(data / "t-0", tmp_path / "kept")
         await client.ask(Api.DELETE_TOPICS, 6, topics=[{"name": "t"}])
-        async with asyncio.timeout(10):
-            while True:
-                if all(topic.name != "t" for topic in (await sizes(client)).topics):
-                    break
-                await asyncio.sleep(0.01)
+        await until(
+            lambda: sizes(client),
+            "the topic is gone",
+            every_s=0.01,
+            holds=lambda answer: all(topic.name != "t" for topic in answer.topics),
+        )
     (tmp_path / "kept").rename(data / "t-0")
     async with running_core(tmp_path):
         pass

@@ -12,6 +12,7 @@ import pytest
 
 from tests.core.server.harness import ClusterNodes, RawClient, running_cluster, seconds
 from tests.support.ports import free_ports
+from tests.support.waiting import until
 from tidegate_core.errors import PartitionDamaged
 from tidegate_core.log.identity import METADATA_TOPIC
 from tidegate_core.protocol.versions import Api
@@ -64,12 +65,14 @@ async def remove(cluster: ClusterNodes, voter: int, *, through: int = 2, directo
 
 async def quorum(cluster: ClusterNodes) -> Any:
     topics = [{"topic_name": METADATA_TOPIC, "partitions": [{"partition_index": 0}]}]
-    while True:
-        answer = await ask(cluster, next(iter(cluster.running)), Api.DESCRIBE_QUORUM, topics=topics)
-        part = answer.topics[0].partitions[0]
-        if part.error_code is ErrorCode.none:
-            return part
-        await asyncio.sleep(0.05)
+    answer = await until(
+        lambda: ask(cluster, next(iter(cluster.running)), Api.DESCRIBE_QUORUM, topics=topics),
+        "the quorum is described",
+        300,
+        every_s=0.05,
+        holds=lambda answer: answer.topics[0].partitions[0].error_code is ErrorCode.none,
+    )
+    return answer.topics[0].partitions[0]
 
 
 async def voters(cluster: ClusterNodes) -> set[int]:
@@ -100,9 +103,7 @@ async def ask_unregister(cluster: ClusterNodes, through: int, node: int) -> Erro
 async def test_the_controller_itself_is_taken_out_and_another_one_follows(nodes: ClusterNodes) -> None:
     before = await nodes.controller()
     assert await remove(nodes, before, through=4) is ErrorCode.none
-    async with asyncio.timeout(LONG_S):
-        while await nodes.controller() == before:  # noqa: ASYNC110  # nobody tells us
-            await asyncio.sleep(0.05)
+    await until(nodes.controller, "the controller changes", LONG_S, every_s=0.05, holds=lambda now: now != before)
     assert await voters(nodes) == {1, 2, 3} - {before}
     assert before in {replica.replica_id for replica in (await quorum(nodes)).observers}
 

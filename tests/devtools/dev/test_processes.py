@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.processes import wait_until
+from tests.support.waiting import wait_until
 from tidegate_devtools.dev.process_supervisor import LOG_BYTES_MAX, ProcessState, ProcessSupervisor, bound_log
 from tidegate_devtools.local.processes import (
     ComponentFailedError,
@@ -105,11 +105,6 @@ class Told:
         self.changes += 1
 
 
-async def until(condition: asyncio.Event) -> None:
-    async with asyncio.timeout(20):
-        await condition.wait()
-
-
 async def test_a_part_that_ends_by_itself_is_started_again_and_that_is_said(tmp_path: Path) -> None:
     told = Told(
         tmp_path,
@@ -139,12 +134,12 @@ async def test_a_part_that_is_killed_on_request_stays_down_for_the_time_and_coun
     told = Told(tmp_path, SLEEPS)
     task = asyncio.create_task(told.keeper.run())
     try:
-        await until(told.keeper.up)
+        await asyncio.wait_for(told.keeper.up.wait(), 20)
         pid = told.keeper.part.pid
         await told.keeper.kill(0.1)
         assert told.keeper.state is ProcessState.KILLED
         assert not told.keeper.up.is_set()
-        await until(told.keeper.up)
+        await asyncio.wait_for(told.keeper.up.wait(), 20)
         assert told.keeper.part.pid != pid
         assert told.keeper.restarts == 0
         assert told.lines == [

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
 from textual.pilot import Pilot
 
+from tests.support.waiting import until
 from tests.tui.pictures import CORE, healthy_picture, now_ms
 from tests.tui.tail.scripted import ScriptedFeed
 from tidegate.event import Event
@@ -51,10 +51,14 @@ class Stage:
 
     async def until(self, seen: str | Callable[[], bool]) -> None:
         """Wait until something is on the screen, or so."""
-        deadline_s = time.monotonic() + DEADLINE_S
-        while not (seen in self.text if isinstance(seen, str) else seen()):
-            assert time.monotonic() < deadline_s, f"{seen!r} was not seen:\n{self.text}"
+
+        async def is_seen():
+            if seen in self.text if isinstance(seen, str) else seen():
+                return True
             await self.pilot.pause(0.02)
+            return False
+
+        await until(is_seen, f"{seen!r} is seen", DEADLINE_S, every_s=0, show=lambda: self.text)
 
     async def told(self, words: str) -> None:
         """Wait for a notice; it may be wrapped on the screen."""
