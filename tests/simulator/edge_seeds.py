@@ -13,7 +13,7 @@ from unittest.mock import patch
 
 import structlog
 
-from tests.simulator.edge_site import Device, Site, Weather
+from tests.simulator.edge_site import Device, EdgeMachine, Weather
 from tests.simulator.invariants import CONVERGES, NO_EXCEPTIONS, Violation
 from tests.simulator.trace import Trace
 from tests.simulator.virtual_loop import current_life, virtual_time
@@ -87,7 +87,7 @@ class Run:
     def __init__(self, loop, directory, show):
         self.happened = Counter()
         self.trace = Trace(loop.time, show)
-        self.site = Site(loop, _settings(loop.random, directory), self._arrived)
+        self.site = EdgeMachine(loop, _settings(loop.random, directory), self._arrived)
         self._loop, self._chance = loop, loop.random
         self._numbers = count(1)
         self._devices = {}

@@ -278,7 +278,7 @@ class Device:
         self._site.loop.call_later(1, self._connect)
 
 
-class Site:
+class EdgeMachine:
     """The machine of the edge, and its link."""
 
     def __init__(self, loop, settings, on_record):

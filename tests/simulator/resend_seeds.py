@@ -14,7 +14,7 @@ from unittest.mock import patch
 import structlog
 
 from tests.simulator.cluster import temporary_base
-from tests.simulator.edge_site import Device, Site, Weather
+from tests.simulator.edge_site import Device, EdgeMachine, Weather
 from tests.simulator.invariants import CONVERGES, NO_EXCEPTIONS, Violation
 from tests.simulator.server import Server
 from tests.simulator.trace import Trace
@@ -102,7 +102,7 @@ class Run:
         self.trace = Trace(loop.time, show)
         self._chance = Random(loop.random.random())
         """Chooses the faults, so that a seed keeps them when the product's timing changes."""
-        self.site = Site(loop, _settings(self._chance, base / "edge"), None)
+        self.site = EdgeMachine(loop, _settings(self._chance, base / "edge"), None)
         self.server = Server(loop, base, self._sent)
         self.site.connect_bridge = self.server.accept
         self._loop, self._base = loop, base
