@@ -7,7 +7,7 @@ A starting node serves no client meanwhile, so no sink reads a resent event unde
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -15,20 +15,14 @@ from typing import Final
 import structlog
 
 from tidegate_core.cluster.membership import Membership
-from tidegate_core.cluster.metadata.later_records import (
-    RESTORED_RECORDS_NAME,
-    Change,
-    decode_copy,
-    encode_copy,
-    lacking,
-)
+from tidegate_core.cluster.metadata.later_records import RESTORED_RECORDS_NAME, decode_copy, encode_copy, lacking
+from tidegate_core.cluster.metadata.record_merging import BATCH_BYTES, Change, batch_of, in_groups
 from tidegate_core.cluster.metadata.restored import RESTORED_METADATA_NAME
 from tidegate_core.cluster.replication.transport.messages import CatchUpRecords, Channel, Done, Refused
 from tidegate_core.cluster.replication.transport.peers import PeerError, PeerNetwork
 from tidegate_core.front.node import Node
 from tidegate_core.protocol.error_codes import refusal_of
 from tidegate_core.raft.messages import ReplicaKey
-from tidegate_wire.records import Compression, RecordBatchBuilder
 
 RECORDS_WAIT_S: Final = 45.0
 """If a stream has no leader for this long, the node serves clients, and keeps trying."""
@@ -37,8 +31,6 @@ _RETRY_S: Final = 0.2
 _SLOW_RETRY_S: Final = 5.0
 _REQUEST_TIMEOUT_S: Final = 30.0
 _REQUEST_BYTES: Final = 4 * 1024 * 1024
-_BATCH_BYTES: Final = 128 * 1024
-_RECORD_OVERHEAD_BYTES: Final = 32
 
 _log = structlog.get_logger()
 
@@ -106,7 +98,7 @@ class LaterChanges:
         topic = node.image.topics.get(stream)
         if topic is None or (leadership := node.leaders.get(ReplicaKey(topic.topic_id, 0))) is None:
             return "the stream is missing, or has no leader"
-        for group in _groups(changes, _REQUEST_BYTES):
+        for group in in_groups(changes, _REQUEST_BYTES):
             message = CatchUpRecords(await asyncio.to_thread(encode_copy, {stream: group}))
             try:
                 if leadership.leader != node.node_id:
@@ -125,38 +117,11 @@ class LaterChanges:
                     partition = node.partition(stream, 0)
                     epoch = partition.leader_epoch
                     missing = await asyncio.to_thread(lacking, stream, changes, partition.log.directory)
-                    for group in _groups(missing, _BATCH_BYTES):
-                        partition.append_as_leader(_batch(group, node.clock_ms()), node.clock_ms())
+                    for group in in_groups(missing, BATCH_BYTES):
+                        partition.append_as_leader(batch_of(group, node.clock_ms()), node.clock_ms())
                     await partition.committed(partition.log_end_offset, epoch)
                     _log.info("later_records_restored", stream=stream, records=len(missing))
         except Exception as error:  # becomes the answer
             refusal = refusal_of(error)
             return Refused(refusal.code, refusal.message or str(error))
         return Done()
-
-
-def _size_bytes(change: Change) -> int:
-    return len(change.key) + len(change.value or b"") + _RECORD_OVERHEAD_BYTES
-
-
-def _groups(changes: Iterable[Change], bytes_max: int) -> Iterator[list[Change]]:
-    """A record that is larger than the limit is a group of its own."""
-    group: list[Change] = []
-    size_bytes = 0
-    for one in changes:
-        if group and size_bytes + _size_bytes(one) > bytes_max:
-            yield group
-            group, size_bytes = [], 0
-        group.append(one)
-        size_bytes += _size_bytes(one)
-    if group:
-        yield group
-
-
-def _batch(changes: Sequence[Change], now_ms: int) -> memoryview:
-    """The records keep their times, so that another node's newer copy still wins. A large mapping needs compression."""
-    is_large = _size_bytes(changes[0]) > 2 * _BATCH_BYTES
-    batch = RecordBatchBuilder(compression=Compression.ZSTD if is_large else Compression.NONE)
-    for one in changes:
-        batch.append(min(one.time_ms, now_ms), one.key, one.value)
-    return memoryview(batch.build())

@@ -6,7 +6,8 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from tidegate_core import catch_up
-from tidegate_core.cluster.metadata.later_records import RESTORED_RECORDS_NAME, Change, encode_copy
+from tidegate_core.cluster.metadata.later_records import RESTORED_RECORDS_NAME, encode_copy
+from tidegate_core.cluster.metadata.record_merging import Change
 from tidegate_core.errors import NotLeader
 
 STREAM = "tidegate.mappings"

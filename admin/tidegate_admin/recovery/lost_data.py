@@ -48,14 +48,18 @@ def remembered_cluster_id(layout: ServerLayout) -> str:
 
 def lacks_only_data(layout: ServerLayout, backup: ServerBackup) -> bool:
     """Whether the server's node has its settings but not its data, and belongs to the backup's gateway."""
+    from tidegate_admin.recovery.backup.overwriting import may_refill
+
     with suppress(TidegateError, OSError):
         if (node := layout.installation("core")).config.exists():
             known = known_cluster(layout, node.settings())
-            if not backup.cluster_id or known.foreign_data() or not known.lost_data():
-                return False
-            if known.cluster_id:
-                return known.cluster_id == backup.cluster_id
-            return layout.authorities.read_bytes() in (entry.content for entry in backup.entries())
+            return may_refill(
+                backup.cluster_id,
+                known.cluster_id,
+                has_lost_data=bool(known.lost_data()),
+                has_foreign_data=bool(known.foreign_data()),
+                has_same_ca=lambda: layout.authorities.read_bytes() in (entry.content for entry in backup.entries()),
+            )
     return False
 
 

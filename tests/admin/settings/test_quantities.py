@@ -10,7 +10,7 @@ import pytest
 from tidegate_admin.components import COMPONENTS
 from tidegate_admin.fleet.configuration.fleet import FleetFile
 from tidegate_admin.install.server.layout import ServerLayout
-from tidegate_admin.recovery.backup.later_settings import keeping_data
+from tidegate_admin.recovery.backup.combining import keeping_data
 from tidegate_admin.settings.loading import ConfigFile, key_lines, load_settings
 from tidegate_admin.settings.models import settings_model
 from tidegate_admin.settings.quantities import in_numbers, quantity_of

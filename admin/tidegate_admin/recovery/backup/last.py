@@ -1,4 +1,8 @@
-"""Remembers the server's last backup, and which of its later changes have been written into it."""
+"""Reads and writes a server's two records about its backups, which are in /etc/tidegate and in no backup.
+
+`last-backup.json` says where and when the last backup was made. `last-changes.json` lists the revisions that the server
+has issued, and says which of them each backup has. On disk, a revision is called `order`, and a lost one `forgotten`.
+"""
 
 from __future__ import annotations
 
@@ -8,14 +12,13 @@ import shlex
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
-from typing import ClassVar, Final, NamedTuple, Self
+from typing import ClassVar, NamedTuple, Self
 
+from tidegate_admin.recovery.backup.revisions import is_lost, with_next_revision
 from tidegate_admin.service_names import ServiceName
 from tidegate_admin.trust.ca.folder import CA_CERTIFICATE
 from tidegate_runtime.disks.usage import BackupUsage, usage_in
 from tidegate_runtime.files import replace_file
-
-_ISSUED_MAX: Final = 256
 
 
 class Coverage(NamedTuple):
@@ -95,7 +98,7 @@ class LastBackup:
                 former_time_ms=former_ms,
                 daily_usage=usage_in(BackupUsage, values.get("daily_usage")),
                 is_paused=values.get("is_paused") is True,
-                databases={name: Coverage(*one) for name, one in values.get("databases", {}).items()},
+                databases={name: Coverage(*row) for name, row in values.get("databases", {}).items()},
                 losses=list(map(str, values.get("losses", ()))),
                 daily_dumps_bytes=int(values.get("daily_dumps_bytes", 0)),
                 standby=Standby(*values["standby"]) if values.get("standby") else None,
@@ -152,31 +155,33 @@ class Problem(NamedTuple):
 
 
 class Forgotten(NamedTuple):
-    """Changes that are kept with a backup, and that the server lacks because it was rolled back."""
+    """A lost revision: a backup has it, and the server lacks it because the server was rolled back."""
 
     order: int
+    """The revision."""
     folder: str
-    """The folder of the backups that has them."""
+    """The folder of the backups that has its change set."""
 
 
 @dataclass(slots=True, kw_only=True)
 class KeptChanges:
-    """How far the backups have the server's changes. Each state of its files has an order, which only rises."""
+    """The revisions that the server has issued (see `revisions.py`), and how far each backup has them."""
 
     NAME: ClassVar[str] = "last-changes.json"
 
     issued: list[int] = field(default_factory=list)
-    """The orders of the latest states."""
+    """The latest revisions, oldest first."""
     files_stamp: str = ""
     metadata_stamp: str = ""
+    """These two change when the server's files or the core's metadata do."""
     backup_with_ca: str = ""
     """The backup that last got the CA's folder."""
     orders: dict[str, int] = field(default_factory=dict)
-    """The order that each backup has, by its path."""
+    """The revision of each backup's change set, by the backup's path."""
     problems: dict[str, Problem] = field(default_factory=dict)
     """By the backup's path."""
     forgotten: Forgotten | None = None
-    """It stays until a restore applies those changes, or the operator gives them up."""
+    """The lost revision. It stays until a restore or a recovery brings it back, or the operator gives it up."""
 
     @classmethod
     def read(cls, etc: Path) -> Self:
@@ -184,7 +189,7 @@ class KeptChanges:
         with suppress(OSError, ValueError, KeyError, TypeError, AttributeError):
             kept = cls(**json.loads((etc / cls.NAME).read_bytes()))
             kept.issued, kept.orders = [*map(int, kept.issued)], dict(kept.orders)
-            kept.problems = {path: Problem(*one) for path, one in kept.problems.items()}
+            kept.problems = {path: Problem(*row) for path, row in kept.problems.items()}
             kept.forgotten = Forgotten(*kept.forgotten) if kept.forgotten else None
             return kept
         return cls()
@@ -196,13 +201,13 @@ class KeptChanges:
 
     @property
     def order(self) -> int:
-        """The order of the newest state."""
+        """The newest revision, or 0."""
         return self.issued[-1] if self.issued else 0
 
     def changed(self, files_stamp: str, now_ms: int) -> None:
-        """Give a new state its order."""
-        self.files_stamp, self.issued = files_stamp, [*self.issued[-_ISSUED_MAX:], max(now_ms, self.order + 1)]
+        """Issue a revision for a new state of the server's files."""
+        self.files_stamp, self.issued = files_stamp, with_next_revision(self.issued, now_ms)
 
     def is_foreign(self, order: int) -> bool:
-        """Whether this server has forgotten that it wrote a state, which means that it was rolled back."""
-        return order not in self.issued and order > min(self.issued, default=order)
+        """Whether a revision in the backups is a lost one, which means that this server was rolled back."""
+        return is_lost(order, self.issued)

@@ -1,50 +1,17 @@
-"""Chooses the settings of a restored service: the newest ones, unless they would delete data or can't be used."""
+"""Installs each restored service with its newest settings, or with those of the backup if the newest don't work."""
 
-# ruff: noqa: PLC0415 # a bridge needs no core
 from __future__ import annotations
 
 import tempfile
-import tomllib
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import Any, Final
+from pathlib import Path
 
 from tidegate_admin.install.installation import Installation
 from tidegate_admin.install.rollback import Rollback
 from tidegate_admin.notices import Notice
-from tidegate_admin.settings.quantities import in_numbers
 from tidegate_runtime.files import read_text, replace_file
-from tidegate_runtime.toml_text import with_values
 from tidegate_wire.errors import ConfigError, TidegateError
-
-ESSENTIAL: Final = ("core", "bridge")
-"""A restore never leaves these out. An operator may have uninstalled them to move the server to another machine."""
-_OF_THE_DATA: Final = ("node_id", "voters")
-
-
-def keeping_data(service: Installation, earlier: str, later: str) -> tuple[str, list[str]]:
-    """Return the later settings without the changes that would delete data, and a line about each such change.
-
-    The files that the settings name need not exist yet. Raises `TidegateError` or `ValueError` for invalid settings.
-    """
-    old, new = in_numbers(tomllib.loads(earlier)), in_numbers(tomllib.loads(later))
-    kept: dict[str, Any] = {name: old.get(name) for name in _OF_THE_DATA if old.get(name) != new.get(name)}
-    lines, command = [], service.name.install_command
-    retentions = (name for name in new if name.endswith("_retention_days"))
-    if shorter := [name for name in retentions if float(new[name]) < float(old.get(name, "inf"))]:
-        kept |= {name: old.get(name) for name in shorter}
-        options = " ".join(f"--set {name}={float(new[name]):g}" for name in shorter)
-        lines.append(f"the shorter retention of tidegate-{service.name}; to repeat it, run `{command} {options}`")
-    before, wanted = ({key: str(value) for key, value in one.get("topic_defaults", {}).items()} for one in (old, new))
-    if before != wanted:
-        from tidegate_core.cluster.metadata.restored import settings_keeping_data
-
-        if (safe := settings_keeping_data(before, wanted, {})) != wanted:
-            kept["topic_defaults"] = safe or None
-            setting = ", ".join(f'"{key}" = "{value}"' for key, value in wanted.items())
-            remedy = f"write topic_defaults = {{{setting}}} into {service.config}, and run `{command}`"
-            lines.append(f"the shorter default retention of streams; to repeat it, {remedy}")
-    return with_values(later, kept) if kept else later, lines
 
 
 def install_newest(
@@ -86,6 +53,6 @@ def install_newest(
 def _check_data_dir(service: Installation) -> None:
     if path := dict(service.settings()).get("data_dir"):
         try:
-            tempfile.TemporaryFile(dir=next(one for one in (path, *path.parents) if one.exists())).close()
+            tempfile.TemporaryFile(dir=next(filter(Path.exists, (path, *path.parents)))).close()
         except OSError as error:
             raise ConfigError(f"data_dir {path} can't be written: {error.strerror}") from error

@@ -7,7 +7,6 @@ beside the settings. The events stay as they are, and the sites resend those tha
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
@@ -19,8 +18,9 @@ from tidegate_admin.recovery.backup import unpacking
 from tidegate_admin.recovery.backup.changes import check_share_answers, core_data, give_up_forgotten, keep_changes
 from tidegate_admin.recovery.backup.folder import Entry
 from tidegate_admin.recovery.backup.last import Forgotten, KeptChanges, LastBackup
-from tidegate_admin.recovery.backup.later import combine_forgotten
+from tidegate_admin.recovery.backup.later import files_to_recover
 from tidegate_admin.recovery.backup.later_settings import install_newest
+from tidegate_admin.recovery.backup.overwriting import deleted_by_recovery, outdated_services
 from tidegate_admin.recovery.backup.schedule import Schedule
 from tidegate_admin.recovery.backup.share import with_siblings
 from tidegate_admin.trust.ca.folder import CaFolder
@@ -33,31 +33,31 @@ _SHARE_TIMEOUT_S: Final = 15.0
 def recover(layout: ServerLayout, notices: list[Notice]) -> None:
     """Do what must precede the sync of the site list. Raises `TidegateError` or `OSError`, and can then be repeated."""
     last = LastBackup.read(layout.etc)
-    backups = [Path(one) for one in (last.path, last.daily_path) if one]
+    backups = [Path(path) for path in (last.path, last.daily_path) if path]
     keep_changes(layout, probe=True, timeout_s=_SHARE_TIMEOUT_S)
-    forgotten = KeptChanges.read(layout.etc).forgotten
+    lost = KeptChanges.read(layout.etc).forgotten
     if not backups:
         text = "this server has no backup; if the whole server was rolled back, repeat your changes since the "
         notices.append(Notice("warning", text + "snapshot now, above all each `site revoke` and `reader remove`"))
-    elif not (forgotten or any(_is_mounted(layout, one) for one in backups)):
+    elif not (lost or any(_is_mounted(layout, backup) for backup in backups)):
         raise UnreachableError(
             f"no backup is in {backups[0].parent}, so it is not known whether a rollback has undone a revocation",
             hint="mount its disk, and run this again; if the backup is lost, leave out --recover, and repeat your "
             "changes since the snapshot",
         )
-    outdated = _take_files(layout, forgotten, backups[0], notices) if forgotten and backups else []
+    outdated = _take_files(layout, lost, backups[0], notices) if lost and backups else []
     for service in outdated:
         if service.component == "core":
             _restart(service, notices)
     try:
         if layout.has_service("core") and (data_dir := core_data(layout)):
-            _update_node(layout, data_dir, notices, is_rolled_back=forgotten is not None)
+            _update_node(layout, data_dir, notices, is_rolled_back=lost is not None)
     finally:
         for service in outdated:
             if service.component != "core":
                 _restart(service, notices)
-    if forgotten:
-        give_up_forgotten(layout)  # the server's own files now include those changes
+    if lost:
+        give_up_forgotten(layout)  # the server's own files now include the lost revision
 
 
 def _is_mounted(layout: ServerLayout, backup: Path) -> bool:
@@ -65,26 +65,22 @@ def _is_mounted(layout: ServerLayout, backup: Path) -> bool:
     return backup.parent.is_dir() and any(map(Path.is_dir, with_siblings(backup)))
 
 
-def _take_files(layout: ServerLayout, forgotten: Forgotten, backup: Path, notices: list[Notice]) -> list[Installation]:
-    """Write the forgotten files, and return the services that have to start again."""
-    check_share_answers(layout, Path(forgotten.folder))
-    combined = combine_forgotten(layout, forgotten, backup.name)
+def _take_files(layout: ServerLayout, lost: Forgotten, backup: Path, notices: list[Notice]) -> list[Installation]:
+    """Write the files of the lost revision, and return the services that have to start again."""
+    check_share_answers(layout, Path(lost.folder))
+    combined = files_to_recover(layout, lost, backup.name)
     ca, schedule, installed = CaFolder(layout.pki), Schedule(layout.root), layout.installed()
-    site_lists = [one for one in combined.entries if one.name.endswith(ca.site_list.name)]
-    records = [line for one in site_lists for line in (one.content or b"").splitlines()]
+    recovered = {layout.root / entry.name: entry for entry in combined.entries}
+    site_lists = {path: entry for path, entry in recovered.items() if path.name.endswith(ca.site_list.name)}
+    records = [line for entry in site_lists.values() for line in (entry.content or b"").splitlines()]
     records += [line for file in unpacking.site_lists_on(layout) for line in file.read_bytes().splitlines()]
-    of_bridge = [one for one in site_lists if layout.root / one.name != ca.site_list]  # the running bridge owns them
-    changed = {
-        layout.root / one.name: one for one in combined.entries if one not in of_bridge and _differs(layout, one)
-    }
+    of_bridge = site_lists.keys() - {ca.site_list}  # the running bridge owns them
+    changed = {path: entry for path, entry in recovered.items() if path not in of_bridge and _differs(path, entry)}
     daily = changed.pop(schedule.service, None)
-    has_new_keys = any(path.is_relative_to(layout.tls) for path in changed)
-    stems = {path.relative_to(layout.etc).parts[0].partition(".")[0] for path in changed if layout.etc in path.parents}
-    names = [name for name in combined.services if has_new_keys or name in stems or name not in installed]
-    outdated = [layout.installation(name) for name in names]
+    outdated = [layout.installation(name) for name in outdated_services(layout, combined.services, installed, changed)]
     with Rollback() as rollback:
         aside = unpacking.copy_settings(layout, rollback)
-        _delete_others(layout, combined.entries, rollback)
+        unpacking.delete(deleted_by_recovery(ca.all_files(), recovered, changed, ca.ca.key, ca.next_ca), rollback)
         unpacking.unpack(layout.root, changed.values(), rollback)
         unpacking.add_records(layout, records, with_bridges=False)
         notices += install_newest(outdated, combined.earlier_settings, rollback.install, rollback)
@@ -99,32 +95,19 @@ def _take_files(layout: ServerLayout, forgotten: Forgotten, backup: Path, notice
     return outdated
 
 
-def _differs(layout: ServerLayout, entry: Entry) -> bool:
-    path = layout.root / entry.name
+def _differs(path: Path, entry: Entry) -> bool:
     return not path.exists() or (entry.content is not None and path.read_bytes() != entry.content)
-
-
-def _delete_others(layout: ServerLayout, entries: Sequence[Entry], rollback: Rollback) -> None:
-    """Delete what was removed from the CA's folder. A backup may lack the CA's keys, so those stay."""
-    ca = CaFolder(layout.pki)
-    kept = {ca.ca.key, *(layout.root / one.name for one in entries)}
-    if not any(layout.root / one.name == ca.ca.key and one.content and _differs(layout, one) for one in entries):
-        kept.add(ca.next_ca)  # otherwise it has become the CA's key
-    for path in ca.all_files():
-        if path not in kept:
-            rollback.protect(path)
-            path.unlink()
 
 
 def _update_node(layout: ServerLayout, data_dir: Path, notices: list[Notice], *, is_rolled_back: bool) -> None:
     from tidegate_admin.recovery import later_metadata  # noqa: PLC0415 # a bridge needs no core
     from tidegate_admin.recovery.backup.node import streams_not_repeated  # noqa: PLC0415 # as above
 
-    later = later_metadata.copy_to_apply(data_dir, layout.etc, undoes_rollback=is_rolled_back)
-    if later is not None:
-        lines = streams_not_repeated(layout.installation("core"), later)
+    image = later_metadata.copy_to_apply(data_dir, layout.etc, undoes_rollback=is_rolled_back)
+    if image is not None:
+        lines = streams_not_repeated(layout.installation("core"), image)
         notices += [Notice("warning", f"not repeated: {line}") for line in lines]
-        later_metadata.hand_over(later, data_dir)
+        later_metadata.hand_over(image, data_dir)
     later_metadata.hand_over_records(later_metadata.newest_records(data_dir, layout.etc), data_dir)
     deadline_s = time.monotonic() + _NODE_TIMEOUT_S
     while later_metadata.is_waiting(data_dir):

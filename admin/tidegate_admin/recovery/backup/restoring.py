@@ -6,7 +6,6 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from tidegate_admin.install.installation import Installation
 from tidegate_admin.install.preflight import UNCHANGED, check_host, check_ports, listen_addresses
@@ -18,11 +17,13 @@ from tidegate_admin.install.service_manager import is_in_containers, manager_of
 from tidegate_admin.notices import Notice
 from tidegate_admin.recovery.backup import unpacking
 from tidegate_admin.recovery.backup.changes import keep_changes
+from tidegate_admin.recovery.backup.combining import Combined
 from tidegate_admin.recovery.backup.database.restoring import Databases
 from tidegate_admin.recovery.backup.folder import Entry, ServerBackup
 from tidegate_admin.recovery.backup.last import Coverage, KeptChanges, LastBackup, Standby, ca_digest
-from tidegate_admin.recovery.backup.later import Combined, combine
+from tidegate_admin.recovery.backup.later import files_to_restore
 from tidegate_admin.recovery.backup.later_settings import install_newest
+from tidegate_admin.recovery.backup.overwriting import RestoredNode, revives_replaced_ca
 from tidegate_admin.recovery.backup.schedule import Schedule
 from tidegate_admin.recovery.backup.starting import Starter, listed, rotation_steps
 from tidegate_admin.recovery.backup.takeover import await_sites, is_own_backup
@@ -33,9 +34,6 @@ from tidegate_admin.trust.ca.rotation import FolderRotation
 from tidegate_admin.trust.server.certificates import renew_expired
 from tidegate_runtime.tls.certificates import pem_blocks
 from tidegate_wire.errors import ConfigError, RefusedError, TidegateError
-
-if TYPE_CHECKING:
-    from tidegate_admin.recovery.backup.node import RestoredNode
 
 
 @dataclass(slots=True, kw_only=True)
@@ -98,12 +96,12 @@ def restore_server(
         )
     backup.check()
     has_served = is_own_backup(layout, backup.path)
-    combined = adapted(combine(layout, backup, keeps_settings=keeps_settings))
+    combined = adapted(files_to_restore(layout, backup, keeps_settings=keeps_settings))
     own_key = CaFolder(layout.pki).ca.key
-    entries = [one for one in combined.entries if not (ca_key and one.link and layout.root / one.name == own_key)]
+    entries = [file for file in combined.entries if not (ca_key and file.link and layout.root / file.name == own_key)]
     _check_ca(layout, entries)
     schedule = Schedule(layout.root)
-    daily = next((one for one in entries if layout.root / one.name == schedule.service), None)
+    daily = next((entry for entry in entries if layout.root / entry.name == schedule.service), None)
     restored = Restored(
         host=manifest.host,
         services=[layout.installation(name) for name in combined.services],
@@ -120,7 +118,7 @@ def restore_server(
                     text = f"tidegate-{name} is stopped, because the backup does not have it; run "
                     text += f"`{ServiceName.parse(name).install_command}`, or `uninstall`"
                     restored.notices.append(Notice("warning", text))
-        files = [one for one in entries if one is not daily]
+        files = [entry for entry in entries if entry is not daily]
         restored.notices += _restore_files(layout, backup, files, ca_key, rollback)
         if renamed := ServerRecord.of_renamed(layout.record):
             restored.host = renamed.hosts[0]
@@ -134,18 +132,17 @@ def restore_server(
             unpacking.state_directory(layout.root, "core", rollback)
             if warning := Backup(backup.path).clock_warning():
                 restored.notices.append(Notice("warning", warning.removeprefix("warning: ")))
-            later = sorted(combined.new_nodes | unpacking.read_amendment(unpacking.LATER_NODES, backup))
-            later *= with_later_nodes
+            joined = sorted(combined.new_nodes | unpacking.read_amendment(unpacking.LATER_NODES, backup))
             node = restore_node(
                 layout.installation("core"),
                 backup,
                 copy,
                 rollback,
-                later=later,
+                joined_since=joined if with_later_nodes else [],
                 replace=replace,
                 undoes_rollback=combined.undoes_rollback,
             )
-    KeptChanges(issued=[combined.order], forgotten=combined.forgotten).write(layout.etc)
+    KeptChanges(issued=[combined.highest_revision], forgotten=combined.still_lost).write(layout.etc)
     _record_backup(layout, backup, node, is_daily=schedule.writes_to(unit, backup.path.parent), has_served=has_served)
     restored.missing = _missing(layout, restored.since, node)
     restored.not_repeated = [*combined.not_repeated, *(node.not_repeated if node else ())]
@@ -158,8 +155,8 @@ def restore_server(
 
 def _bring_up(starter: Starter, restored: Restored, databases: Databases, daily_unit: str) -> None:
     """Start the gateway before the databases are loaded, which can take hours, and their sinks afterwards."""
-    waiting = databases.waiting_sinks
-    restored.failures += starter.start(name for one in restored.services if (name := str(one.name)) not in waiting)
+    waiting, names = databases.waiting_sinks, [str(service.name) for service in restored.services]
+    restored.failures += starter.start(name for name in names if name not in waiting)
     if daily_unit:
         try:
             Schedule(starter.layout.root).install(daily_unit)
@@ -186,12 +183,8 @@ def _record_backup(
 
 
 def _check_ca(layout: ServerLayout, entries: Sequence[Entry]) -> None:
-    """Refuse to go back to a CA that this machine has replaced. Sites have left it, and it may have been stolen."""
-    folder, steps = CaFolder(layout.pki), rotation_steps(layout)
-    contents = {layout.root / one.name: one.content for one in entries}
-    trusted = pem_blocks(contents.get(folder.ca.certificate) or b"")
-    newest = [step.old.main if step.abandons else step.new.main for step in steps[-1:]]
-    if any(step.old.main in trusted for step in steps) and newest[0] not in trusted:
+    folder, contents = CaFolder(layout.pki), {layout.root / entry.name: entry.content for entry in entries}
+    if revives_replaced_ca(pem_blocks(contents.get(folder.ca.certificate) or b""), rotation_steps(layout)):
         raise RefusedError(
             "the backup is from before this gateway's CA was replaced, so a restore would trust the old CA again "
             f"and lock out every site that has the new one; {UNCHANGED}",
@@ -207,7 +200,7 @@ def _restore_files(
     rollback: Rollback,
 ) -> list[Notice]:
     notices = []
-    later, own_key = unpacking.later_records(layout, backup), CaFolder(layout.pki).ca.key
+    records, own_key = unpacking.later_records(layout, backup), CaFolder(layout.pki).ca.key
     if CaFolder(layout.pki).has_files or set(layout.etc.glob("*")) - {layout.pki}:
         rollback.protect(record := LastBackup.file(layout.etc))
         record.unlink(missing_ok=True)  # if the restore is interrupted, these files must not count as the newest
@@ -221,10 +214,10 @@ def _restore_files(
         rollback.protect(own_key)
         own_key.symlink_to(ca_key.absolute())
         FolderRotation(layout.pki).check_key()
-    later += (line for file in layout.bridge_site_lists() for line in file.read_bytes().splitlines())
-    unpacking.add_records(layout, later)
+    records += (line for file in layout.bridge_site_lists() for line in file.read_bytes().splitlines())
+    unpacking.add_records(layout, records)
     unpacking.add_sites(layout, backup, rollback)
-    if lost := unpacking.lost_revocations(layout, later):
+    if lost := unpacking.lost_revocations(layout, records):
         text = f"a CA that this backup lacks has revoked {', '.join(sorted(lost))}; they can connect until you run "
         notices.append(Notice("warning", text + "`sudo tidegate site revoke NAME` for each"))
     if (steps := rotation_steps(layout)) and steps[-1].introduces:

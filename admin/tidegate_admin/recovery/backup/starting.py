@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from tidegate_admin.install.server.install import admit_sites
 from tidegate_admin.install.server.layout import ServerLayout
@@ -14,14 +13,12 @@ from tidegate_admin.install.server.record import ServerRecord
 from tidegate_admin.install.server.settings import public_address
 from tidegate_admin.install.service_manager import manager_of
 from tidegate_admin.notices import Notice
+from tidegate_admin.recovery.backup.overwriting import RestoredNode
 from tidegate_admin.trust.ca.folder import CaFolder
 from tidegate_admin.trust.ca.rotation import FolderRotation
 from tidegate_runtime.enrolment import LOST_ROTATION
 from tidegate_runtime.tls.rotations import Step, read_steps
 from tidegate_wire.errors import ConfigError, RefusedError, TidegateError, UnreachableError
-
-if TYPE_CHECKING:
-    from tidegate_admin.recovery.backup.node import RestoredNode
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,6 +13,7 @@ from typing import Final
 from tidegate_admin.install.rollback import Rollback
 from tidegate_admin.install.server.layout import LEARNED_STATE, ServerLayout
 from tidegate_admin.recovery.backup.folder import Entry, ServerBackup, backups_of
+from tidegate_admin.recovery.backup.overwriting import deleted_by_restore
 from tidegate_admin.trust.ca.folder import CaFolder
 from tidegate_admin.trust.ca.lost_joins import doubt_joins
 from tidegate_runtime.enrolment.signing import read_pem
@@ -44,13 +45,13 @@ def later_records(layout: ServerLayout, backup: ServerBackup) -> list[bytes]:
     """Return the site list's records from everything that may be newer than the backup, without verifying them."""
     newer = backup.with_newer()
     # After the restore of an older backup, that one has received the revocations.
-    every = [backup.path, *(one.path for one in backups_of(backup.path.parent, backup.manifest.host))]
+    every = [backup.path, *(other.path for other in backups_of(backup.path.parent, backup.manifest.host))]
     files = [*site_lists_on(layout), *(path / _LATER_SITE_LIST for path in every)]
     lines = [line for file in files if file.exists() for line in file.read_bytes().splitlines()]
     for path in newer[1:]:  # an operator may restore an older backup, or the newest may be damaged
         with suppress(IntegrityError):
             name = CaFolder(layout.pki).site_list.name
-            copies = (one.content or b"" for one in ServerBackup.open(path).entries() if one.name.endswith(name))
+            copies = (file.content or b"" for file in ServerBackup.open(path).entries() if file.name.endswith(name))
             lines += b"\n".join(copies).splitlines()
     return list(dict.fromkeys(lines))
 
@@ -115,16 +116,21 @@ def _copy_beside(folder: Path, rollback: Rollback) -> Path:
 def set_aside(layout: ServerLayout, entries: Sequence[Entry], rollback: Rollback) -> Path:
     """Copy /etc/tidegate, delete the files that would mix with those of the backup, and return the copy."""
     aside = copy_settings(layout, rollback)
-    ca = CaFolder(layout.pki).ca
-    restored = {layout.root / entry.name: entry.content for entry in entries}
-    is_same_ca = ca.certificate.exists() and restored.get(ca.certificate) == ca.certificate.read_bytes()
-    keys = (ca.key.resolve(), CaFolder(layout.pki).next_ca)  # the backup may lack them
+    folder = CaFolder(layout.pki)
+    certificate, keys = folder.ca.certificate, (folder.ca.key.resolve(), folder.next_ca)
+    own_ca = certificate.read_bytes() if certificate.exists() else None
+    restored_ca = {layout.root / entry.name: entry.content for entry in entries}.get(certificate)
     for top in (layout.pki, layout.tls, *(layout.root / "var/lib/tidegate" / name for name in LEARNED_STATE)):
-        for path in list(top.rglob("*")):
-            if (path.is_file() or path.is_symlink()) and not (is_same_ca and path.resolve() in keys):
-                rollback.protect(path)
-                path.unlink()
+        files = {path: path.resolve() for path in top.rglob("*") if path.is_file() or path.is_symlink()}
+        delete(deleted_by_restore(files, keys, own_ca, restored_ca), rollback)
     return aside
+
+
+def delete(files: Iterable[Path], rollback: Rollback) -> None:
+    """Delete files in a way that the rollback can undo."""
+    for path in files:
+        rollback.protect(path)
+        path.unlink()
 
 
 def state_directory(root: Path, name: str, rollback: Rollback) -> Path:

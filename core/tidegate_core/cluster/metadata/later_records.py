@@ -1,8 +1,6 @@
-"""Reads the operators' records of the internal streams from a node's logs, and compares them with a copy (ADR 0056).
+"""Reads the operators' records of the internal streams from a node's logs, and encodes a copy of them (ADR 0056).
 
-`InternalStream.restored` says which records those are. Of two records for one key, the one that is being added wins
-unless it is older both by its place in the log and by its time. So a wrong clock alone loses no change, and neither
-does a rolled-back log.
+`InternalStream.restored` says which records those are. `record_merging.py` decides between a log and a copy.
 """
 
 from __future__ import annotations
@@ -13,8 +11,9 @@ import zlib
 from base64 import b64decode, b64encode
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
+from tidegate_core.cluster.metadata.record_merging import Change, merged_copy, missing_from_log
 from tidegate_core.log.segment import SEGMENT_SUFFIX, crc_fits, read_forward
 from tidegate_core.log.swap import load_state
 from tidegate_wire.internal_streams import find_internal
@@ -23,40 +22,9 @@ from tidegate_wire.records import HEADER_BYTES, read_records
 FORMAT_VERSION: Final = 1
 RESTORED_RECORDS_NAME: Final = "restored-records"
 """A copy in the data directory. The node deletes it once the cluster has the records."""
-TOMBSTONES_MAX: Final = 50_000
-"""A copy keeps this many of a stream's tombstones, because an old backup still has their keys."""
 
 Marks = dict[str, tuple[int, int, str]]
 """How far each segment was read: its inode, and the position and header of the last batch."""
-
-
-class Change(NamedTuple):
-    """One record. Changes sort in the order of their log."""
-
-    epoch: int
-    offset: int
-    time_ms: int
-    key: bytes
-    value: bytes | None
-
-    def replaces(self, other: Change | None) -> bool:
-        """Whether this record counts when it is added to another one of the same key."""
-        return other is None or self.place > other.place or self.time_ms > other.time_ms
-
-    @property
-    def place(self) -> tuple[int, int]:
-        """Its place in the log. Leader epochs also rise across a restore."""
-        return self.epoch, self.offset
-
-
-def _by_identity(stream: str, changes: Iterable[Change]) -> dict[tuple[bytes, bytes | None], Change]:
-    """In a compacted stream, a record replaces the earlier ones of its key. In any other stream, each record counts."""
-    is_compacted = _is_compacted(stream)
-    return {(one.key, None if is_compacted else one.value): one for one in changes}
-
-
-def _is_compacted(stream: str) -> bool:
-    return (row := find_internal(stream)) is not None and row.settings.get("cleanup.policy") == "compact"
 
 
 def logs_in(data_dir: Path) -> dict[str, Path]:
@@ -76,9 +44,9 @@ def _read(stream: str, directory: Path, marks: Marks) -> Iterator[Change]:
                 if not crc_fits(header, batch):  # it is being written
                     return
                 marks[segment.name] = status.st_ino, position, batch[:HEADER_BYTES].hex()
-                for one in () if header.is_control else read_records(batch):
-                    if one.key is not None and row.restored(one.key, one.value):
-                        yield Change(header.leader_epoch, one.offset, one.timestamp_ms, one.key, one.value)
+                for record in () if header.is_control else read_records(batch):
+                    if record.key is not None and row.restored(record.key, record.value):
+                        yield Change(header.leader_epoch, record.offset, record.timestamp_ms, record.key, record.value)
 
 
 def _has_only_grown(directory: Path, marks: Marks) -> bool:
@@ -101,38 +69,26 @@ def updated(stream: str, copy: Iterable[Change], directory: Path, marks: Marks) 
     if is_whole := not _has_only_grown(directory, marks):
         marks.clear()
     removed_to = load_state(directory).tombstones_removed_to
-    kept, found = _by_identity(stream, copy), _by_identity(stream, _read(stream, directory, marks))
-    if is_whole and _has_only_grown(directory, marks):
-        start = int(min(marks).removesuffix(SEGMENT_SUFFIX))
-        for identity in kept.keys() - found.keys():
-            if not _is_compacted(stream) and kept[identity].offset < start:  # it has expired
-                del kept[identity]
-            elif (one := kept[identity]).value is not None and one.offset < removed_to:  # so has its tombstone
-                kept[identity] = one._replace(offset=removed_to, value=None)
-    kept |= {identity: one for identity, one in found.items() if one.replaces(kept.get(identity))}
-    changes = sorted(kept.values(), key=lambda one: (one.place, one.key))
-    surplus = set([one for one in changes if one.value is None][:-TOMBSTONES_MAX])
-    return [one for one in changes if one not in surplus]
+    log = list(_read(stream, directory, marks))
+    is_whole = is_whole and _has_only_grown(directory, marks)  # the node may have compacted the log meanwhile
+    log_start = int(min(marks).removesuffix(SEGMENT_SUFFIX)) if is_whole else None
+    return merged_copy(stream, copy, log, log_start=log_start, tombstones_removed_to=removed_to)
 
 
 def lacking(stream: str, copy: Iterable[Change], directory: Path) -> list[Change]:
     """Return the records of a copy that have to be appended to a log. Raises `OSError` or `BatchError`."""
-    found, removed_to = _by_identity(stream, _read(stream, directory, {})), load_state(directory).tombstones_removed_to
-    return [
-        one
-        for identity, one in _by_identity(stream, copy).items()
-        if (one.value != own.value and one.replaces(own) if (own := found.get(identity)) else one.offset > removed_to)
-    ]
+    log = list(_read(stream, directory, {}))
+    return missing_from_log(stream, copy, log, load_state(directory).tombstones_removed_to)
 
 
 def encode_copy(copy: Mapping[str, Iterable[Change]]) -> bytes:
     """Encode the records of some streams."""
-    streams = {stream: rows for stream in sorted(copy) if (rows := [_row(one) for one in copy[stream]])}
+    streams = {stream: rows for stream in sorted(copy) if (rows := list(map(_row, copy[stream])))}
     return zlib.compress(json.dumps({"format_version": FORMAT_VERSION, "streams": streams}).encode(), 1)
 
 
 def _row(change: Change) -> list[object]:
-    return [*change[:3], *(None if one is None else b64encode(one).decode() for one in change[3:])]
+    return [*change[:3], *(None if field is None else b64encode(field).decode() for field in change[3:])]
 
 
 def decode_copy(content: bytes | memoryview) -> dict[str, list[Change]]:

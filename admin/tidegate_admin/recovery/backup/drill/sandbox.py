@@ -15,9 +15,9 @@ from typing import Any, get_args
 
 from tidegate_admin.install.server.layout import ServerLayout
 from tidegate_admin.install.server.record import INNER_HOSTS
+from tidegate_admin.recovery.backup.combining import Combined
 from tidegate_admin.recovery.backup.drill.isolation import check_container, check_hosts
 from tidegate_admin.recovery.backup.folder import Entry, ServerBackup
-from tidegate_admin.recovery.backup.later import Combined
 from tidegate_runtime.address import Address
 from tidegate_runtime.container import is_container
 from tidegate_runtime.files import decode_text
