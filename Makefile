@@ -13,7 +13,7 @@ PYTEST := $(BIN)/pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder $(O
 # The tests start thousands of processes; without cached bytecode each one compiles all that it imports.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo demo-kafka dev test test-rest test-due test-jobs test-packages test-containers test-docker images test-previous test-long test-all test-pythons test-planted test-loaded release-check site-programs faults simulate soak check demo-lowest lint bench docs picture packages test-machines clean
+.PHONY: demo demo-kafka dev test test-promises test-due test-rest test-packages test-containers test-docker images test-previous test-long test-all test-pythons test-planted mutants test-loaded release-check site-programs faults simulate soak check demo-lowest lint bench docs picture packages test-machines clean
 
 $(VENV)/installed: pyproject.toml
 	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Tidegate needs Python >= 3.11; set PYTHON=/path/to/python3.11")'
@@ -57,17 +57,17 @@ dev: $(VENV)/installed
 test: $(VENV)/installed
 	$(PYTEST) --quick $(SELECT)
 
-# The tests that `make test` leaves out, except those of the slow jobs.
+# One test with real processes for each promise and each boundary (tests/release/promises.toml).
+test-promises: $(VENV)/installed
+	$(BIN)/python -m tests.release.due --promises | xargs $(PYTEST) --dist worksteal -m "not long"
+
+# The slow tests whose source has changed, within a budget of time (docs/development/ci.md).
+test-due: $(VENV)/installed
+	$(BIN)/python -m tests.release.due $(if $(BUDGET_MINUTES),--minutes=$(BUDGET_MINUTES)) -- $(PYTEST)
+
+# All tests that `make test` leaves out, except the `long` ones and those that build packages or images.
 test-rest: $(VENV)/installed
 	$(PYTEST) --not-quick -m "not (long or packages or arm64 or containers)"
-
-# The slow jobs whose inputs have changed, and those whose turn it is (docs/development/ci.md).
-test-due: $(VENV)/installed
-	@due=$$($(BIN)/python -m tests.release.slow_jobs) && eval "$(MAKE) $$due"
-
-# The part of `make test-due` that is tests. With exit code 5, pytest has found none for this Debian or these releases.
-test-jobs: $(VENV)/installed
-	$(PYTEST) --jobs=$(JOBS) $(JOB_FILES) || [ $$? = 5 ]
 
 # The tests that build and install packages, also for arm64.
 test-packages: $(VENV)/installed
@@ -99,6 +99,11 @@ test-pythons:
 # Each planted bug must fail its test.
 test-planted: $(VENV)/installed
 	$(BIN)/python -m tests.planted
+
+# mutmut changes the code that decides to delete, acknowledge or restore. Each mutant must fail a test, or have a reason
+# in tests/mutants/. ONLY chooses subjects or modules, such as ONLY='backups next_offset'.
+mutants: $(VENV)/installed
+	$(BIN)/python -m tests.mutants $(ONLY)
 
 # The process tests beside a busy loop, which finds races. OPTIONS=--reverse also finds a dependence on their order.
 test-loaded: $(VENV)/installed

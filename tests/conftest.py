@@ -14,8 +14,8 @@ from hypothesis import HealthCheck, settings
 from paho.mqtt import client as paho
 from xdist.scheduler import LoadFileScheduling
 
+from tests.release.deadline import Deadline
 from tests.release.record import Recorder
-from tests.release.slow_jobs import items_of
 from tests.support import peers
 from tests.support.client_sockets import closed_when_freed
 from tests.support.cpu_times import CpuTimes
@@ -69,7 +69,7 @@ RUN_FOLDER_VARIABLE = "PYTEST_RUN_FOLDER"
 def pytest_addoption(parser):
     parser.addoption("--quick", action="store_true", help="run only the short tests that need nothing beyond pip")
     parser.addoption("--not-quick", action="store_true", help="run only the tests that --quick leaves out")
-    parser.addoption("--jobs", metavar="JOB,...", help="run only the tests of these slow jobs")
+    parser.addoption("--deadline", type=float, metavar="UNIX_TIME", help="start no test after this time")
     parser.addoption("--reverse", action="store_true", help="run the last test first, to show a dependence on order")
     parser.addoption("--real-start", action="store_true", help="start each process anew, and fork none")
     parser.addoption("--cpu-times", type=int, metavar="N", help="show the N files that use the most CPU time")
@@ -81,6 +81,8 @@ def pytest_configure(config):
     peers.are_forbidden = config.getoption("quick")
     if record := config.getoption("record"):
         config.pluginmanager.register(Recorder(config, record.absolute()))
+    if deadline_s := config.getoption("deadline"):
+        config.pluginmanager.register(Deadline(deadline_s))
     # Each worker gets an empty home and /etc, so no test finds a real context, or another worker's `tidegate dev`.
     home = tempfile.TemporaryDirectory(prefix="tidegate-home-")
     config.add_cleanup(home.cleanup)
@@ -142,13 +144,10 @@ def pytest_itemcollected(item):
 
 
 def pytest_collection_modifyitems(config, items):
-    left_out = set()
     if config.getoption("quick") or config.getoption("not_quick"):
-        left_out |= {item for item in items if _is_quick(item) != config.getoption("quick")}
-    if (jobs := config.getoption("jobs")) is not None:
-        left_out |= set(items) - {item for job in jobs.split(",") for item in items_of(job, items)}
-    config.hook.pytest_deselected(items=list(left_out))
-    items[:] = [item for item in items if item not in left_out]
+        left_out = {item for item in items if _is_quick(item) != config.getoption("quick")}
+        config.hook.pytest_deselected(items=list(left_out))
+        items[:] = [item for item in items if item not in left_out]
     if config.getoption("reverse"):
         items.reverse()
 

@@ -33,7 +33,6 @@ jobs:
       - name: Run CI
         env:
           CI_BASE: ${{ github.event.pull_request.base.sha || github.event.before }}
-          CI_TURN: ${{ github.run_number }}
         run: |
           chown -R root: .
           bash .ci/run

@@ -28,6 +28,7 @@ STEPS = (
     "test-machines DEBIAN=12",
     "test-machines DEBIAN=13",
     "test-planted",
+    "mutants",
     "site-programs",
     "simulate SEEDS=30",
     "soak MINUTES=60",

@@ -9,7 +9,7 @@ import pytest
 
 from tests.release.__main__ import main
 from tests.release.check import STEPS
-from tests.release.slow_jobs import INPUTS
+from tests.release.due import read_toml
 
 ROOT = Path(__file__).parents[2]
 TEST = """
@@ -72,6 +72,8 @@ def test_it_does_not_pass_with_a_step_left_out_or_with_files_that_change(project
 
 def test_each_step_is_a_target_of_the_makefile_and_none_of_ci_is_missing():
     targets = set(re.findall(r"(?m)^([\w-]+):", (ROOT / "Makefile").read_text(encoding="utf-8")))
-    in_ci = targets & {*" ".join(re.findall(r"(?m)^step (.+)", (ROOT / ".ci/run").read_text("utf-8"))).split(), *INPUTS}
-    assert {"lint", "test", "test-rest", "test-due"} <= in_ci
-    assert in_ci - {"test-due"} | {"test-long", "test-packages"} <= {step.split()[0] for step in STEPS} <= targets
+    in_ci = targets & {*" ".join(re.findall(r"(?m)^step (.+)", (ROOT / ".ci/run").read_text("utf-8"))).split()}
+    in_ci |= {target for subject in read_toml(ROOT, "subjects.toml").values() for target in subject.get("make", ())}
+    choices, all_that_they_choose_from = {"test-promises", "test-due"}, {"test-rest", "test-long", "test-machines"}
+    assert {"lint", "test", "test-containers", *choices} <= in_ci
+    assert in_ci - choices | all_that_they_choose_from | {"mutants"} <= {step.split()[0] for step in STEPS} <= targets
