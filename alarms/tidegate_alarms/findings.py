@@ -23,8 +23,7 @@ from tidegate_alarms.engine import Engine
 from tidegate_alarms.episodes import alarm_id
 from tidegate_alarms.journal import Journal
 from tidegate_runtime import causes
-from tidegate_runtime.enrolment import RECOVER_HINT
-from tidegate_runtime.hints import reworded
+from tidegate_runtime.enrolment import NEEDS_SYNC
 
 INTERVAL_S_MAX: Final = 30.0
 _PAUSE_FACTOR: Final = 5
@@ -152,7 +151,10 @@ def problems_in(snapshot: Snapshot, alerts: Sequence[Alert], own: Iterable[Probl
     explained = {alert.subject for alert in alerts if alert.cause in _EXPLAIN_A_STALL}
     explained |= {f"edge:{edge.name}" for edge in snapshot.edges if not edge.online}
     duplicates = {f"{subject} {STALLED}" for subject in explained}
-    found = [_problem(alert, min(starts_ms, default=None)) for alert in alerts if alert.kind != SERVICE_STUCK]
+    out_of_date = {f"bridge:{bridge.name}" for bridge in snapshot.bridges if bridge.closed_because == NEEDS_SYNC}
+    found = [
+        _problem(alert, min(starts_ms, default=None), out_of_date) for alert in alerts if alert.kind != SERVICE_STUCK
+    ]
     return found + [problem for problem in own if problem.key not in duplicates]
 
 
@@ -177,8 +179,11 @@ def with_unwatched(alarm: Alarm, engine: Engine) -> Alarm:
     )
 
 
-def _problem(alert: Alert, bridges_started_ms: int | None) -> Problem:
-    """A site is often silent before it is known to be offline, and that is one outage."""
+def _problem(alert: Alert, bridges_started_ms: int | None, out_of_date: set[str]) -> Problem:
+    """A site is often silent before it is known to be offline, and that is one outage.
+
+    `out_of_date` has the bridges that refuse every site until an operator syncs the site list.
+    """
     kind, reachable_ms = alert.kind, None
     if alert.cause in (causes.OFFLINE, causes.SILENT):
         kind, reachable_ms = causes.OFFLINE.kind, bridges_started_ms
@@ -187,7 +192,7 @@ def _problem(alert: Alert, bridges_started_ms: int | None) -> Problem:
     site = alert.subject.removeprefix("edge:") if alert.subject.startswith("edge:") else ""
     text = f"{alert.text.removesuffix('.')}."
     key, has_lasted = f"{alert.subject} {kind}", alert.kind in _ABOUT_ROOM
-    is_urgent = alert.cause is causes.BRIDGE_CLOSED and reworded(RECOVER_HINT).lower() in alert.hint.lower()
+    is_urgent = alert.cause is causes.BRIDGE_CLOSED and alert.subject in out_of_date
     return Problem(
         key,
         text,

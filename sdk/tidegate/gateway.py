@@ -438,7 +438,7 @@ class Gateway:
             options = ["--role", "commander"]
             if self._stream != commands_stream(""):  # the role would also open the default channel
                 options = Right("read", (OUTCOMES_STREAM, EDGES_STREAM)).options()
-                options = Right("read,write", (self._stream,)).options() if self._stream in str(error) else options
+                options = Right("read,write", (self._stream,)).options() if self._stream in error.streams else options
             error.hint = grant_hint(self._login, self._core, options)
             raise
 
@@ -467,7 +467,8 @@ class Gateway:
             with self._role_hinted():
                 raise MissingRightError(
                     f"the core at {self._core} does not allow it: {principal(self._login)} needs the right to "
-                    f"write the stream {self._stream}"
+                    f"write the stream {self._stream}",
+                    streams=(self._stream,),
                 )
         raise UnreachableError(
             f"the core at {self._core} has not confirmed the command for {command.edge}: {error.str()}",

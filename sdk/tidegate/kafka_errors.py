@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple, TypeVar
 
@@ -112,7 +112,11 @@ class Client(NamedTuple):
 
 
 class MissingRightError(RefusedError):
-    """No ACL allows what the client tried."""
+    """No ACL allows what the client tried. `streams` has the streams that it was refused, if any."""
+
+    def __init__(self, message: str, *, hint: str = "", streams: Sequence[str] = ()) -> None:
+        super().__init__(message, hint=hint)
+        self.streams = streams
 
 
 def is_refusal(error: KafkaError) -> bool:
@@ -239,6 +243,7 @@ def _missing_right(error: KafkaError, client: Client) -> MissingRightError:
     return MissingRightError(
         f"the core at {client.core} does not allow it: {principal(client.login)} needs the right to {refused}",
         hint=grant_hint(client.login, client.core, needed.options()),
+        streams=refused.streams,
     )
 
 

@@ -7,10 +7,10 @@ import pytest
 from tidegate_admin.observe.state.causes import refusing_bridges
 from tidegate_alarms.findings import Problems, problems_in
 from tidegate_alarms.messages import compose
-from tidegate_runtime.enrolment import SYNC_HINT
+from tidegate_runtime.enrolment import NEEDS_SYNC
 
 
-@pytest.mark.parametrize(("reason", "due_s"), [(f"it is out of date; {SYNC_HINT}", 30), ("it is starting", 300)])
+@pytest.mark.parametrize(("reason", "due_s"), [(NEEDS_SYNC, 30), ("it is starting", 300)])
 def test_only_a_bridge_that_needs_the_operator_is_raised_at_the_second_look(reason, due_s):
     bridge = SimpleNamespace(name="b", closed_because=reason, refusals=(), started_at_ms=None)
     snapshot, problems = SimpleNamespace(bridges=[bridge], edges=[]), Problems(300_000)
@@ -19,7 +19,7 @@ def test_only_a_bridge_that_needs_the_operator_is_raised_at_the_second_look(reas
 
 
 def test_a_message_about_offline_sites_and_their_closed_bridge_gives_the_bridges_command():
-    bridge = SimpleNamespace(name="b", closed_because=f"it is old; {SYNC_HINT}", refusals=(), started_at_ms=None)
+    bridge = SimpleNamespace(name="b", closed_because=NEEDS_SYNC, refusals=(), started_at_ms=None)
     snapshot = SimpleNamespace(bridges=[bridge], edges=[])
     found = problems_in(snapshot, [one.as_alert(0) for one in refusing_bridges(snapshot)], [])
     (closed,) = Problems(0).update(found, [], 0, bool)

@@ -13,12 +13,17 @@ from typing import ClassVar
 
 
 class TidegateError(Exception):
-    """An error for users. The message says what failed and why, and `hint` says what to do."""
+    """An error for users. The message says what failed and why, and `hint` says what to do.
+
+    `outcome`, such as "nothing was changed", ends the message. A caller that continues in spite of the error reports
+    `problem` instead, which is the message without the outcome.
+    """
 
     exit_code: ClassVar[int] = 1
 
-    def __init__(self, message: str, *, hint: str = "") -> None:
-        super().__init__(message)
+    def __init__(self, message: str, *, hint: str = "", outcome: str = "") -> None:
+        super().__init__(f"{message}; {outcome}" if outcome else message)
+        self.problem = message
         self.hint = hint
 
 

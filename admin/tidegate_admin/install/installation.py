@@ -362,7 +362,7 @@ class Installation:
                 hint = "copy the certificate and the key that were issued together, then install again"
                 if table["tls_certificate"] == self.renewed:
                     hint = f"give the key's certificate: {self.name.install_command} --set tls_certificate=FILE"
-                raise ConfigError(f"{error}; nothing was installed", hint=hint) from error
+                raise ConfigError(str(error), outcome="nothing was installed", hint=hint) from error
 
     def _config_mode(self, settings_text: str) -> int:
         """An existing file keeps its mode, unless every user could then read a password in it."""

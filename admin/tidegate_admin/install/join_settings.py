@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from tidegate_admin.install.installation import Installation
-from tidegate_admin.install.preflight import UNCHANGED, check_ports
+from tidegate_admin.install.preflight import check_ports
 from tidegate_admin.notices import Notice
 from tidegate_admin.settings.quantities import in_numbers
 from tidegate_edge.configuration.desired import SITE_ONLY, TODAYS_NAMES
@@ -68,7 +68,7 @@ def with_inherited(
             if not installation.is_image:
                 check_ports(installation, text, only=name)
         except (TidegateError, ValueError, TypeError) as error:
-            reasons[name] = str(error).removesuffix(f"; {UNCHANGED}")
+            reasons[name] = error.problem if isinstance(error, TidegateError) else str(error)
         else:
             settings_text = text
             taken.append(name)

@@ -38,13 +38,15 @@ def check_resolves(host: str) -> list[str]:
         found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:
         raise ConfigError(
-            f"the host name {host} does not resolve: {getattr(error, 'strerror', error)}; {UNCHANGED}",
+            f"the host name {host} does not resolve: {getattr(error, 'strerror', error)}",
+            outcome=UNCHANGED,
             hint=f"check the spelling and this machine's network, or add {host} to DNS or to /etc/hosts",
         ) from error
     addresses = list(dict.fromkeys(str(socket_address[0]) for *_, socket_address in found))
     if any(ipaddress.ip_address(address).is_unspecified for address in addresses):
         raise ConfigError(
-            f"{host} is not an address that another machine can connect to; {UNCHANGED}",
+            f"{host} is not an address that another machine can connect to",
+            outcome=UNCHANGED,
             hint="give a DNS name or an IP address of the server",
         )
     return addresses
@@ -70,7 +72,8 @@ def check_host(host: str, *ports: int) -> None:
         if not _arrives_here(Address(host, port)):
             raise ConfigError(
                 f"{host} resolves to {', '.join(addresses)}, but a connection to port {port} there does not arrive at "
-                f"this machine; {UNCHANGED}",
+                f"this machine",
+                outcome=UNCHANGED,
                 hint=f"check the name; if this machine is behind NAT, add the line `127.0.0.1 {host}` to /etc/hosts",
             )
 
@@ -111,7 +114,8 @@ def check_durable(installation: Installation, settings_text: str) -> None:
     for what, path in places.items():
         if (reason := why_writes_vanish(path)) and reason not in scratch:
             raise RefusedError(
-                f"the edge would lose {what} at the next boot, because {reason}; {UNCHANGED}",
+                f"the edge would lose {what} at the next boot, because {reason}",
+                outcome=UNCHANGED,
                 hint="switch the overlay off (on a Raspberry Pi, in raspi-config) or mount a disk there, reboot, and"
                 " join with the same token; for a read-only root, see `tidegate manual sites/read-only-root`",
             )
@@ -146,12 +150,14 @@ def check_ports(
         if state.error == errno.EADDRINUSE and not _is_held_by(installation, state):
             holder = f"process {', '.join(state.holders)}" if state.holders else "another process"
             raise RefusedError(
-                f"the {installation.component} needs port {address.port}, which is in use by {holder}; {outcome}",
+                f"the {installation.component} needs port {address.port}, which is in use by {holder}",
+                outcome=outcome,
                 hint=f"stop that process, or choose another port with {option}",
             )
         if state.error not in (0, errno.EADDRINUSE):
             raise ConfigError(
-                f"the {installation.component} can't listen on {address}: {state.reason}; {outcome}",
+                f"the {installation.component} can't listen on {address}: {state.reason}",
+                outcome=outcome,
                 hint=f"`ip address` lists this machine's addresses; change {prefix}{setting} with --set",
             )
 

@@ -208,6 +208,8 @@ class GatheredSettings(Generic[Settings]):
     mistakes: Sequence[str]
     """One line for each mistake."""
     notices: Sequence[Notice] = ()
+    missing: Sequence[str] = ()
+    """The required settings that were not given. Each has a line in `mistakes`."""
 
     def valid(self) -> Settings:
         """Return the settings. Raises `ConfigError` with every mistake if there is one."""
@@ -292,6 +294,8 @@ def gather_settings(
 
     former = former_names(model)
     mistakes: list[str] = []
+    misspelt: set[str | None] = set()
+    missing: list[str] = []
 
     def take(given: str, value: Any, source: Provenance) -> None:
         name = former.get(given, given)
@@ -307,7 +311,10 @@ def gather_settings(
             take(key, config.values[key], Provenance(Origin.FILE, config.place((key,))))
         else:
             mistakes.append(f"{config.place((key,))} is not a setting of {component}{_suggestion(key, shapes)}")
-    for name, variable, value in _from_environment(component, shapes, former, environment, mistakes):
+            misspelt.add(_nearest(key, shapes))
+    for name, variable, value in _from_environment(
+        component, shapes, former, environment, mistakes=mistakes, misspelt=misspelt
+    ):
         take(name, value, Provenance(Origin.ENVIRONMENT, variable))
     for name, value in flags.items():
         if value is not None:
@@ -326,12 +333,16 @@ def gather_settings(
         words = _ErrorFormatter(
             model=model, component=component, shapes=shapes, provenance=provenance, files=files, unreadable=unreadable
         )
-        details = [
-            detail for detail in error.errors(include_url=False) if not _is_misspelt(detail, component, mistakes)
-        ]
+        # A setting that is missing because of a typo has already been reported.
+        details = [detail for detail in error.errors(include_url=False) if _missing_setting(detail) not in misspelt]
+        missing += filter(None, map(_missing_setting, details))
         mistakes += dict.fromkeys(map(words.describe, details))
     return GatheredSettings(
-        settings=None if mistakes else settings, values=values, provenance=provenance, mistakes=mistakes
+        settings=None if mistakes else settings,
+        values=values,
+        provenance=provenance,
+        mistakes=mistakes,
+        missing=missing,
     )
 
 
@@ -366,12 +377,14 @@ def _from_environment(
     shapes: Mapping[str, SettingShape],
     former: Mapping[str, str],
     environment: Mapping[str, str],
+    *,
     mistakes: list[str],
+    misspelt: set[str | None],
 ) -> list[tuple[str, str, str]]:
     """Return the component's variables as (field, variable, text). Empty ones count as unset, for Compose files.
 
     An unknown variable is a mistake only if it looks like a typo, because Kubernetes sets TIDEGATE_CORE_PORT and the
-    like in every container when a service is called tidegate-core.
+    like in every container when a service is called tidegate-core. `misspelt` gets the setting that was meant.
     """
     found: list[tuple[str, str, str]] = []
     by_variable = {variable_for(component, field): field for field in (*shapes, *former)}
@@ -384,6 +397,7 @@ def _from_environment(
             near = difflib.get_close_matches(variable[len(prefix) :], [f.upper() for f in shapes], 1, _TYPO_SIMILARITY)
             if near and not _SERVICE_LINK.search(variable):
                 mistakes.append(f"{variable} is not a setting of {component}; did you mean {prefix}{near[0]}?")
+                misspelt.add(near[0].lower())
         elif shapes[former.get(field, field)].kind is SettingKind.TABLES:
             mistakes.append(f"{variable}: {field} holds tables, so it can be set only in a --config file")
         else:
@@ -391,12 +405,9 @@ def _from_environment(
     return found
 
 
-def _is_misspelt(detail: ErrorDetails, component: str, mistakes: Sequence[str]) -> bool:
-    """Whether a setting is missing because of a typo that has already been reported."""
-    if detail["type"] != "missing" or len(detail["loc"]) != 1:
-        return False
-    name = str(detail["loc"][0])
-    return any(mistake.endswith((f" {name}?", f" {variable_for(component, name)}?")) for mistake in mistakes)
+def _missing_setting(detail: ErrorDetails) -> str:
+    """Return the name of the top-level setting that an error reports as missing, or else an empty string."""
+    return str(detail["loc"][0]) if detail["type"] == "missing" and len(detail["loc"]) == 1 else ""
 
 
 def _split_list(value: Any, shape: SettingShape) -> Any:
@@ -482,6 +493,11 @@ def _shown(value: Any) -> str:
     return text if len(text) <= _SHOWN_VALUE_LENGTH_MAX else text[: _SHOWN_VALUE_LENGTH_MAX - 3] + "..."
 
 
-def _suggestion(key: str, known: Mapping[str, object]) -> str:
+def _nearest(key: str, known: Mapping[str, object]) -> str | None:
     near = difflib.get_close_matches(key.replace("-", "_").lower(), list(known), 1, _SUGGESTION_SIMILARITY)
-    return f"; did you mean {near[0]}?" if near else f"; the settings are {', '.join(known)}"
+    return near[0] if near else None
+
+
+def _suggestion(key: str, known: Mapping[str, object]) -> str:
+    near = _nearest(key, known)
+    return f"; did you mean {near}?" if near else f"; the settings are {', '.join(known)}"

@@ -11,6 +11,7 @@ from datetime import UTC, datetime
 from typing import Final
 
 from tidegate_bridge.status.spent_tokens import TokenSpentError
+from tidegate_runtime.enrolment.errors import TokenUnusableError
 from tidegate_runtime.enrolment.site_list import SiteList, SiteRecord
 from tidegate_runtime.enrolment.tokens import is_claimable, nonce_of, token_id
 from tidegate_wire.errors import RefusedError
@@ -59,7 +60,7 @@ def claim(
         )
     if earlier := listed.claims.get(key):  # the answer was lost, or the machine waits for approval
         if listed.revoked.has(earlier.name, earlier.statement.starts_s):
-            raise RefusedError(
+            raise TokenUnusableError(
                 f"this machine was revoked as {earlier.name}",
                 hint=f"give it a fresh image or the token that `tidegate site replace {earlier.name}` prints",
             )
@@ -67,7 +68,7 @@ def claim(
             return earlier
     what = f"the token {token_id(token.statement)}"
     if listed.is_token_revoked(token.statement):
-        raise RefusedError(f"{what} is revoked", hint=_NEW_TOKEN)
+        raise TokenUnusableError(f"{what} is revoked", hint=_NEW_TOKEN)
     if token.statement.expires_s < now_s:
         expired = datetime.fromtimestamp(token.statement.expires_s, UTC)
         raise TokenSpentError(f"{what} expired at {expired:%Y-%m-%d %H:%M} UTC", hint=_NEW_TOKEN)

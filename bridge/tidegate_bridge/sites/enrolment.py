@@ -35,6 +35,7 @@ from tidegate_bridge.uplink.service import UplinkService
 from tidegate_runtime.address import Address
 from tidegate_runtime.enrolment import FOLLOW_INTERVAL_S, NEW_SERVER_TOKEN, WAIT_S
 from tidegate_runtime.enrolment.cross_signing import PROGRESS_SUFFIX, for_clients
+from tidegate_runtime.enrolment.errors import TokenTakenError, TokenUnusableError, UnknownRequestError
 from tidegate_runtime.enrolment.renewal import asking, follow_rotations, keep_renewed
 from tidegate_runtime.enrolment.rotation import extended
 from tidegate_runtime.enrolment.signing import (
@@ -258,7 +259,7 @@ class Sites:
                 return self._page(question.get("offset"))
             case "sync", "sync":
                 return await self._sync(question.get("records"))
-        raise RefusedError("the token is for something else")
+        raise UnknownRequestError("the token is for something else")
 
     async def _answer_about_server(self, question: Mapping[str, Any], statement: Statement) -> Answer:
         self._gate.check_open()  # an outdated list may lack the use of a token
@@ -273,14 +274,14 @@ class Sites:
                 return await self._servers.collect(self._verified(str(question.get("token"))))
             case "deliver", "sync":
                 return await self._servers.deliver(self._verified(str(question.get("token"))), question)
-        raise RefusedError("the token is for something else")
+        raise UnknownRequestError("the token is for something else")
 
     def _verified(self, signed: str) -> Statement:
         statement = Statement.verified(signed, self._list.authorities())
         if statement.expires_s < time.time():
             ended = datetime.fromtimestamp(statement.expires_s, UTC)
             hint = _NEW_TOKEN if statement.nonce else "is the clock of this machine right?"
-            raise RefusedError(
+            raise TokenUnusableError(
                 f"the token expired at {ended:%Y-%m-%d %H:%M} UTC",
                 hint=NEW_SERVER_TOKEN if statement.kind in SERVERS else hint,
             )
@@ -315,7 +316,7 @@ class Sites:
         """Enrol with a token. The same key may use a token again, because the response may have been lost."""
         self._signers()
         if REVOKED.has(token.name, token.starts_s):
-            raise RefusedError(f"{token.name} was revoked after this token was made", hint=_NEW_TOKEN)
+            raise TokenUnusableError(f"{token.name} was revoked after this token was made", hint=_NEW_TOKEN)
         self._gate.check_open()
         if join := join_to_write(self._list.listed, SiteRecord(token, signed, fingerprint(key)), settings, time.time()):
             await self._list.write([join])
@@ -326,7 +327,7 @@ class Sites:
         if first != fingerprint(key):
             if token.kind == "join":
                 self._spent_tokens.note(token.name, "another machine has used its token", time.monotonic())
-            raise RefusedError(
+            raise TokenTakenError(
                 f"another machine has joined as {token.name} with this token",
                 hint=f"if that machine is not yours, run `tidegate site revoke {token.name}`; {_NEW_TOKEN}",
             )
@@ -350,7 +351,7 @@ class Sites:
                 raise RefusedError(str(error), hint=error.hint) from error  # the client would retry any other class
             except TokenSpentError as error:
                 self._spent_tokens.note(site, str(error), time.monotonic())
-                raise RefusedError(str(error), hint=error.hint) from error
+                raise
             self._spent_tokens.settle(site)
             if listed.claims.get(own) == record:
                 join = listed.joins.get((record.name, record.statement.starts_s))

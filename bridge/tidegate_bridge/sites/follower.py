@@ -30,7 +30,7 @@ from cryptography import x509
 
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.uplink.admission import UplinkGate
-from tidegate_runtime.enrolment import FOLLOW_INTERVAL_S, LOST_ROTATION, SITES_STREAM, SYNC_HINT
+from tidegate_runtime.enrolment import FOLLOW_INTERVAL_S, LOST_ROTATION, NEEDS_SYNC, SITES_STREAM, SYNC_HINT
 from tidegate_runtime.enrolment.register import Register
 from tidegate_runtime.enrolment.signing import read_trusted
 from tidegate_runtime.enrolment.site_list import SiteList, SiteRecord, StoredSiteList
@@ -245,7 +245,7 @@ class SiteListFollower:
             self._reminded_s = None
             self._gate.open()
             return
-        self._gate.close(f"the cluster's site list is out of date, so the bridge admits no edge; {SYNC_HINT}")
+        self._gate.close(NEEDS_SYNC)
         if self._reminded_s is None or now_s - self._reminded_s >= REMINDER_S:
             self._reminded_s = now_s
             _log.error("site_list_out_of_date", reason=f"{reason}; no edge is admitted", hint=SYNC_HINT)

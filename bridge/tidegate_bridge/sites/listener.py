@@ -15,6 +15,7 @@ from tidegate_bridge.sites import est
 from tidegate_broker.listeners.accepting import listen
 from tidegate_runtime.address import Address
 from tidegate_runtime.enrolment import ANSWER_TIMEOUT_S, QUESTION_BYTES_MAX, WAIT_S
+from tidegate_runtime.enrolment.errors import encode_refusal
 from tidegate_runtime.tasks import spawn_for_client
 from tidegate_runtime.tls.acceptor import Guest, TlsAcceptor
 from tidegate_runtime.tls.identity import ListenerContext
@@ -141,7 +142,7 @@ class _Connection(asyncio.BufferedProtocol):
             answer = await self._listener.answer(http.question if http else self._question(), self.shown)
         except TidegateError as error:
             self._note_refusal(error)
-            answer = {"error": str(error), "hint": error.hint, "passes": type(error) is not RefusedError}
+            answer = encode_refusal(error)
         self._end_with(http.response(answer) if http else json.dumps(answer).encode() + b"\n")
 
     def _note_refusal(self, error: TidegateError) -> None:

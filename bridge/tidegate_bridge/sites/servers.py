@@ -23,6 +23,7 @@ from tidegate_bridge.sites.follower import SiteListFollower
 from tidegate_bridge.sites.listener import Answer
 from tidegate_runtime.address import Address
 from tidegate_runtime.enrolment import NEW_SERVER_TOKEN
+from tidegate_runtime.enrolment.errors import TokenUnusableError, UnknownRequestError
 from tidegate_runtime.enrolment.signing import Statement
 from tidegate_runtime.enrolment.site_list import SERVERS, SiteRecord
 from tidegate_runtime.tls.certificates import REVOKED, Certificate
@@ -131,9 +132,9 @@ class Servers:
 
     def _check_unused(self, token: Statement, except_by: str | None = None) -> None:
         if token.kind not in SERVERS:
-            raise RefusedError("the token is for something else")
+            raise UnknownRequestError("the token is for something else")
         if REVOKED.has(token.name, token.starts_s):
-            raise RefusedError(f"{token.name} was revoked after this token was made", hint=NEW_SERVER_TOKEN)
+            raise TokenUnusableError(f"{token.name} was revoked after this token was made", hint=NEW_SERVER_TOKEN)
         if self._list.known.keys.get(token.nonce, except_by) != except_by:
             raise RefusedError(
                 f"this token was already used: a machine has joined as {token.name} with it",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from tidegate_wire.errors import RefusedError
+from tidegate_runtime.enrolment.errors import TokenUnusableError
 from tidegate_wire.uplink.bridge_report import UNREPORTED_SITES_MAX, Refusal
 
 KEPT_S: Final = 600.0
@@ -12,7 +12,7 @@ KEPT_S: Final = 600.0
 _NAME_LENGTH_MAX: Final = 80
 
 
-class TokenSpentError(RefusedError):
+class TokenSpentError(TokenUnusableError):
     """The token is genuine, but it is used up or has expired."""
 
 

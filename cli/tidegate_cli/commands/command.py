@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from tidegate_admin.cluster import commands
-from tidegate_admin.fleet.rollout.outcomes import why_refused
 from tidegate_admin.fleet.sites.selection import labels_of_sites, select_sites
 from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_cli.commands.durations import (
@@ -28,7 +27,7 @@ from tidegate_cli.commands.terminal import printable
 from tidegate_cli.commands.tls_options import Core, with_login
 from tidegate_runtime.signals import run_until_stopped
 from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
-from tidegate_wire.uplink.commands import ALL, EXPIRES_S, PAYLOAD_BYTES_MAX, Command, Outcome, Status
+from tidegate_wire.uplink.commands import ALL, EXPIRES_S, PAYLOAD_BYTES_MAX, Command, Outcome, Status, why_refused
 
 if TYPE_CHECKING:
     from tidegate.gateway import Gateway, Sent

@@ -24,7 +24,7 @@ from tidegate_cli.commands.selection import LabelsDir, SelectLabels
 from tidegate_cli.commands.terminal import printable, styled
 from tidegate_cli.commands.tls_options import Core, with_login
 from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
-from tidegate_wire.uplink.desired_config import HOLD_S, IF_MEANT, ROLLBACK_S, TRIAL_S
+from tidegate_wire.uplink.desired_config import HOLD_S, ROLLBACK_S, TRIAL_S, protects_readings
 
 if TYPE_CHECKING:
     from tidegate_admin.fleet.configuration.rollout import ConfigurationResult, Selection
@@ -147,7 +147,7 @@ def apply(  # one parameter per option
             return await plan.apply(pace, show, may_stop_readings=may_stop_readings)
 
     results = finished(send())
-    if may_stop_readings and any(IF_MEANT in result.reason for result in results):
+    if may_stop_readings and any(protects_readings(result.reason) for result in results):
         say("warning: a bridge of version 0.4.0 does not pass on --may-stop-readings; upgrade the bridges first")
     undo_hint = "to undo the change at the other sites, run `tidegate config rollback`"
     _check(results, f"tidegate config diff {file} --core {core}", has_waited=bool(pace.wait_s), undo_hint=undo_hint)

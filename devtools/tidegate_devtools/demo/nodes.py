@@ -109,10 +109,10 @@ def require_apache_kafka(jars: Path) -> None:
             f"--apache-kafka: {jars} is not a folder with Apache Kafka's jars",
             hint="give the folder `libs` of Apache Kafka 4, or run `make demo-kafka`, which downloads the jars",
         )
-    hint = "install a newer Java and put it first in PATH; on Debian, `apt install default-jre-headless`"
+    how = "and put it first in PATH; on Debian, `apt install default-jre-headless`"
     needs = f"Apache Kafka needs Java {JAVA_VERSION_MIN} or later"
     if (java := shutil.which("java")) is None:
-        raise ConfigError(f"{needs}, and there is no `java` in PATH", hint=hint.replace("a newer ", ""))
+        raise ConfigError(f"{needs}, and there is no `java` in PATH", hint=f"install Java {how}")
     printed = subprocess.run([java, "-version"], capture_output=True, text=True, errors="replace", check=False).stderr
     if (found := re.search(r'version "(?:1\.)?(\d+)', printed)) and int(found[1]) < JAVA_VERSION_MIN:
-        raise ConfigError(f"{needs}, but {java} is Java {found[1]}", hint=hint)
+        raise ConfigError(f"{needs}, but {java} is Java {found[1]}", hint=f"install a newer Java {how}")

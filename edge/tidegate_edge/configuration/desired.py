@@ -43,6 +43,7 @@ from tidegate_wire.errors import RefusedError, TidegateError
 from tidegate_wire.uplink.commands import Command
 from tidegate_wire.uplink.desired_config import (
     DEVICES_HANDLER,
+    ROLLED_BACK,
     SETTINGS_TOPICS,
     VERSION_MAX,
     DeviceResults,
@@ -312,7 +313,7 @@ class DesiredConfiguration:
         """End the trial: the next agent runs with what was kept."""
         assert self.on_trial is not None
         version, self._failed, self.on_trial = self.on_trial.document.version, self.on_trial, None
-        await self._refuse(self.stored.command, f"went back from version {version}: {reason}")
+        await self._refuse(self.stored.command, f"{ROLLED_BACK} version {version}: {reason}")
 
     async def _tell_of_devices(self, agent: Agent, _command: Command) -> bytes:
         assert agent.running is not None
@@ -338,14 +339,14 @@ class DesiredConfiguration:
             return
         attempts = stored.attempts if is_known else 0
         if attempts >= ATTEMPTS_MAX:
-            raise RefusedError(f"went back from version {document.version}: the edge ended in {attempts} trials of it")
+            raise RefusedError(f"{ROLLED_BACK} version {document.version}: the edge ended in {attempts} trials of it")
         while not running.uplink.is_up:  # noqa: ASYNC110 # a link that is gone anyway says nothing of the settings
             await asyncio.sleep(LOOK_INTERVAL_S)
         for topic in running.store.topics:
             self._topics.note(topic)
         change = SettingsChange(document, self._kept_settings, settings)
         if harm := await change.prepare(vitals, self._topics, stored.expected if is_known else None):
-            raise RefusedError(f"went back from version {document.version}, and lost no reading: {harm}")
+            raise RefusedError(f"{ROLLED_BACK} version {document.version}, and lost no reading: {harm}")
         await self._store(
             replace(stored, command=command.id, attempts=attempts + 1, refusal="", expected=change.expected)
         )

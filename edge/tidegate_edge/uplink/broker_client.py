@@ -20,7 +20,7 @@ from tidegate_runtime.address import Address
 from tidegate_runtime.failures import detached
 from tidegate_runtime.proxy import ProxyError, ProxyUrl, connection_failure, dial
 from tidegate_runtime.tasks import closing_timeout
-from tidegate_runtime.tls.identity import ClientTls, tls_failure
+from tidegate_runtime.tls.identity import CA_NOT_TRUSTED, CA_RETIRED, ClientTls, TlsFault, tls_failure, tls_fault
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.mqtt.encode import encode
 from tidegate_wire.mqtt.errors import ConnectReturnCode, MqttError, ReasonCode
@@ -68,8 +68,15 @@ Answered = Callable[[ReasonCode], None]
 class BrokerUnreachable(Exception):  # noqa: N818  # says what happened
     """The connection could not be established. The message says why.
 
-    If the cause was a timeout or an error of the socket, that error is the `__cause__`.
+    If the cause was a timeout or an error of the socket, that error is the `__cause__`. `fault` classifies a rejected
+    certificate, and `code` is the reason code with which the broker has refused.
     """
+
+    def __init__(
+        self, message: str, *, fault: TlsFault | None = None, code: ReasonCode | ConnectReturnCode | None = None
+    ) -> None:
+        super().__init__(message)
+        self.fault, self.code = fault, code
 
 
 class NotUnderstood(BrokerUnreachable):
@@ -160,7 +167,7 @@ class BrokerClient(asyncio.BufferedProtocol):
             raise BrokerUnreachable(f"{error}; {error.hint}") from error
         except (OSError, UnicodeError) as error:
             describe = connection_failure if self._socket is None else _handshake_failure
-            raise BrokerUnreachable(describe(error)) from error
+            raise BrokerUnreachable(describe(error), fault=tls_fault(error)) from error
         finally:
             if not self._is_open:
                 self.abort()
@@ -230,7 +237,7 @@ class BrokerClient(asyncio.BufferedProtocol):
         if self._transport is None:
             return
         if isinstance(exc, ssl.SSLError):
-            self._fail(f"no TLS: {tls_failure(exc)}", BrokerUnreachable)
+            self._fail(f"no TLS: {tls_failure(exc)}", BrokerUnreachable, fault=tls_fault(exc))
         elif exc is None or isinstance(exc, ConnectionError):
             self.may_have_refused_size = self.version is ProtocolVersion.V311
             self.closed_after_idle_s = self._loop.time() - self._received_at_s if self._is_open else 0.0
@@ -263,7 +270,7 @@ class BrokerClient(asyncio.BufferedProtocol):
             case Disconnect():
                 self.may_have_refused_size = packet.reason_code is ReasonCode.PACKET_TOO_LARGE
                 self.was_taken_over = packet.reason_code is ReasonCode.SESSION_TAKEN_OVER
-                self._fail(f"the other side ended the connection: {_reason(packet)}")
+                self._fail(f"the other side ended the connection: {_reason(packet)}", code=packet.reason_code)
             case _:
                 self._fail(f"it sent an unexpected {type(packet).__name__.upper()} packet")
 
@@ -272,7 +279,10 @@ class BrokerClient(asyncio.BufferedProtocol):
         if code:
             of_version = (ReasonCode.UNSUPPORTED_PROTOCOL_VERSION, ConnectReturnCode.UNACCEPTABLE_PROTOCOL_VERSION)
             kind = NotUnderstood if code in of_version else BrokerUnreachable
-            self._fail(f"the broker refused the connection: {_reason(connack)}", kind)
+            fault = (
+                TlsFault.OUR_CA_UNKNOWN if connack.properties.reason_string in (CA_NOT_TRUSTED, CA_RETIRED) else None
+            )
+            self._fail(f"the broker refused the connection: {_reason(connack)}", kind, fault=fault, code=code)
             return
         self.liveness.keepalive_s = self.mqtt.keep_alive_s
         if DEFLATE_OFFER in self.mqtt.granted.user_properties:
@@ -281,7 +291,7 @@ class BrokerClient(asyncio.BufferedProtocol):
 
     def _subscribed(self, code: ReasonCode) -> None:
         if code.is_error:
-            self._fail(f"the broker refused a subscription to {', '.join(self._filters)}: {in_words(code)}")
+            self._fail(f"the broker refused a subscription to {', '.join(self._filters)}: {in_words(code)}", code=code)
             return
         self._is_open = True
         self._greeting.set_result(None)
@@ -360,12 +370,19 @@ class BrokerClient(asyncio.BufferedProtocol):
         self._on_look(max(0, sent - before[0]), max(0, received - before[1]))
         return TcpState(acked_bytes=acked, has_queue=bool(unacked or unsent), is_retransmitting=retransmits > 0)
 
-    def _fail(self, reason: str, kind: type[BrokerUnreachable] | None = None) -> None:
+    def _fail(
+        self,
+        reason: str,
+        kind: type[BrokerUnreachable] | None = None,
+        *,
+        fault: TlsFault | None = None,
+        code: ReasonCode | ConnectReturnCode | None = None,
+    ) -> None:
         was_open = self._is_open
         kind = kind or (BrokerUnreachable if self._has_connack else NotUnderstood)
         self.abort()
         if not self._greeting.done():
-            self._greeting.set_result(kind(reason))
+            self._greeting.set_result(kind(reason, fault=fault, code=code))
         elif was_open:
             self._on_lost(reason)
 

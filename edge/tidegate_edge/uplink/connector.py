@@ -26,8 +26,9 @@ from tidegate_runtime.address import Address
 from tidegate_runtime.backoff import Backoff
 from tidegate_runtime.enrolment.renewal import check_soon
 from tidegate_runtime.proxy import IDLE_S_MIN, ProxyUrl
-from tidegate_runtime.tls.identity import ClientTls, TlsIdentity, speaks_tls
+from tidegate_runtime.tls.identity import ClientTls, TlsFault, TlsIdentity, speaks_tls
 from tidegate_wire.errors import ConfigError
+from tidegate_wire.mqtt.errors import ConnectReturnCode, ReasonCode
 from tidegate_wire.mqtt.packets import Connect, ProtocolVersion, Will
 from tidegate_wire.uplink.topics import TO_EDGE, UplinkKind, client_id, topic
 
@@ -110,7 +111,7 @@ class Connector:
         try:
             self._last = await self._open(address, will)
         except BrokerUnreachable as error:
-            if " CA " in str(error):  # the gateway's CA may have been replaced
+            if error.fault in (TlsFault.UNKNOWN_CA, TlsFault.OUR_CA_UNKNOWN):  # the gateway's CA may have been replaced
                 check_soon()
             raise BrokerUnreachable(str(error) + self._misnamed(error) + self._inspected(error)) from error.__cause__
         return self._last
@@ -149,7 +150,7 @@ class Connector:
 
     def _inspected(self, error: BrokerUnreachable) -> str:
         """Return a hint if a certificate of an unknown CA has arrived through the proxy."""
-        is_suspect = self._options.proxy is not None and "not signed by a CA" in str(error)
+        is_suspect = self._options.proxy is not None and error.fault is TlsFault.UNKNOWN_CA
         return "; the proxy may inspect TLS, which `tidegate doctor edge` checks" if is_suspect else ""
 
     async def _open(self, address: Address, will: bytes) -> BrokerClient:
@@ -176,8 +177,9 @@ class Connector:
         A bridge rejects such an edge, and can't tell it why.
         """
         tls, edge = self._options.tls, self._options.edge
+        is_rejected = error.code is ReasonCode.NOT_AUTHORIZED or error.code is ConnectReturnCode.NOT_AUTHORIZED
         with suppress(ConfigError):
-            if isinstance(tls, TlsIdentity) and "not authorized" in str(error).lower() and tls.name() != edge:
+            if isinstance(tls, TlsIdentity) and is_rejected and tls.name() != edge:
                 return f"; its certificate names {tls.name()}, and its id is {edge}"
         return ""
 

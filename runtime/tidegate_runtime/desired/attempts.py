@@ -11,7 +11,7 @@ from typing import Any, Final
 from tidegate_runtime.backoff import Backoff
 from tidegate_runtime.desired.judgement import REPORT_LAG_MS, Correction, Judge, Pages, Site
 from tidegate_runtime.desired.progress import Attempt, Failure, State, Track
-from tidegate_wire.uplink.commands import PAGE_BYTES, UNKNOWN_HANDLER, Outcome, Status, too_old
+from tidegate_wire.uplink.commands import PAGE_BYTES, Outcome, Status, why_refused
 from tidegate_wire.uplink.json_fields import UplinkMessageError
 
 ID_PREFIX: Final = "desired-"
@@ -75,7 +75,7 @@ def with_outcomes(judge: Judge[Any], site: Site, track: Track, outcomes: Sequenc
         return replace(track, attempt=replace(attempt, is_fetched=is_fetched))
     ordered = [ends[name] for number in range(attempt.commands) if (name := f"{attempt.id}.{number}") in ends]
     answers = [one.answer for one in ordered if one.ok]
-    refusal = next((one.reason or one.status for one in ordered if one.status is Status.REFUSED), "")
+    refusal = next((one for one in ordered if one.status is Status.REFUSED), None)
     is_answered = False
     with suppress(UplinkMessageError):
         if answers:
@@ -83,8 +83,8 @@ def with_outcomes(judge: Judge[Any], site: Site, track: Track, outcomes: Sequenc
     if is_answered and not attempt.is_question and not attempt.is_aside:
         track = replace(track, delivered=attempt.target)
     if refusal:
-        reason = too_old(site.report.software) if refusal.startswith(UNKNOWN_HANDLER) else refusal[:_REASON_LENGTH_MAX]
-        state, started_ms = judge.refusal(refusal), site.report.started_ms
+        reason = why_refused(refusal, site.report.software)[:_REASON_LENGTH_MAX]
+        state, started_ms = judge.refusal(refusal.reason), site.report.started_ms
         failure = Failure(target=attempt.target, state=state, reason=reason, time_ms=site.now_ms, started_ms=started_ms)
         track = track.with_failure(failure)
     return replace(

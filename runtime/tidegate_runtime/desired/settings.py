@@ -16,10 +16,9 @@ from typing import Final
 from tidegate_runtime.desired.declarations import DeclaredSettings
 from tidegate_runtime.desired.judgement import Correction, Judgement, Site
 from tidegate_runtime.desired.progress import SettingsTrack, State
-from tidegate_wire.uplink.desired_config import SETTINGS_HANDLER, VERSION_MAX, Document, as_text
+from tidegate_wire.uplink.desired_config import SETTINGS_HANDLER, VERSION_MAX, Document, as_text, is_rollback
 from tidegate_wire.uplink.json_fields import UplinkMessageError
 
-_ROLLED_BACK: Final = "went back from"
 """Every version of the edge begins its reason with this after a failed trial."""
 _TRIALS_MAX: Final = 3
 """An edge that loses power during a trial makes this many."""
@@ -76,7 +75,7 @@ class SettingsJudge:
 
     def refusal(self, reason: str) -> State:
         """See `Judge`."""
-        return State.ROLLED_BACK if reason.startswith(_ROLLED_BACK) else State.REFUSED
+        return State.ROLLED_BACK if is_rollback(reason) else State.REFUSED
 
 
 def _compare(

@@ -1,6 +1,6 @@
 """Defines the protocol at a bridge's `join_listen`, with which sites join, renew certificates and are revoked.
 
-A connection uses TLS, and carries one line of JSON each way. A refusal is `{"error": ..., "hint": ...}`.
+A connection uses TLS, and carries one line of JSON each way. A refusal has `error`, `hint`, `passes` and `code`.
 
     ask           credentials                  with           answer
     authorities   none                                        authorities (PEM), to compare with a token's fingerprint
@@ -48,9 +48,10 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from tidegate_runtime.address import Address
+from tidegate_runtime.enrolment.errors import NoConnectionError, StrangePeerError, decode_refusal
 from tidegate_runtime.proxy import IDLE_S_MIN, ProxyError, ProxyUrl, open_stream
-from tidegate_runtime.tls.identity import tls_failure
-from tidegate_wire.errors import RefusedError, UnreachableError
+from tidegate_runtime.tls.identity import TlsFault, tls_failure, tls_fault
+from tidegate_wire.errors import UnreachableError
 
 SITES_STREAM: Final = "tidegate.sites"
 """The permanent log of joins and revocations, in partition 0."""
@@ -62,7 +63,14 @@ LOST_ROTATION: Final = (
 """A reason why a bridge admits no edge. Neither waiting nor a sync of the site list removes it."""
 SYNC_HINT: Final = "run `tidegate site sync` where the CA's folder is"
 RECOVER_HINT: Final = "on the server that has the CA's folder, run `sudo tidegate site sync --recover`"
-"""What an operator is told if a bridge's reason ends with `SYNC_HINT`. It works whatever was rolled back."""
+"""What an operator is told if a bridge's site list is out of date. It works whatever was rolled back."""
+LIST_OUT_OF_DATE: Final = "the cluster's site list is out of date, so the bridge admits no edge"
+NEEDS_SYNC: Final = f"{LIST_OUT_OF_DATE}; {SYNC_HINT}"
+"""Another reason why a bridge admits no edge.
+
+Released bridges send this and `LOST_ROTATION` as the value of `closed`, and their clients compare it. So both texts are
+part of the protocol, and can't be reworded.
+"""
 
 NEW_SERVER_TOKEN: Final = "`tidegate server add` makes a new token"
 
@@ -98,18 +106,18 @@ async def ask(
             return await ask(bridge, context, {**question, "wait": False}, proxy) | {"again_s": 1}
         answer = dict(json.loads(line))
     except ProxyError as error:
-        raise UnreachableError(f"the bridge at {bridge} can't be reached: {error}", hint=error.hint) from error
+        raise NoConnectionError(f"the bridge at {bridge} can't be reached: {error}", hint=error.hint) from error
     except ssl.SSLError as error:
         hint = "check that the bridge's certificate is valid for this host, and that this machine's clock is right"
-        raise UnreachableError(f"no TLS with the bridge at {bridge}: {tls_failure(error)}", hint=hint) from error
+        kind = StrangePeerError if tls_fault(error) is TlsFault.UNKNOWN_CA else UnreachableError
+        raise kind(f"no TLS with the bridge at {bridge}: {tls_failure(error)}", hint=hint) from error
     except OSError as error:
         reason = os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror or "no answer"
-        raise UnreachableError(f"the bridge at {bridge} can't be reached: {reason}", hint=hint) from error
+        raise NoConnectionError(f"the bridge at {bridge} can't be reached: {reason}", hint=hint) from error
     except (ValueError, TypeError, RecursionError) as error:
-        raise UnreachableError(f"the bridge at {bridge} sent no valid response", hint=hint) from error
+        raise StrangePeerError(f"the bridge at {bridge} sent no valid response", hint=hint) from error
     if "error" in answer:
-        kind = UnreachableError if answer.get("passes") else RefusedError
-        raise kind(f"the bridge at {bridge}: {answer['error']}", hint=str(answer.get("hint", "")))
+        raise decode_refusal(answer, f"the bridge at {bridge}")
     return answer
 
 

@@ -204,7 +204,13 @@ class ClusterClient(Generic[C]):
         if has_connected(address):
             remedy = "does the cluster have a majority? Run `tidegate doctor --core`"
         hint = remedy if len(failures) == 1 else f"none of {len(failures)} addresses answers: {remedy}"
-        return CoreUnreachable(str(failure), hint=hint, is_down=failure.is_down, tls_failure=failure.tls_failure)
+        return CoreUnreachable(
+            str(failure),
+            hint=hint,
+            is_down=failure.is_down,
+            tls_failure=failure.tls_failure,
+            has_hung_up=failure.has_hung_up,
+        )
 
     async def _diagnose(self, failure: CoreUnreachable, address: Address) -> CoreUnreachable:
         return await diagnosed(failure, address, self._login)

@@ -321,7 +321,7 @@ class KafkaConnection(asyncio.BufferedProtocol):
         login = self.options.login
         if self._answers == 1 and self.conversation.versions and self.conversation.waiting and not login.mechanism:
             what += " at its first request; the node probably requires a login (sasl_username), or is isolated"
-        self.close(_unreachable(what, exc or ConnectionError("closed by the core")))
+        self.close(_unreachable(what, exc or ConnectionError()))
 
     def pause_writing(self) -> None:
         """Note that the write buffer is full."""
@@ -373,8 +373,12 @@ def _unreachable(what: str, error: Exception) -> CoreUnreachable:
         reason = error.strerror or str(error)
     elif isinstance(error, OSError) and error.errno is not None:
         reason = os.strerror(error.errno)
+    elif error.args or isinstance(error, TimeoutError):
+        reason = str(error) or "no answer in time"
     else:
-        reason = str(error) or ("no answer in time" if isinstance(error, TimeoutError) else "closed by the core")
+        return CoreUnreachable(
+            f"{what}: closed by the core", is_down=isinstance(error, ConnectionError), has_hung_up=True
+        )
     return CoreUnreachable(f"{what}: {reason}", is_down=isinstance(error, ConnectionError))
 
 

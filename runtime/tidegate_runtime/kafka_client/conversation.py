@@ -46,16 +46,24 @@ class CoreUnreachable(UnreachableError):  # noqa: N818  # says what happened
 
     `is_down` means that the node's kernel refused or closed the connection, so the process is gone. `tls_failure` is
     the reason if TLS failed. `is_diagnosed` means that the node is running, and that the message names a mistake in the
-    client's address or login.
+    client's address or login. `has_hung_up` means that the node accepted the connection, and closed it without a reset.
     """
 
     def __init__(
-        self, message: str, *, hint: str = "", is_down: bool = False, tls_failure: str = "", is_diagnosed: bool = False
+        self,
+        message: str,
+        *,
+        hint: str = "",
+        is_down: bool = False,
+        tls_failure: str = "",
+        is_diagnosed: bool = False,
+        has_hung_up: bool = False,
     ) -> None:
         super().__init__(message, hint=hint)
         self.is_down = is_down
         self.tls_failure = tls_failure
         self.is_diagnosed = is_diagnosed
+        self.has_hung_up = has_hung_up
 
 
 class LoginRefused(RefusedError):  # noqa: N818  # says what happened

@@ -18,6 +18,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
+from enum import Enum, auto
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeAlias
 
@@ -39,15 +40,12 @@ _PEM_ENCRYPTED: Final = b"ENCRYPTED"
 _HANDSHAKE_RECORD: Final = 22
 _CERTIFICATE_MESSAGE: Final = 11
 
-_UNKNOWN_ISSUER: Final = frozenset({18, 19, 20, 21})
-"""OpenSSL's codes for a certificate that does not chain to a trusted CA."""
+CA_NOT_TRUSTED: Final = "its certificate is not signed by a CA that this listener trusts"
+CA_RETIRED: Final = "the CA of its certificate is retired"
+"""A listener sends these as the reason string of a CONNACK. Edges compare them, so they can't be reworded."""
 
-_NO_TLS: Final = "it does not speak TLS"
 _FAILURES: Final = {
     "PEER_DID_NOT_RETURN_A_CERTIFICATE": "it presented no certificate",
-    "HTTP_REQUEST": _NO_TLS,
-    "PACKET_LENGTH_TOO_LONG": _NO_TLS,
-    "WRONG_VERSION_NUMBER": _NO_TLS,
     "UNSUPPORTED_PROTOCOL": "it does not support TLS 1.2 or later",
     "TLSV13_ALERT_CERTIFICATE_REQUIRED": "it requires a certificate: set tls_certificate, tls_key and tls_authorities",
     "TLSV1_ALERT_UNKNOWN_CA": "it does not trust the CA that signed our certificate",
@@ -285,7 +283,7 @@ class ListenerContext(ssl.SSLContext):
         if not shown.starts <= now <= shown.ends:
             return "its certificate has expired" if now > shown.ends else "its certificate is not yet valid"
         if not any(name == shown.serial.issuer and ca.starts <= now <= ca.ends for name, ca in self._issuers):
-            return "its certificate is not signed by a CA that this listener trusts"
+            return CA_NOT_TRUSTED
         return None
 
     def objection(self, shown: Certificate) -> str | None:
@@ -293,7 +291,7 @@ class ListenerContext(ssl.SSLContext):
         if self.is_revoked(shown):
             return "its certificate is revoked"
         if shown.serial.issuer in self._retired:
-            return "the CA of its certificate is retired"
+            return CA_RETIRED
         own = self._own
         edge_names = (own.name, self._edge) if self._edge is not None or own.role in (None, "edge") else ()
         if shown.device_of is not None and shown.device_of not in edge_names:
@@ -506,11 +504,47 @@ async def speaks_tls(address: Address, timeout_s: float = 10.0) -> bool | None:
     return True
 
 
+class TlsFault(Enum):
+    """The failures of a TLS handshake for which callers have a remedy of their own."""
+
+    UNKNOWN_CA = auto()
+    """We don't trust the CA of the peer's certificate."""
+    OUR_CA_UNKNOWN = auto()
+    """The peer does not trust the CA of our certificate."""
+    WRONG_HOST = auto()
+    EXPIRED = auto()
+    NOT_YET_VALID = auto()
+    OURS_EXPIRED = auto()
+    ONE_SIDED = auto()
+    """Only one end speaks TLS."""
+
+
+_FAULTS: Final[dict[int | str, TlsFault]] = {
+    **dict.fromkeys((18, 19, 20, 21), TlsFault.UNKNOWN_CA),
+    **dict.fromkeys((62, 64), TlsFault.WRONG_HOST),
+    **dict.fromkeys((10, 12), TlsFault.EXPIRED),
+    **dict.fromkeys((9, 11), TlsFault.NOT_YET_VALID),
+    **dict.fromkeys(("HTTP_REQUEST", "PACKET_LENGTH_TOO_LONG", "WRONG_VERSION_NUMBER"), TlsFault.ONE_SIDED),
+    "TLSV1_ALERT_UNKNOWN_CA": TlsFault.OUR_CA_UNKNOWN,
+    "SSLV3_ALERT_CERTIFICATE_EXPIRED": TlsFault.OURS_EXPIRED,
+}
+"""By OpenSSL's `X509_V_ERR` code if a certificate has failed verification, and otherwise by its reason name."""
+
+
+def tls_fault(error: Exception) -> TlsFault | None:
+    """Classify an error. Return None if it is no TLS failure, or one of another kind."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return _FAULTS.get(error.verify_code)
+    return _FAULTS.get(error.reason or "") if isinstance(error, ssl.SSLError) else None
+
+
 def tls_failure(error: ssl.SSLError) -> str:
     """Describe a TLS failure for people. In the text, "it" is the peer."""
+    if (fault := tls_fault(error)) is TlsFault.UNKNOWN_CA:
+        return "its certificate is not signed by a CA in tls_authorities"
+    if fault is TlsFault.ONE_SIDED:
+        return "it does not speak TLS"
     if isinstance(error, ssl.SSLCertVerificationError):
-        if error.verify_code in _UNKNOWN_ISSUER:
-            return "its certificate is not signed by a CA in tls_authorities"
         return f"its certificate is not accepted: {error.verify_message.rstrip('.')}"
     return _FAILURES.get(error.reason or "", f"TLS: {error.reason or error}")
 

@@ -124,14 +124,15 @@ def test_a_file_system_that_is_not_known_is_not_spoken_of() -> None:
     [
         (data_dir(), CheckResult.OK),
         (data_dir(there=False), CheckResult.OK),
-        (data_dir(problem="/data: Read-only file system"), CheckResult.FAILED),
-        (data_dir(problem="/data: No space left on device"), CheckResult.FAILED),
+        (replace(data_dir(problem="/data: Read-only file system"), error=errno.EROFS), CheckResult.FAILED),
+        (replace(data_dir(problem="/data: No space left on device"), error=errno.ENOSPC), CheckResult.FAILED),
     ],
 )
 def test_a_data_directory_has_to_be_writable(found: DataDir, verdict: CheckResult) -> None:
     finding = judge_data_dir(found)
     assert finding.verdict is verdict
     assert ("free up space" in finding.remedy) == ("No space" in found.problem)
+    assert ("stream alter" in judge_data_dir(found, is_of_core=True).remedy) == ("No space" in found.problem)
     assert_helps(finding)
 
 
@@ -312,6 +313,7 @@ def test_versions(python: tuple[int, ...], kio: str | None, verdict: CheckResult
         (MqttAnswer.ACCEPTED, CheckResult.OK, 0),
         (MqttAnswer.REFUSED, CheckResult.FAILED, 4),
         (MqttAnswer.STRANGE, CheckResult.FAILED, 4),
+        (MqttAnswer.CLOSED, CheckResult.FAILED, 4),
         (MqttAnswer.SILENT, CheckResult.FAILED, 3),
         (MqttAnswer.UNREACHABLE, CheckResult.FAILED, 3),
     ],

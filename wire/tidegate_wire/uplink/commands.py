@@ -28,7 +28,10 @@ ANSWER_TOPICS: Final = "tidegate/answers/"
 """The topic prefixes at an edge. Both are followed by `DEVICE/ID`."""
 
 UNKNOWN_HANDLER: Final = "the edge itself takes the topics"
-"""Every version of the edge begins its reason with this when it does not know a command's `topic`."""
+"""Every version of the edge begins its reason with this when it does not know a command's `topic`.
+
+Released edges send nothing else that shows it, so the text is part of the protocol. Only `why_refused` reads it.
+"""
 CANCEL_TOPIC: Final = "cancel"
 """The `topic` of a command without a device that cancels another one of its channel. The payload is that one's id."""
 
@@ -66,6 +69,11 @@ def commands_stream(channel: str = "") -> str:
 def too_old(software: str) -> str:
     """Return the reason for an edge whose version lacks a feature. `software` is empty if it is unknown."""
     return f"its edge is too old for this{f' ({software})' if software else ''}; upgrade Tidegate at the site"
+
+
+def why_refused(outcome: Outcome, software: str = "") -> str:
+    """Return the reason for a final outcome that is not an answer."""
+    return too_old(software) if outcome.reason.startswith(UNKNOWN_HANDLER) else outcome.reason or outcome.status.value
 
 
 def implied_id(offset: int, time_ms: int) -> str:

@@ -41,6 +41,12 @@ DEPTH_MAX: Final = 64
 """Levels of lists and tables in a value."""
 IF_MEANT: Final = "if that is meant, apply it with --may-stop-readings"
 """An edge adds this to its reason if it has rolled settings back for the sake of its readings."""
+ROLLED_BACK: Final = "went back from"
+"""An edge begins its reason with this if it has tried settings, and rolled them back.
+
+Released edges send nothing but the reason. So both texts are part of the protocol, and can't be reworded. Only
+`is_rollback` and `protects_readings` read them.
+"""
 
 _NOTES_MAX: Final = 4
 _NOTE_LENGTH_MAX: Final = 500
@@ -244,3 +250,13 @@ class DeviceResults:
 def as_text(value: Any) -> str:
     """Return the text by which values are compared. In Python `true` equals 1, but for a device it does not."""
     return json.dumps(value, sort_keys=True, ensure_ascii=False)
+
+
+def is_rollback(reason: str) -> bool:
+    """Whether an edge that refuses settings with this reason has tried them, and rolled them back."""
+    return reason.startswith(ROLLED_BACK)
+
+
+def protects_readings(reason: str) -> bool:
+    """Whether an edge would accept the settings that it refuses with this reason, if they may stop its readings."""
+    return IF_MEANT in reason

@@ -201,6 +201,14 @@ class AccountReport:
         )
 
 
+def lacks_export(reason: str) -> bool:
+    """Whether an edge refuses with this reason because it can't export accounts.
+
+    An edge of 0.3.0 shows that only in its text, which names the field that it does not know.
+    """
+    return "export_from" in reason
+
+
 def _refuse_unknown(given: Mapping[str, Any], known: tuple[str, ...]) -> None:
     if unknown := given.keys() - set(known):
         raise UplinkMessageError(f"{min(unknown)[:64]!r} is not one of {', '.join(known)}")

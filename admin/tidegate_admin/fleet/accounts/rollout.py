@@ -37,6 +37,7 @@ from tidegate_wire.uplink.device_accounts import (
     check_site_limits,
     digest_of,
     encode_entry,
+    lacks_export,
 )
 from tidegate_wire.uplink.json_fields import UplinkMessageError
 
@@ -168,7 +169,7 @@ class AccountRollout:
             wait_s = max(self._wait_s, _QUERY_WAIT_S_MIN)
             request = SiteRequest(ACCOUNTS_HANDLER, {site: [query]}, max(wait_s, _QUERY_EXPIRES_S_MIN))
             (outcome,) = await Rollout(fleet, request, Pace(wait_s)).run()
-            if outcome.status is Status.REFUSED and "export_from" in outcome.reason:
+            if outcome.status is Status.REFUSED and lacks_export(outcome.reason):
                 raise RefusedError(
                     f"{site}: {too_old(fleet.site(site).software)}",
                     hint=f"or repeat the lost changes here, and then run `tidegate device sync {site} --overwrite`",
@@ -186,18 +187,25 @@ class AccountRollout:
                 return report, accounts
 
     async def _check(self, job: Declaring, sites: Sequence[str]) -> list[AccountsResult]:
-        """Ask the online sites for their digests. This changes nothing at a site, and publishes nothing."""
+        answers = await self._ask_for_digests(job, sites)
+        return [
+            self._compared(job, site, answer) if isinstance(answer, AccountReport) else answer
+            for site, answer in answers.items()
+        ]
+
+    async def _ask_for_digests(self, job: Declaring, sites: Sequence[str]) -> dict[str, AccountReport | AccountsResult]:
+        """Return each site's report, or why it gave none. This changes nothing at a site, and publishes nothing."""
         request = SiteRequest(ACCOUNTS_HANDLER, dict.fromkeys(sites, (b"",)), max(self._wait_s, _QUERY_EXPIRES_S_MIN))
-        results = []
-        for one in await Rollout(job.fleet, request, Pace(self._wait_s or _QUERY_WAIT_S_MIN)).run():
-            result = AccountsResult(one.site, one.status, one.reason)
-            if one.status is Status.ANSWERED:
+        answers: dict[str, AccountReport | AccountsResult] = {}
+        for outcome in await Rollout(job.fleet, request, Pace(self._wait_s or _QUERY_WAIT_S_MIN)).run():
+            site = outcome.site
+            answers[site] = AccountsResult(site, outcome.status, outcome.reason)
+            if outcome.status is Status.ANSWERED:
                 try:
-                    result = self._compared(job, one.site, AccountReport.decode(one.answers[0]))
+                    answers[site] = AccountReport.decode(outcome.answers[0])
                 except UplinkMessageError as error:
-                    result = AccountsResult(one.site, Status.NO_ANSWER, f"its answer can't be read: {error}")
-            results.append(result)
-        return results
+                    answers[site] = AccountsResult(site, Status.NO_ANSWER, f"its answer can't be read: {error}")
+        return answers
 
     def _compared(self, job: Declaring, site: str, report: AccountReport) -> AccountsResult:
         if report.digest == self._inventory.history(site).digest:
@@ -221,9 +229,11 @@ class AccountRollout:
         """Changing an account that a site has since removed would bring it back."""
         online = (site for site in sites if job.fleet.site(site).online)
         unsure = [site for site in online if _reported(job, site) != self._inventory.history(site).digest]
-        for result in await self._check(job, unsure):
-            if result.reason == self._newer(result.site):
-                raise RefusedError(f"{result.site}: {result.reason}", hint="nothing was changed")
+        for site, answer in (await self._ask_for_digests(job, unsure)).items():
+            if not isinstance(answer, AccountReport) or answer.digest == self._inventory.history(site).digest:
+                continue
+            if not self._is_older(job, site, answer):
+                raise RefusedError(f"{site}: {self._newer(site)}", hint="nothing was changed")
 
     async def _finish(
         self, job: Declaring, sites: Iterable[str], to_queue: Callable[[str], Sequence[bytes]], *, is_change: bool

@@ -18,14 +18,14 @@ from typing import Final, TypeAlias
 
 from tidegate import Gateway, SiteState, SiteStatus
 from tidegate.gateway import Sent
-from tidegate_admin.fleet.rollout.outcomes import FAILURES, SiteOutcome, Status, WaveSent, why_refused
+from tidegate_admin.fleet.rollout.outcomes import FAILURES, SiteOutcome, Status, WaveSent
 from tidegate_admin.trust.ca.folder import CaFolder
 from tidegate_admin.trust.ca.revocations import REVOCATION_MS, locked_out_ms
 from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_admin.trust.contexts.lookup import possible_ca_dirs
 from tidegate_runtime.tasks import cancel_and_wait
 from tidegate_wire.errors import ConfigError
-from tidegate_wire.uplink.commands import EXPIRES_S_MAX, Outcome, too_old
+from tidegate_wire.uplink.commands import EXPIRES_S_MAX, Outcome, too_old, why_refused
 
 Event: TypeAlias = WaveSent | SiteOutcome
 

@@ -7,8 +7,6 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
-from tidegate_wire.uplink.commands import UNKNOWN_HANDLER, Outcome, too_old
-
 
 class Status(StrEnum):
     """The result at one site. The values appear in `--json` output."""
@@ -63,8 +61,3 @@ class WaveSent:
     sites: Sequence[str]
     remaining: int
     """How many sites are in later waves."""
-
-
-def why_refused(outcome: Outcome, software: str = "") -> str:
-    """Return the reason for a final outcome that is not an answer."""
-    return too_old(software) if outcome.reason.startswith(UNKNOWN_HANDLER) else outcome.reason or outcome.status.value

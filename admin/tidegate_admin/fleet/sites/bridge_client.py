@@ -14,6 +14,7 @@ from cryptography import x509
 from tidegate_admin.fleet.sites.inspection import check_not_inspected
 from tidegate_runtime.address import Address, AddressError
 from tidegate_runtime.enrolment import ask
+from tidegate_runtime.enrolment.errors import NoConnectionError, StrangePeerError
 from tidegate_runtime.enrolment.rotation import extended
 from tidegate_runtime.enrolment.signing import Statement, fingerprint, host_name, to_der
 from tidegate_runtime.enrolment.site_list import SERVERS
@@ -87,7 +88,7 @@ class BridgeClient:
         for failure in failures:
             if isinstance(failure, RefusedError):
                 raise detached(failure)
-        raise UnreachableError("\n".join(map(str, failures)), hint=failures[0].hint)
+        raise type(failures[0])("\n".join(map(str, failures)), hint=failures[0].hint)
 
 
 def join_address(text: str) -> Address:
@@ -112,10 +113,11 @@ def pinned_bridge(token: str, proxy: ProxyUrl | None = None) -> tuple[BridgeClie
         pinned, context = _pinned(address, claimed, proxy)
         bridge = BridgeClient([address], context, proxy=proxy)
         authorities = bridge.ask({"ask": "authorities"})["authorities"].encode()
-    except UnreachableError as error:
-        if "not signed by a CA" in str(error) or "no valid response" in str(error):
-            check_not_inspected(address, proxy)
-        elif proxy is None and "can't be reached" in str(error) and claimed.kind not in SERVERS:
+    except StrangePeerError:
+        check_not_inspected(address, proxy)
+        raise
+    except NoConnectionError as error:
+        if proxy is None and claimed.kind not in SERVERS:
             error.hint += "; if this network needs a proxy, give it with --proxy, because https_proxy is ignored"
         raise
     try:

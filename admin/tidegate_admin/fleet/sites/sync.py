@@ -14,6 +14,7 @@ from cryptography import x509
 from tidegate_admin.fleet.sites.bridge_client import BridgeClient
 from tidegate_admin.trust.ca.authority import CLOCK_SLACK
 from tidegate_runtime.enrolment import LOST_ROTATION, QUESTION_BYTES_MAX
+from tidegate_runtime.enrolment.errors import UnknownRequestError
 from tidegate_runtime.enrolment.signing import Signer, Statement
 from tidegate_runtime.enrolment.site_list import REVOCATIONS, SiteList, SiteRecord, StoredSiteList
 from tidegate_runtime.enrolment.tokens import token_id
@@ -111,9 +112,7 @@ class SiteListReader:
         while True:
             try:
                 page = self.ask("records", "list", offset=offset, version=version and version.signed)
-            except RefusedError as error:
-                if "the token is for something else" not in str(error):
-                    raise
+            except UnknownRequestError as error:
                 raise BridgeTooOldError("the bridges can't sync the site list", hint="upgrade a bridge") from error
             for value in [*page["records"], *filter(None, [page["version"]])]:
                 record = SiteRecord.decode(value, None)

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import os
-import re
 import time
 from collections.abc import Callable
-from typing import Final
 
 from tidegate_admin.install.container_edge.given_token import SITE_VARIABLE, GivenToken, given_token
 from tidegate_admin.install.container_edge.volume import ContainerEdge
@@ -16,13 +14,10 @@ from tidegate_admin.install.first_boot import JoinRetries
 from tidegate_admin.install.token_file import parse_token_file
 from tidegate_admin.notices import Notice
 from tidegate_admin.trust.enrolment import has_used, site_settings
+from tidegate_runtime.enrolment.errors import TokenTakenError, TokenUnusableError
 from tidegate_runtime.enrolment.tokens import SiteToken
 from tidegate_runtime.tls.identity import read_certificate
 from tidegate_wire.errors import RefusedError, TidegateError
-
-_USED: Final = "another machine has joined"
-_SPENT: Final = re.compile(rf"{_USED}|token.* (expired at|is revoked|is used up)|was revoked (after|as)")
-"""The refusals that only another token can end. A bridge sends them as text."""
 
 
 def join_container(edge: ContainerEdge, notify: Callable[[Notice], None]) -> bool:
@@ -43,7 +38,7 @@ def join_container(edge: ContainerEdge, notify: Callable[[Notice], None]) -> boo
         except (TidegateError, OSError) as error:
             if isinstance(error, TidegateError):
                 error.hint = _hint(error, site, has_proxy=bool(dict(edge.parse(text))["proxy"]))
-            if isinstance(error, RefusedError) and _SPENT.search(str(error)):
+            if isinstance(error, TokenUnusableError):
                 raise
             if news := retries.news(error):
                 notify(Notice("warning", news))
@@ -75,7 +70,7 @@ def _apply_settings(edge: ContainerEdge, offered: GivenToken, given: dict[str, s
 
 
 def _hint(error: TidegateError, site: str, *, has_proxy: bool) -> str:
-    if _USED in str(error):
+    if isinstance(error, TokenTakenError):
         return (
             f"mount the volume with which {site} has joined; if that is lost, use the token that "
             f"`tidegate site replace {site}` prints, which also revokes the other machine"

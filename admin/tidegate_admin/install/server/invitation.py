@@ -17,6 +17,7 @@ from tidegate_admin.trust.ca.bridge_addresses import BridgeAddresses
 from tidegate_admin.trust.ca.folder import CaFolder, Invitation
 from tidegate_admin.trust.server.token import ServerToken
 from tidegate_runtime.address import Address
+from tidegate_runtime.enrolment.errors import UnknownRequestError
 from tidegate_runtime.enrolment.signing import Statement, fingerprint, host_name
 from tidegate_runtime.enrolment.site_list import StoredSiteList
 from tidegate_runtime.tls.identity import TlsTrust
@@ -46,9 +47,7 @@ def invite(directory: Path, role: Literal["node", "bridge"], hosts: Sequence[str
     order = authority.state(Statement(kind="list", expires_s=int(time.time()) + ORDER_S))
     try:
         gateway = bridges.ask({"ask": "gateway", "statement": order})
-    except RefusedError as error:
-        if "the token is for something else" not in str(error):
-            raise
+    except UnknownRequestError as error:
         raise RefusedError("the bridges are too old to let a server join", hint="upgrade them first") from error
     if role == "node" and (gateway["needs_login"] or not gateway["is_built_in"]):
         raise RefusedError(

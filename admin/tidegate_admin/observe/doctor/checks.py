@@ -20,7 +20,6 @@ from tidegate_admin.observe.doctor.data_dir import (
     judge_sync,
     measure_data_dir,
     measure_sync,
-    with_core_remedy,
 )
 from tidegate_admin.observe.doctor.findings import EXIT_SETTINGS, CheckResult, Finding, failed, ok, skipped, warning
 from tidegate_admin.observe.doctor.machine import (
@@ -245,12 +244,18 @@ def _data_dir_checks(plan: Plan) -> Iterator[Check]:
     def look() -> list[Finding]:
         data_dir = measure_data_dir(path)
         found.append(data_dir)
-        room = judge_room(data_dir, free_bytes_min=plan.free_bytes_min, backlog_bytes_max=plan.backlog_bytes_max)
+        is_of_core = plan.component == "core"
+        room = judge_room(
+            data_dir,
+            free_bytes_min=plan.free_bytes_min,
+            backlog_bytes_max=plan.backlog_bytes_max,
+            is_of_core=is_of_core,
+        )
         must_last = plan.component == "edge" and not plan.settings.get("allow_volatile_storage")
         file_system = judge_file_system(data_dir, must_last=must_last)
         foreign = None if data_dir.problem else judge_owner(plan.component, path, plan.settings, plan.config)
-        findings = [foreign or judge_data_dir(data_dir), room, *([] if file_system is None else [file_system])]
-        return [with_core_remedy(one, data_dir) for one in findings] if plan.component == "core" else findings
+        writable = foreign or judge_data_dir(data_dir, is_of_core=is_of_core)
+        return [writable, room, *([] if file_system is None else [file_system])]
 
     def time_it() -> list[Finding]:
         data_dir = found[0]

@@ -44,7 +44,6 @@ from tidegate_wire.kafka.offset_jumps import count_offsets
 from tidegate_wire.uplink.event import BATCHES_STREAM, BRIDGES_STREAM, EDGES_STREAM, LOSS_STREAM, PRODUCERS_STREAM
 from tidegate_wire.uplink.status_report import WATCHES_STREAM
 
-_HUNG_UP: Final = "closed by the core"
 _NEW_LEADER_S: Final = 3.0
 _READ, _WRITE, _DESCRIBE = 3, 4, 8
 _BRIDGE_STREAMS: Final = (PRODUCERS_STREAM, EDGES_STREAM, BRIDGES_STREAM, BATCHES_STREAM, LOSS_STREAM)
@@ -76,6 +75,8 @@ class CoreReach:
     """Why the cluster does not answer; empty if it does."""
     remedy: str = ""
     """What to do about the problem, if its cause is known."""
+    has_hung_up: bool = False
+    """Whether the problem is that a node accepted the connection and then closed it."""
     took_ms: float = 0.0
     cluster: ClusterInfo | None = None
     silent_nodes: Mapping[int, str] | None = None
@@ -104,7 +105,8 @@ async def measure_core(core: str, login: Login | None = None, *, component: str 
         try:
             cluster = await admin.describe_cluster()
         except CoreUnreachable as error:
-            return CoreReach(core=core, problem=str(error), remedy=error.hint if error.is_diagnosed else "")
+            remedy = error.hint if error.is_diagnosed else ""
+            return CoreReach(core=core, problem=str(error), remedy=remedy, has_hung_up=error.has_hung_up)
         took_ms = (time.monotonic() - began_s) * 1000
         cluster = await _with_new_leaders(admin, cluster)
         nodes = list(cluster.nodes)
@@ -185,7 +187,7 @@ def judge_core(reach: CoreReach) -> list[Finding]:
     """Turn what was learned about the cluster into findings."""
     check = f"core {reach.core}"
     cluster = reach.cluster
-    if cluster is None and reach.problem.endswith(_HUNG_UP):
+    if cluster is None and reach.has_hung_up:
         words = (
             "the node accepts the connection and then closes it; it may have lost contact with a majority of the"
             " cluster"

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import shlex
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
@@ -50,6 +51,8 @@ class DataDir:
     mount: Mount | None
     volatile: str | None = None
     """Why its files will be gone after the next boot."""
+    error: int | None = None
+    """The `errno` of the problem."""
 
 
 def measure_data_dir(path: Path) -> DataDir:
@@ -61,10 +64,12 @@ def measure_data_dir(path: Path) -> DataDir:
         mount = find_mount(str(nearest.resolve()), Path("/proc/self/mountinfo").read_text(encoding="utf-8"))
     except OSError:
         mount = None
+    problem, error = _problem(nearest)
     return DataDir(
         path=path,
         there=nearest == path,
-        problem=_problem(nearest),
+        problem=problem,
+        error=error,
         free_bytes=disk.f_bavail * disk.f_frsize,
         total_bytes=disk.f_blocks * disk.f_frsize,
         mount=mount,
@@ -72,17 +77,17 @@ def measure_data_dir(path: Path) -> DataDir:
     )
 
 
-def _problem(directory: Path) -> str:
+def _problem(directory: Path) -> tuple[str, int | None]:
     if not directory.is_dir():
-        return f"{directory} is not a directory"
+        return f"{directory} is not a directory", errno.ENOTDIR
     try:
         with tempfile.TemporaryFile(prefix=".tidegate-doctor-", dir=directory) as file:
             file.write(bytes(4096))
             file.flush()
             os.fsync(file.fileno())
     except OSError as error:
-        return f"{directory}: {error.strerror}"
-    return ""
+        return f"{directory}: {error.strerror}", error.errno
+    return "", None
 
 
 def find_mount(path: str, mountinfo: str) -> Mount | None:
@@ -108,15 +113,22 @@ def _quoted(found: DataDir) -> str:
     return shlex.quote(str(found.path))
 
 
-def judge_data_dir(found: DataDir) -> Finding:
+def _space_remedy(found: DataDir, usual: str, *, is_of_core: bool) -> str:
+    """The files in a core's directory must never be deleted by hand."""
+    return FULL_DISK_REMEDY if is_of_core and found.there else usual
+
+
+def _free_or_move(found: DataDir) -> str:
+    return f"free up space (du -xh {_quoted(found)} | sort -h | tail), or choose another directory with --data-dir"
+
+
+def judge_data_dir(found: DataDir, *, is_of_core: bool = False) -> Finding:
     """Report whether the directory can be written."""
     if found.problem:
         remedy = f"sudo install -d -o $USER {_quoted(found)}, or choose another directory with --data-dir"
-        if "No space left" in found.problem:
-            remedy = (
-                f"free up space (du -xh {_quoted(found)} | sort -h | tail), or choose another directory with --data-dir"
-            )
-        elif "Read-only" in found.problem:
+        if found.error == errno.ENOSPC:
+            remedy = _space_remedy(found, _free_or_move(found), is_of_core=is_of_core)
+        elif found.error == errno.EROFS:
             remedy = (
                 "look for disk errors in dmesg, run fsck and mount the disk writable, or choose another"
                 " directory with --data-dir"
@@ -127,7 +139,9 @@ def judge_data_dir(found: DataDir) -> Finding:
     )
 
 
-def judge_room(found: DataDir, *, free_bytes_min: int, backlog_bytes_max: int | None) -> Finding:
+def judge_room(
+    found: DataDir, *, free_bytes_min: int, backlog_bytes_max: int | None, is_of_core: bool = False
+) -> Finding:
     """Check the free space against `free_bytes_min`, which must stay free, and the backlog's `backlog_bytes_max`."""
     words = f"{size(found.free_bytes)} of {size(found.total_bytes)} free at {found.path}"
     needed = max(free_bytes_min, FREE_BYTES_MIN)
@@ -135,7 +149,7 @@ def judge_room(found: DataDir, *, free_bytes_min: int, backlog_bytes_max: int | 
         return failed(
             "disk space",
             f"{words}; the minimum is {size(needed)}",
-            f"free up space (du -xh {_quoted(found)} | sort -h | tail), or choose another directory with --data-dir",
+            _space_remedy(found, _free_or_move(found), is_of_core=is_of_core),
         )
     if backlog_bytes_max is not None and found.free_bytes - free_bytes_min < backlog_bytes_max:
         return warning(
@@ -145,14 +159,9 @@ def judge_room(found: DataDir, *, free_bytes_min: int, backlog_bytes_max: int | 
             " space",
         )
     if found.free_bytes < FREE_BYTES_FEW or is_disk_nearly_full(found.free_bytes, found.total_bytes):
-        return warning("disk space", words, f"free up space: du -xh {_quoted(found)} | sort -h | tail")
+        remedy = f"free up space: du -xh {_quoted(found)} | sort -h | tail"
+        return warning("disk space", words, _space_remedy(found, remedy, is_of_core=is_of_core))
     return ok("disk space", words)
-
-
-def with_core_remedy(finding: Finding, found: DataDir) -> Finding:
-    """Replace the advice to free up space in a core's directory, whose files must never be deleted by hand."""
-    is_about_space = found.there and finding.remedy.startswith("free up space")
-    return replace(finding, remedy=FULL_DISK_REMEDY) if is_about_space else finding
 
 
 def judge_file_system(found: DataDir, *, must_last: bool = False) -> Finding | None:

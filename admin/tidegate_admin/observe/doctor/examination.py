@@ -87,7 +87,7 @@ def examination(
     planned = checks_of({setting: value for setting, value in values.items() if setting not in left_out})
     if component.is_sink and not gathered.mistakes and not (service and service.is_foreign):
         planned = chain(planned, [Check(doing="connecting to the destination", run=partial(_destination, call))])
-    return Examination(_judge_settings(call, gathered.mistakes), planned, gathered.notices)
+    return Examination(_judge_settings(call, gathered.mistakes, gathered.missing), planned, gathered.notices)
 
 
 def _check_options(file: Path | None, options: Mapping[str, str]) -> None:
@@ -100,14 +100,13 @@ def _check_options(file: Path | None, options: Mapping[str, str]) -> None:
         raise ConfigError("--tls-certificate, --tls-key and --tls-authorities go together: give all or none")
 
 
-def _judge_settings(call: ComponentCall, mistakes: Sequence[str]) -> list[Finding]:
+def _judge_settings(call: ComponentCall, mistakes: Sequence[str], missing: Sequence[str]) -> list[Finding]:
     name, file = call.component.name, call.file
     if not mistakes:
         where = file or "options, environment and defaults"
         return [ok("settings", f"{where}: {len(call.model.model_fields)} settings, all valid")]
-    if file is None and all(" is missing: " in mistake for mistake in mistakes):
-        missing = ", ".join(mistake.split()[1] for mistake in mistakes)
-        return [skipped("settings", f"no --config file, and no {missing}", f"tidegate init {name}")]
+    if file is None and len(missing) == len(mistakes):
+        return [skipped("settings", f"no --config file, and no {', '.join(missing)}", f"tidegate init {name}")]
     how = f"tidegate config explain {name}" + (f" --config {file}" if file else "")
     return [failed("settings", mistake, how, EXIT_SETTINGS) for mistake in mistakes]
 

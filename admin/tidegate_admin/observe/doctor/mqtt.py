@@ -13,10 +13,19 @@ from typing import Final
 
 from tidegate_admin.fleet.sites.inspection import check_not_inspected
 from tidegate_admin.observe.doctor.findings import EXIT_REFUSED, EXIT_UNREACHABLE, Finding, failed, ok
-from tidegate_admin.observe.doctor.tls import tls_remedy
+from tidegate_admin.observe.doctor.tls import TLS_REMEDIES
 from tidegate_runtime.address import MqttUrl
 from tidegate_runtime.proxy import CONNECT_TIMEOUT_S, TUNNEL_TIMEOUT_S, ProxyError, ProxyUrl, open_stream
-from tidegate_runtime.tls.identity import ClientTls, TlsIdentity, TlsTrust, read_certificate, speaks_tls, tls_failure
+from tidegate_runtime.tls.identity import (
+    ClientTls,
+    TlsFault,
+    TlsIdentity,
+    TlsTrust,
+    read_certificate,
+    speaks_tls,
+    tls_failure,
+    tls_fault,
+)
 from tidegate_wire.errors import UnreachableError
 from tidegate_wire.mqtt.encode import encode
 from tidegate_wire.mqtt.errors import ConnectReturnCode, MqttError
@@ -36,7 +45,9 @@ class MqttAnswer(Enum):
     SILENT = "silent"
     """The TCP connection was accepted, but no answer came."""
     STRANGE = "strange"
-    """The answer was not MQTT, or the server closed the connection without one."""
+    """The answer was not MQTT."""
+    CLOSED = "closed"
+    """The connection ended without an answer."""
     UNREACHABLE = "unreachable"
     NO_TLS = "no TLS"
     """The TLS handshake failed, or only one end uses TLS."""
@@ -52,6 +63,7 @@ class MqttReach:
     took_ms: float = 0.0
     remedy: str = ""
     """What to do about a proxy that opened no tunnel."""
+    fault: TlsFault | None = None
 
 
 async def measure_mqtt(
@@ -95,9 +107,9 @@ async def measure_mqtt(
         silent = MqttAnswer.UNREACHABLE if writer is None else MqttAnswer.SILENT
         return MqttReach(url=url, answer=silent, reason=f"no answer in {timeout_s:.0f} s")
     except ssl.SSLError as error:
-        return MqttReach(url=url, answer=MqttAnswer.NO_TLS, reason=tls_failure(error))
+        return MqttReach(url=url, answer=MqttAnswer.NO_TLS, reason=tls_failure(error), fault=tls_fault(error))
     except OSError as error:
-        kind = MqttAnswer.UNREACHABLE if writer is None else MqttAnswer.STRANGE
+        kind = MqttAnswer.UNREACHABLE if writer is None else MqttAnswer.CLOSED
         return MqttReach(url=url, answer=kind, reason=_reason(error))
     finally:
         if writer is not None:
@@ -110,12 +122,12 @@ def check_mqtt(url: MqttUrl, tls: ClientTls | None, *, name: str, proxy: ProxyUr
     """Connect to an MQTT server. If that fails, find out whether TLS, its inspection or DNS is the cause."""
     reach = asyncio.run(measure_mqtt(url, tls, proxy=proxy))
     # Only a certificate with a role shows that Tidegate has made the CA. Other CAs can't be told from an inspector's.
-    if "not signed by a CA" in reach.reason and isinstance(tls, TlsIdentity) and read_certificate(tls.certificate).role:
+    if reach.fault is TlsFault.UNKNOWN_CA and isinstance(tls, TlsIdentity) and read_certificate(tls.certificate).role:
         try:
             check_not_inspected(url.address, proxy)
         except UnreachableError as error:
             return failed(f"{name} {url.address}", str(error), error.hint, EXIT_REFUSED)
-    if reach.answer is MqttAnswer.STRANGE and url.is_tls and not reach.reason.startswith("it answers"):
+    if reach.answer is MqttAnswer.CLOSED and url.is_tls:
         found = (
             "the server closed the connection after the TLS handshake: the certificate may be revoked, or this"
             " may be a core node's port"
@@ -128,14 +140,18 @@ def check_mqtt(url: MqttUrl, tls: ClientTls | None, *, name: str, proxy: ProxyUr
     if proxy is not None:  # the probes below would connect directly
         finding = judge_mqtt(reach, name=name)
         return finding if reach.remedy else replace(finding, found=f"{finding.found}, through {proxy}")
-    if reach.answer is MqttAnswer.STRANGE and not url.is_tls and asyncio.run(speaks_tls(url.address)):
-        reach = MqttReach(url=url, answer=MqttAnswer.NO_TLS, reason="it speaks TLS")
+    if (
+        reach.answer in (MqttAnswer.STRANGE, MqttAnswer.CLOSED)
+        and not url.is_tls
+        and asyncio.run(speaks_tls(url.address))
+    ):
+        reach = MqttReach(url=url, answer=MqttAnswer.NO_TLS, reason="it speaks TLS", fault=TlsFault.ONE_SIDED)
     elif (
         reach.answer is MqttAnswer.UNREACHABLE
         and url.is_tls
         and asyncio.run(speaks_tls(url.address, TIMEOUT_S)) is False
     ):
-        reach = MqttReach(url=url, answer=MqttAnswer.NO_TLS, reason="it does not speak TLS")
+        reach = MqttReach(url=url, answer=MqttAnswer.NO_TLS, reason="it does not speak TLS", fault=TlsFault.ONE_SIDED)
     elif reach.answer is MqttAnswer.UNREACHABLE:
         try:
             hosts = {str(one[4][0]) for one in socket.getaddrinfo(url.address.host, None)} - {url.address.host}
@@ -165,7 +181,7 @@ async def _read_answer(reader: asyncio.StreamReader, connection: ClientConnectio
             if code == ConnectReturnCode.ACCEPTED:
                 return MqttAnswer.ACCEPTED, ""
             return MqttAnswer.REFUSED, code.name.lower().replace("_", " ")
-    return MqttAnswer.STRANGE, "it closes the connection without an answer"
+    return MqttAnswer.CLOSED, "it closes the connection without an answer"
 
 
 def judge_mqtt(reach: MqttReach, *, name: str) -> Finding:
@@ -178,9 +194,9 @@ def judge_mqtt(reach: MqttReach, *, name: str) -> Finding:
             return failed(check, f"refuses: {reach.reason}", "see the log of the bridge or broker there", EXIT_REFUSED)
         case MqttAnswer.NO_TLS:
             other = f"{'mqtt' if reach.url.is_tls else 'mqtts'}://{reach.url.address}"
-            remedy = f'{name} = "{other}"' if reach.reason.endswith(("speak TLS", "speaks TLS")) else None
-            return failed(check, reach.reason, remedy or tls_remedy(reach.reason) or "see its log", EXIT_REFUSED)
-        case MqttAnswer.STRANGE:
+            remedy = f'{name} = "{other}"' if reach.fault is TlsFault.ONE_SIDED else TLS_REMEDIES.get(reach.fault)
+            return failed(check, reach.reason, remedy or "see its log", EXIT_REFUSED)
+        case MqttAnswer.STRANGE | MqttAnswer.CLOSED:
             return failed(check, f"does not speak MQTT: {reach.reason}", f"check the port in {name}", EXIT_REFUSED)
         case MqttAnswer.SILENT:
             return failed(

@@ -5,31 +5,39 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from tidegate_admin.observe.doctor.findings import Finding, failed, ok, skipped, warning
 from tidegate_admin.observe.doctor.mqtt import TIMEOUT_S
 from tidegate_admin.trust.ca.folder import CaFolder
 from tidegate_admin.trust.contexts.store import ContextFile
 from tidegate_runtime.address import Address
-from tidegate_runtime.enrolment import RECOVER_HINT, SYNC_HINT, ask
-from tidegate_runtime.hints import reworded
+from tidegate_runtime.enrolment import LIST_OUT_OF_DATE, NEEDS_SYNC, RECOVER_HINT, SYNC_HINT, ask
 from tidegate_runtime.tls.identity import TlsIdentity, TlsTrust
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.extras import install_command
+
+if TYPE_CHECKING:
+    from tidegate_admin.fleet.sites.registry import SiteRegistry
 
 _CHECK: Final = "site list"
 _LOOPBACK: Final = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 
 
+def _registry(directory: Path) -> SiteRegistry | None:
+    """Return the sites of a CA's folder, if it is one that sites join with."""
+    if not CaFolder(directory).bridge_addresses.exists():
+        return None
+    from tidegate_admin.fleet.sites.registry import SiteRegistry  # noqa: PLC0415 # other checks don't need cryptography
+
+    return SiteRegistry(directory, pauses_s=())
+
+
 def check_against_folder(directory: Path) -> list[Finding]:
     """Compare the cluster's list with the CA's folder, if `directory` is one that sites join with."""
     try:
-        if not CaFolder(directory).bridge_addresses.exists():
+        if (registry := _registry(directory)) is None:
             return []
-        from tidegate_admin.fleet.sites.registry import SiteRegistry  # noqa: PLC0415 # other checks don't need cryptography
-
-        registry = SiteRegistry(directory, pauses_s=())
         difference = registry.compare()
     except ModuleNotFoundError as error:
         return [skipped(_CHECK, f"the package {error.name} is not installed", install_command("pki"))]
@@ -43,10 +51,12 @@ def check_against_folder(directory: Path) -> list[Finding]:
 
 def check_own_gateway(core: str | None) -> list[Finding]:
     """Report a closed bridge, if this machine is the server that has the CA's folder of the cluster at `core`."""
-    with suppress(TidegateError, OSError):
+    with suppress(TidegateError, OSError, ModuleNotFoundError):
         for context in ContextFile.of_machine().read().contexts.values():
             if core and context.ca_dir and context.covers(core):
-                return [one for one in check_against_folder(context.ca_dir) if one.remedy == reworded(RECOVER_HINT)]
+                if (registry := _registry(context.ca_dir)) and (difference := registry.compare()).closed_because:
+                    return [failed(_CHECK, difference.describe(), RECOVER_HINT)]
+                break
     return []
 
 
@@ -60,8 +70,8 @@ def check_at_bridge(join_listen: Address, identity: TlsIdentity) -> list[Finding
     except (TidegateError, TimeoutError):
         return []
     reason = str(answer.get("closed", ""))
-    if reason.endswith(SYNC_HINT):
-        return [failed(_CHECK, reason.removesuffix(f"; {SYNC_HINT}"), RECOVER_HINT)]
+    if reason == NEEDS_SYNC:
+        return [failed(_CHECK, LIST_OUT_OF_DATE, RECOVER_HINT)]
     if reason:
         return [warning(_CHECK, f"the bridge admits no edge: {reason}", "check that the bridge reaches the core")]
     return [ok(_CHECK, "the bridge has read it, and admits edges")]

@@ -9,7 +9,7 @@ from typing import Final
 from tidegate_admin.observe.doctor.findings import EXIT_SETTINGS, Finding, failed, ok, warning
 from tidegate_runtime.address import Address
 from tidegate_runtime.causes import CA_WARNING_MS, CERTIFICATE_WARNING_MS
-from tidegate_runtime.tls.identity import TlsIdentity, expiring_ca
+from tidegate_runtime.tls.identity import TlsFault, TlsIdentity, expiring_ca
 from tidegate_wire.errors import ConfigError
 
 _ROTATE: Final = (
@@ -17,20 +17,14 @@ _ROTATE: Final = (
 )
 _RENEW: Final = "run `tidegate pki issue NAME --dir DIR --renew` on the machine with the CA, and copy the files here"
 _RENEWS_ITSELF: Final = "a running edge renews it as soon as it can reach the address in its `join` setting"
-_REMEDIES: Final = {
-    "not signed by a CA": "put the authority.crt that signed its certificate into tls_authorities",
-    "does not trust the CA": "it needs our CA in its tls_authorities, or as its site_authority",
-    "not valid for": "use a name that its certificate has, or `tidegate pki issue NAME --renew --host HOST` for it",
-    "our certificate has expired": "renew this machine's certificate, unless the server's clock is wrong",
-    "has expired": "renew its certificate, unless the clock here is wrong",
-    "not yet valid": "set the clock here: sudo timedatectl set-ntp true",
-    "wants a certificate": "`tidegate site add` or `tidegate pki issue` makes one",
+TLS_REMEDIES: Final[dict[TlsFault | None, str]] = {
+    TlsFault.UNKNOWN_CA: "put the authority.crt that signed its certificate into tls_authorities",
+    TlsFault.OUR_CA_UNKNOWN: "it needs our CA in its tls_authorities, or as its site_authority",
+    TlsFault.WRONG_HOST: "use a name that its certificate has, or `tidegate pki issue NAME --renew --host HOST` for it",
+    TlsFault.OURS_EXPIRED: "renew this machine's certificate, unless the server's clock is wrong",
+    TlsFault.EXPIRED: "renew its certificate, unless the clock here is wrong",
+    TlsFault.NOT_YET_VALID: "set the clock here: sudo timedatectl set-ntp true",
 }
-
-
-def tls_remedy(reason: str) -> str | None:
-    """Return the remedy for a failure as `tls_failure` describes it, if one is known."""
-    return next((remedy for words, remedy in _REMEDIES.items() if words in reason), None)
 
 
 def judge_identity(identity: TlsIdentity, *, renews_itself: bool = False) -> Finding:

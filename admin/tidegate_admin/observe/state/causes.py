@@ -29,7 +29,7 @@ from tidegate_admin.observe.state.sink_causes import (
 from tidegate_admin.trust.ca.revocations import REVOCATION_MS
 from tidegate_admin.units import age, count, number_of, size, span, when
 from tidegate_runtime import causes
-from tidegate_runtime.enrolment import RECOVER_HINT, SYNC_HINT
+from tidegate_runtime.enrolment import NEEDS_SYNC, RECOVER_HINT
 from tidegate_wire.uplink.certificate_expiry import CertificateExpiry
 from tidegate_wire.uplink.event import BRIDGES_STREAM, EDGES_STREAM, LOSS_STREAM
 from tidegate_wire.uplink.upgrade import UpgradeState
@@ -88,15 +88,15 @@ def of_edge(edge: EdgeView, now_ms: int, revoked_ms: int | None = None) -> Itera
     subject, since_ms = f"edge:{edge.name}", edge.offline_since_ms or edge.reported_at_ms
     if edge.offline:
         reason = edge.reason and f": {edge.reason}"
-        text = f"Edge {edge.name} has been offline since {when(since_ms, now_ms)}{reason}.{_outlook(edge, now_ms)}"
+        text = f"has been offline since {when(since_ms, now_ms)}{reason}.{_outlook(edge, now_ms)}"
         hint = f"{_AT_SITE} If the site is gone for good, run `tidegate site remove {edge.name}`."
         if (upgrade := edge.upgrade) and upgrade.state in _RESTARTS_THE_EDGE:
             text += f" It was upgrading to {upgrade.version}."
             hint = f"If that version fails, the site rolls back by itself, by default after 10 minutes. {_AT_SITE}"
         if revoked_ms is not None and (edge.last_online_ms or since_ms) <= revoked_ms + REVOCATION_MS:
-            text = f"Edge {edge.name} is revoked, and {text.removeprefix(f'Edge {edge.name} ')}"
+            text = f"is revoked, and {text}"
             hint = f"Run `tidegate site remove {edge.name}`, or `tidegate site replace {edge.name}` for a new edge."
-        yield Finding(causes.OFFLINE, subject, text, hint, since_ms)
+        yield Finding(causes.OFFLINE, subject, f"Edge {edge.name} {text}", hint, since_ms)
     elif edge.silent:
         text = f"Edge {edge.name} is silent: {edge.reason}.{_outlook(edge, now_ms)}"
         yield Finding(causes.SILENT, subject, text, _AT_SITE, None if edge.quiet else since_ms)
@@ -193,7 +193,7 @@ def refusing_bridges(snapshot: Snapshot) -> Iterator[Finding]:
     """Report the bridges that admit no site, and the sites whose connection or events a bridge refuses."""
     for bridge in snapshot.bridges:
         subject = f"bridge:{bridge.name}"
-        if bridge.closed_because.endswith(SYNC_HINT):
+        if bridge.closed_because == NEEDS_SYNC:
             text = (
                 f"Bridge {bridge.name} refuses every site: the cluster's site list is out of date, probably because "
                 "the server or the core's data was rolled back or restored. The sites keep their events."

@@ -33,7 +33,6 @@ def install_newest(
         except TidegateError as error:
             if str(service.name) not in earlier:
                 raise
-            reason = str(error).partition("; nothing was")[0]
             if (text := earlier[str(service.name)]) is None:
                 services.remove(service)
                 outcome = f"tidegate-{service.name} is not installed; correct that, and run "
@@ -45,7 +44,7 @@ def install_newest(
                 install(service, text)
                 outcome = f"the earlier settings are used, and the latest are in {aside}"
             notices.append(
-                Notice("warning", f"the latest {service.config.name} does not work ({reason}), so {outcome}")
+                Notice("warning", f"the latest {service.config.name} does not work ({error.problem}), so {outcome}")
             )
     return notices
 
