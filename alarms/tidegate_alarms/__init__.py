@@ -21,6 +21,7 @@ These modules talk to the cluster or to a destination:
     service.py              elects the active instance, which runs the others
     evaluation.py           feeds the engine with new events, and history.py with stored ones
     sites.py                gives the engine the sites' labels, restarts and progress
+    due_requests.py         asks a site for a report, only when an alarm waits for it
     findings.py             turns the gateway's own problems into alarms
     journal.py              writes each raise and clear once, and saves the engine's state
     notifier.py             sends the journal to one recipient, with the parts in delivery/

@@ -1,6 +1,15 @@
 """Provides the SDK with which applications read events from Tidegate and send commands to devices.
 
 Start with `from tidegate import Consumer, Event`. The exceptions are in `tidegate.errors`.
+
+The interface is at the top, and `gateway.py` sends the commands. The rest is grouped by subject:
+
+    reading/       the inside of a consumer
+    rollback/      what a consumer does when the core has lost events
+    watermarks/    up to which time a site's events are complete
+    values/        the one function that turns an event into values
+    sensors/       which sensor a value belongs to
+    kafka_admin/   the Kafka admin client
 """
 
 from __future__ import annotations

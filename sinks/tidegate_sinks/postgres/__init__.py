@@ -1,4 +1,14 @@
-"""The PostgreSQL sink: one row for each event (docs/data/postgres.md)."""
+"""The PostgreSQL sink: one row for each event (docs/data/postgres.md).
+
+The sink's interface is at the top, and the rest is grouped by subject:
+
+- `tables/` creates and migrates the tables, and `partitions/` divides them by time.
+- `writing/` stores a batch and its offset in one transaction.
+- `values/` gives each value its series. `values/spans.py` stores the time-weighted summaries of the changed hours.
+- `losses/` records gaps and completeness.
+- Values are derived, so they can be derived again. `remapping/remap.py` does that for stored events.
+- Before history is deleted, `retention/guard.py` decides which retention is in force, and whether it works.
+"""
 
 from tidegate_runtime.moved_modules import keep_flat_paths
 
