@@ -17,15 +17,13 @@ from typing import NamedTuple
 
 from tests.support.certificates import tls_options
 from tests.support.device import Device
-from tests.support.ports import free_port
+from tests.support.gateway import Gateway
 from tests.support.processes import TidegatePart
 from tests.support.relay import Relay
-from tests.support.site_gateway import Gateway
 
 from bench.link import DAY_S, SEGMENT_BYTES, SETTLE_S, edge_behind_relay, publish_reading
 from bench.parts import bench_gateway
 from bench.report import Measurement, ratio
-from tidegate_runtime.address import Address
 
 RUNS = 1
 SENSORS = 20
@@ -104,16 +102,13 @@ def _plain(folder: Path) -> Iterator[_Server]:
 @contextmanager
 def _secured(folder: Path) -> Iterator[_Server]:
     def start_site(name: str) -> tuple[int, Relay]:
-        port, relay = free_port(), stack.enter_context(Relay(Address.parse(gateway.uplink).port, is_tls=True))
         gateway.enrolled(name, folder / name)
-        words = gateway.words[name]
-        words[words.index("--uplink") + 1] = f"mqtts://127.0.0.1:{relay.port}"
-        words[words.index("--listen") + 1] = f"127.0.0.1:{port}"
-        gateway.start(name).wait_ready(PATIENCE_S)
-        return port, relay
+        relay = gateway.enter_context(Relay(gateway.ports["bridge-2"], is_tls=True))
+        gateway.launch(name, "--uplink", f"mqtts://127.0.0.1:{relay.port}").wait_ready(PATIENCE_S)
+        return gateway.ports[name], relay
 
-    with ExitStack() as stack:
-        gateway = Gateway(folder, stack, nodes=1)
+    with Gateway(folder) as gateway:
+        gateway.secure()
         yield _Server(["--core", gateway.nodes[0], *tls_options(gateway.admin)], start_site)
 
 

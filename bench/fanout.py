@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
+from tests.support.gateway import lone_site
 from tests.support.peers import require_peer
 from tests.support.processes import mosquitto_broker
 from tests.support.site import Site
@@ -36,9 +37,9 @@ V311 = ProtocolVersion.V311
 
 def run(directory: Path) -> list[Measurement]:
     config = "max_queued_messages 0\nmax_inflight_messages 100\nset_tcp_nodelay true\nconnection_messages false"
-    with Site(directory, 'local = ["local/#"]') as site:
+    with lone_site(directory, 'local = ["local/#"]') as site:
         site.start()
-        port = site.enter_context(mosquitto_broker(require_peer("mosquitto"), directory, extra_config=config))
+        port = site.gateway.enter_context(mosquitto_broker(require_peer("mosquitto"), directory, extra_config=config))
         brokers = (
             ("tidegate edge", site.port(), "local/a", "a local topic"),
             ("tidegate edge, stored too", site.port(), "event/a", "each message is also an event on disk"),

@@ -12,7 +12,7 @@ from paho.mqtt import publish
 from tests.support.forking.client import COMMAND
 from tests.support.gateway import Gateway
 from tests.support.processes import TidegatePart
-from tests.support.waiting import until, wait_until
+from tests.support.waiting import until
 from tidegate.alarms import ALARMS_STATE_STREAM, Alarm
 from tidegate_admin.cluster.stream_append import append_records
 from tidegate_admin.settings.reader_settings import ReaderSettings
@@ -162,7 +162,8 @@ def test_the_commands_know_the_services_sensors_and_zone_also_while_it_is_down(g
 
     gateway.start("bridge", "edge")
     publish.multiple([("freezers/cold", "-20", 1), ("freezers/warm", "-3", 1)], "127.0.0.1", gateway.ports["edge"])
-    wait_until(lambda: len(gateway.read("events")) == 2, 60, "the events arrive")
+    gateway.settled()
+    assert len(gateway.read("events")) == 2
     assert "is not running" in alarms("mute edge-1 freezers/new --until 1h --force")
     config = tmp_path / "alarms.toml"
     config.write_text('time_zone = "Asia/Tokyo"\n[[alarm]]\nname = "warm"\ntopic = "#"\nabove = -15\n')

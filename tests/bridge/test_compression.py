@@ -68,6 +68,6 @@ def test_a_backlog_whose_batches_fit_only_with_zstd_arrives_in_smaller_ones(tmp_
         device.connect()
         device.publish_acknowledged(frames)
         gateway.start("bridge")
-        gateway.wait_drained(60)
+        gateway.settled()
         assert [event.payload for event in gateway.read("events")] == frames
         assert "compression.type=gzip" in gateway.part("edge").output()

@@ -10,8 +10,7 @@ from tests.bridge.raw_records import AS_B, OWN, formed, random_records, record, 
 from tests.cli.commands.tidegate import tidegate
 from tests.support.commits import V0_3_0, parts_of
 from tests.support.device import Device
-from tests.support.gateway import Gateway, Wiring
-from tests.support.relay import Relay
+from tests.support.gateway import Gateway
 from tests.support.waiting import wait_until
 from tidegate.event import has_site_key
 from tidegate_bridge.settings import BridgeSettings
@@ -86,22 +85,22 @@ def test_each_event_arrives_once_and_in_order_across_the_switch(tmp_path, is_edg
                 device.connect()
                 device.publish_acknowledged(some)
 
-    with Gateway(tmp_path / "run", Wiring(options=options)) as gateway, Relay(gateway.ports["bridge"]) as relay:
-        gateway.wiring.uplink_port = relay.port
+    with Gateway(tmp_path / "run", options=options) as gateway:
+        relay = gateway.site.add_relay()
         gateway.start("core", "bridge")
         with edge_version:
             gateway.start("edge")
         publish(payloads[:10])
-        gateway.wait_drained(90)
+        gateway.site.wait_drained()
         relay.drop_publishes(b"/ack")
         publish(payloads[10:200])
         wait_until(lambda: relay.packets_dropped > 0, 60, "a batch is stored and not acknowledged")
         gateway.kill("bridge")
         publish(payloads[200:])
         relay.mend()
-        options["bridge"] = [*limits, "--site-key-streams=*"]
+        gateway.options["bridge"] = [*limits, "--site-key-streams=*"]
         gateway.start("bridge")
-        gateway.wait_drained(90)
+        gateway.site.wait_drained()
         events = gateway.read("events")
         assert is_edge_old or "with site keys, the batch exceeds" in gateway.part("bridge").output()
     for name in names:
@@ -119,7 +118,7 @@ def test_status_reports_a_bridge_that_lacks_the_setting(tmp_path):
         return " ".join(tidegate("status", "--core", gateway.address("core"), timeout_s=90).stdout.split())
 
     options = {"bridge": ["--bridge-id=one", "--site-key-streams=events"], "bridge-2": ["--bridge-id=two"]}
-    with Gateway(tmp_path, Wiring(options=options)) as gateway:
+    with Gateway(tmp_path, options=options) as gateway:
         gateway.start("core", "bridge", "bridge-2")
         wait_until(lambda: "Bridge two lacks events in site_key_streams" in status(), 90, "status reports it")
         assert "Bridge one lacks" not in status()

@@ -45,7 +45,7 @@ def gateway(tmp_path_factory):
     with Gateway(tmp_path_factory.mktemp("gateway")) as gateway:
         gateway.start("core", "bridge", "edge")
         gateway.end_fleet(gateway.start_fleet(devices=1, rate_hz=20))
-        gateway.wait_drained(60)
+        gateway.settled()
         yield gateway
 
 

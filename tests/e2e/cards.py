@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import json
+import tempfile
+from pathlib import Path
 
 from tests.cli.commands.tidegate import in_process
 from tests.support.certificates import tls_options
+from tests.support.processes import TidegatePart
 from tidegate_admin.install.first_boot import join_at_boot
 from tidegate_admin.install.installation import Installation
 from tidegate_edge.settings import EdgeSettings
@@ -57,5 +60,5 @@ def boot(root):
 
 
 def run_edge(gateway, root):
-    gateway.words[root.name] = ["edge", "--config", str(root / "etc/tidegate/edge.toml")]
-    return gateway.start(root.name)
+    logs = Path(tempfile.mkdtemp(prefix=f"{root.name}-", dir=gateway.directory))
+    return gateway.enter_context(TidegatePart(["edge", "--config", str(root / "etc/tidegate/edge.toml")], logs))

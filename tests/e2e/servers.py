@@ -9,29 +9,16 @@ import shutil
 import signal
 from contextlib import suppress
 
-from tests.support.server import Machine
-from tidegate_admin.install.server.invitation import invite
+TWO_STREAMS = "--set=bridge.streams=events,alarms"
 
 
-class Gateway:
-    def __init__(self, directory, stack):
-        self.directory, self.stack = directory, stack
-        self.server = self.machine("server")
-        self.server.must(*self.server.server_install("--set=bridge.streams=events,alarms"))
-        self.pki = self.server.etc / "pki"
+def health(server):
+    return json.loads(server.run("cluster", "health", "--json").stdout)
 
-    def machine(self, name):
-        return self.stack.enter_context(Machine(self.directory / name))
 
-    def add(self, role):
-        return added(self.server, self.stack, role)
-
-    def invite(self, role="node", hours=1, host="127.0.0.1"):
-        """Return a token for which no signer waits."""
-        return invite(self.pki, role, [host], hours=hours).text
-
-    def health(self):
-        return json.loads(self.server.run("cluster", "health", "--json").stdout)
+def add_server(gateway, machine, role, *options):
+    """Run `server add` on the first server and `server join` on the machine, and return what the join printed."""
+    return joined(machine, role, added(gateway.server, gateway, role)[0], *options)
 
 
 def added(operator, stack, role, *options):

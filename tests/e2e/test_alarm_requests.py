@@ -5,7 +5,7 @@ import time
 import pytest
 from paho.mqtt import publish
 
-from tests.support.gateway import Gateway, Wiring
+from tests.support.gateway import Gateway
 from tests.support.processes import TidegatePart
 from tidegate_wire.uplink.event import EDGES_STREAM
 from tidegate_wire.uplink.status_report import WATCHES_STREAM, StatusReport
@@ -16,7 +16,7 @@ RULE = 'status_after = "3s"\n[[alarm]]\nname = "door"\ntopic = "#"\nstate = "ope
 @pytest.mark.parametrize("options", [[], ["--metered", "--uplink-linger-ms", "0"]], ids=["default", "metered"])
 def test_a_site_is_asked_only_when_an_alarm_is_due(tmp_path, options):
     (config := tmp_path / "alarms.toml").write_text(RULE)
-    with Gateway(tmp_path, Wiring(options={"edge": options})) as gateway:
+    with Gateway(tmp_path, options={"edge": options}) as gateway:
         gateway.start("core", "bridge", "edge")
         publish.single("doors/1", "closed", 1, hostname="127.0.0.1", port=gateway.ports["edge"])
         arguments = ["alarms", "--core", gateway.address("core"), "--config", str(config)]

@@ -21,9 +21,8 @@ from tests.support.apache_kafka import ApacheKafka
 from tests.support.clock import CACHED_S, JumpingClock
 from tests.support.commits import V0_4_0
 from tests.support.forking.client import COMMAND
-from tests.support.gateway import Gateway, Wiring
+from tests.support.gateway import Gateway
 from tests.support.processes import TidegatePart
-from tests.support.relay import Relay
 from tests.support.tmpfs import small_disk
 from tests.support.waiting import wait_until
 from tidegate.alarms import ALARMS_STREAM
@@ -43,7 +42,7 @@ class Rig:
     def __init__(self, folder, stack):
         self.folder, self.stack, self.config = folder, stack, folder / "alarms.toml"
         self.hook, self.box = stack.enter_context(webhook()), stack.enter_context(mail_server())
-        self.gateway = stack.enter_context(Gateway(folder, Wiring(options={"edge": PROMPT})))
+        self.gateway = stack.enter_context(Gateway(folder, options={"edge": PROMPT}))
 
     def configure(self, rules):
         notify = "".join(
@@ -82,19 +81,17 @@ def rig(tmp_path):
 
 def alarms_of_ledger(site):
     """The ledger says which events exist, and the stream has their payloads."""
-    stored = {
-        (one.device, one.json()["sequence"]): one for one in site.read("events") if one.edge == site.wiring.edge_id
-    }
-    ledger = read_ledger(site.directory / "ledger-d.jsonl")
+    stored = {(one.device, one.json()["sequence"]): one for one in site.gateway.read("events") if one.edge == site.id}
+    ledger = read_ledger(site.gateway.directory / f"ledger-{site.name}.jsonl")
     by_topic = defaultdict(list)
     for key in sorted({(one.device, one.sequence) for one in ledger if one.state == "acknowledged"} | stored.keys()):
         by_topic[stored[key].topic].append(stored[key])
     for topic, events in by_topic.items():
         samples = [(one.json()["time_ms"], one.json()["value"]) for one in events]
         for times in excursions(samples, above=-15, lasts_ms=3000, hysteresis=2):
-            yield "warm", site.wiring.edge_id, topic, *times
+            yield "warm", site.id, topic, *times
         for times in silences([one.receive_time_ms for one in events], 8000):
-            yield "silent", site.wiring.edge_id, topic, *times
+            yield "silent", site.id, topic, *times
 
 
 def outcome(records):
@@ -106,18 +103,17 @@ def outcome(records):
 
 
 def test_two_instances_give_the_ledgers_alarms_through_kill_9_a_freeze_rebalances_and_an_outage(rig):
-    near, trace = rig.gateway, rig.folder / "celsius.csv"
+    gateway, trace = rig.gateway, rig.folder / "celsius.csv"
     trace.write_text("\n".join(map(str, ["value", *[-20] * 5, -9, *[-20] * 5, *[-10] * 20, -16, -14, -16])))
-    link = rig.stack.enter_context(Relay(near.ports["bridge"]))
-    (rig.folder / "far").mkdir()
-    wiring = Wiring(options={"edge": PROMPT}, uplink_port=link.port, cluster=near.address("core"), edge_id="far")
-    far = rig.stack.enter_context(Gateway(rig.folder / "far", wiring))
-    near.start("core", "bridge", "edge")
-    far.start("edge")
+    near, far = gateway.site, gateway.add_site("far")
+    gateway.options["far"] += PROMPT
+    link = far.add_relay()
+    gateway.start("core", "bridge", "edge", "far")
     rig.configure(WARM + SILENT)
     (first := rig.start("first")).wait_ready()
     second = rig.start("second")
-    fleets = {site: site.start_fleet(devices=4, rate_hz=5, arguments=("--trace", str(trace))) for site in (near, far)}
+    load = {"devices": 4, "rate_hz": 5, "arguments": ("--trace", str(trace))}
+    fleets = {name: gateway.start_fleet(name=name, site=name, **load) for name in ("edge", "far")}
     second.wait_ready()
     rig.wait_for(site="far", rule="warm")
     assert "no committed offsets" not in first.output()
@@ -139,11 +135,11 @@ def test_two_instances_give_the_ledgers_alarms_through_kill_9_a_freeze_rebalance
     rig.wait_for(id=notice["id"], state="cleared")
     assert third.terminate() == 0
 
-    for site, fleet in fleets.items():
-        site.end_fleet(fleet)
+    for name, fleet in fleets.items():
+        gateway.end_fleet(fleet, name)
     wait_until(lambda: len([one for one in outcome(rig.notified(rule="silent")) if not one[-1]]) == 8, 90, "silence")
     expected = Counter([*alarms_of_ledger(near), *alarms_of_ledger(far)])
-    stored = [event.json() for event in near.read(ALARMS_STREAM)]
+    stored = [event.json() for event in gateway.read(ALARMS_STREAM)]
     assert outcome(stored) == expected
     assert len(expected) > 40
     assert max(Counter((one["id"], one["state"]) for one in stored).values()) == 1
@@ -196,8 +192,8 @@ def test_an_alarm_that_a_rolled_back_core_has_lost_is_still_cleared(rig):
 @pytest.mark.peer("java")
 def test_an_alarm_outlasts_its_instance_on_apache_kafka_with_site_keys(rig):
     kafka = rig.stack.enter_context(ApacheKafka(rig.folder, offsets_topic_num_partitions="1"))
-    rig.gateway.wiring.cluster = str(kafka.address)
-    rig.gateway.wiring.options["bridge"] = ["--site-key-streams", "events"]
+    rig.gateway.cluster = str(kafka.address)
+    rig.gateway.options["bridge"] = ["--site-key-streams", "events"]
     rig.gateway.start("bridge", "edge")
     rig.configure(WARM)
     first = rig.start("first")
@@ -212,7 +208,7 @@ def test_an_alarm_outlasts_its_instance_on_apache_kafka_with_site_keys(rig):
 def test_a_new_rule_finds_what_is_still_wrong_at_a_metered_site_and_a_dead_core_is_reported(rig):
     gateway, edge_config = rig.gateway, rig.folder / "edge.toml"
     edge_config.write_text('[[streams]]\nname = "cold"\ntopics = ["#"]\ndeadband = { "." = 1 }\n')
-    gateway.wiring.options["edge"] = ["--metered", "--uplink-linger-ms", "100", "--config", str(edge_config)]
+    gateway.options["edge"] = ["--metered", "--uplink-linger-ms", "100", "--config", str(edge_config)]
     gateway.start("core", "bridge", "edge")
 
     def send(topic, *payloads):
@@ -301,8 +297,8 @@ def test_only_an_active_instance_whose_messages_get_out_sends_heartbeats(rig):
 def test_a_full_disk_is_reported_until_it_has_room(tmp_path):
     with small_disk(tmp_path, 128 * 2**20) as disk, push_monitor() as monitor, ExitStack() as stack:
         rig = Rig(tmp_path, stack)
-        rig.gateway.wiring.data_dirs["core"] = disk.path / "core"
-        rig.gateway.wiring.options["core"] = ["--disk-reserve-bytes", "0"]  # as when the reserve is used up
+        rig.gateway.data_dirs["core"] = disk.path / "core"
+        rig.gateway.options["core"] = ["--disk-reserve-bytes", "0"]  # as when the reserve is used up
         rig.gateway.start("core", "bridge", "edge")
         rig.configure(f'heartbeat_url = "{monitor.url}"\nheartbeat_interval = "1s"\n{WARM}')
         (service := rig.start("only")).wait_ready()
@@ -321,7 +317,7 @@ def test_a_full_disk_is_reported_until_it_has_room(tmp_path):
 def test_a_full_disk_raises_an_alarm_from_the_reserve(tmp_path):
     with small_disk(tmp_path, 128 * 2**20) as disk, ExitStack() as stack:
         rig = Rig(tmp_path, stack)
-        rig.gateway.wiring.data_dirs["core"] = disk.path / "core"
+        rig.gateway.data_dirs["core"] = disk.path / "core"
         rig.gateway.start("core", "bridge", "edge")
         rig.configure(WARM)
         rig.start("only").wait_ready()
@@ -366,8 +362,8 @@ def test_a_service_that_keeps_restarting_reports_an_outage_with_its_start(rig):
 def test_try_asks_a_metered_site_with_a_slow_clock_and_names_what_it_cannot_judge(rig):
     gateway, clock = rig.gateway, JumpingClock(rig.folder / "clock")
     clock.jump(-3600)
-    gateway.wiring.environments["edge"] = clock.env
-    gateway.wiring.options["edge"] = ["--metered", "--uplink-linger-ms", "100"]
+    gateway.environments["edge"] = clock.env
+    gateway.options["edge"] = ["--metered", "--uplink-linger-ms", "100"]
     gateway.start("core", "bridge", "edge")
     rig.configure(SILENT)
     rig.send("freezer", "-20")
@@ -386,7 +382,7 @@ def test_try_asks_a_metered_site_with_a_slow_clock_and_names_what_it_cannot_judg
 def test_a_clock_that_is_set_before_the_first_contact_is_accounted_for_without_repair(rig):
     gateway, clock, before_ms = rig.gateway, JumpingClock(rig.folder / "clock"), 1000 * time.time()
     clock.jump(-3600)
-    gateway.wiring.environments["edge"], gateway.wiring.options["edge"] = clock.env, ["--no-clock-repair"]
+    gateway.environments["edge"], gateway.options["edge"] = clock.env, ["--no-clock-repair"]
     gateway.start("core", "edge")
     rig.send("freezer", "-20")
     clock.jump(0)

@@ -154,7 +154,7 @@ def test_all_that_the_release_accepted_is_still_accepted_and_delivered_once_and_
         site.assert_sessions_get_their_queues()
         site.assert_a_newcomer_gets_the_retained("display-2")
 
-        gateway.wait_drained(PATIENCE_S)
+        gateway.settled()
         delivered = defaultdict(list)
         for event in gateway.read("events"):
             delivered[event.device].append((event.topic, event.payload))

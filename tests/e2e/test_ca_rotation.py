@@ -1,12 +1,8 @@
 """Tests `tidegate pki rotate` and expired certificates with real services: rotations, restores and wrong clocks."""
 
-import asyncio
 import json
-import os
 import shutil
 import ssl
-import subprocess
-from contextlib import ExitStack
 from unittest.mock import Mock
 from urllib.request import Request, urlopen
 
@@ -16,69 +12,51 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding
 from paho.mqtt import publish
 
-from tests.e2e.servers import added, joined
+from tests.e2e.servers import add_server
 from tests.support.clock import JumpingClock
 from tests.support.commits import V0_2_0, V0_3_0
-from tests.support.server import PATIENCE_S, Machine
+from tests.support.gateway import Gateway
+from tests.support.server import PATIENCE_S, Machine, systemctl
 from tests.support.waiting import wait_until
-from tidegate import Consumer, Login
+from tidegate import Login
 from tidegate_admin.trust.ca.authority import make_authority
 from tidegate_admin.trust.server.rotation import Rotation
 from tidegate_runtime.enrolment.signing import new_key, pem
-from tidegate_runtime.tls.identity import TlsIdentity, read_certificate
+from tidegate_runtime.tls.identity import read_certificate
 from tidegate_runtime.tls.rotations import read_steps, steps_file
 from tidegate_wire.errors import UnreachableError
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 
-def systemctl(machine, verb, *components, env=None):
-    units = [f"tidegate-{one}" for one in components]
-    subprocess.run([machine.systemctl, verb, *units], env=os.environ | machine.env | (env or {}), check=True)
-
-
 def log_of(machine, component):
     return (machine.root / f"tidegate-{component}.log").read_text()
 
 
-class Story:
-    def __init__(self, directory, stack):
-        self.directory, self.stack, self.sent = directory, stack, []
-        self.server = self.machine("server")
-        self.server.must(*self.server.server_install())
-        self.pki = self.server.etc / "pki"
+class Story(Gateway):
+    """An installed gateway, with the readings that were sent to it."""
 
-    def machine(self, name):
-        return self.stack.enter_context(Machine(self.directory / name))
-
-    def site(self, name, *options):
-        site = self.machine(name)
-        site.must(*site.edge_join(self.server.token(name, *options)))
-        return site
+    def __init__(self, directory):
+        super().__init__(directory)
+        self.sent = []
 
     def send(self, site, *, arrives=True):
         reading = f"reading-{len(self.sent)}-end" if arrives else "locked-out"
         publish.single("meter", reading, qos=1, hostname="127.0.0.1", port=site.ports["devices"])
         self.sent += [reading] * arrives
 
-    def wait_for_each_reading_once(self, reader=None):
-        tls, core = self.server.etc / "tls", f"localhost:{self.server.ports['core']}"
-        operator = Login(identity=TlsIdentity(tls / "admin.crt", tls / "admin.key", tls / "authority.crt"), core=core)
-        login = Login.from_properties(self.server.home / f"{reader}.properties") if reader else operator
+    def has_each_reading_once(self, reader=None):
+        login = Login.from_properties(self.server.home / f"{reader}.properties") if reader else None
+        try:
+            read = [event.payload.decode() for event in self.read("events", login=login)]
+        except UnreachableError:
+            return False
+        assert "locked-out" not in read
+        return {read.count(reading) for reading in self.sent} == {1}
 
-        async def consume():
-            async with Consumer("events", core=login.core, login=login, until_end=True) as consumer:
-                return [event.payload.decode() async for event in consumer]
-
-        def counts():
-            try:
-                read = asyncio.run(consume())
-            except UnreachableError:
-                return None
-            assert "locked-out" not in read
-            return {read.count(reading) for reading in self.sent}
-
-        wait_until(lambda: counts() == {1}, PATIENCE_S, "every reading has arrived once")
+    def wait_for_each_reading_once(self):
+        """Poll, because a site with a wrong clock or of an old release has no complete time to rely on."""
+        wait_until(self.has_each_reading_once, PATIENCE_S, "every reading has arrived once")
 
     def rotate(self, *options):
         return json.loads(self.server.must("pki", "rotate", "--json", *options).stdout)
@@ -114,13 +92,14 @@ def site_certificate(site):
 
 @pytest.fixture
 def story(tmp_path):
-    with ExitStack() as stack:
-        yield Story(tmp_path, stack)
+    with Story(tmp_path) as story:
+        yield story.install()
 
 
 def test_two_rotations_lose_no_event_and_a_restore_fails_closed(story, monkeypatch):
     server = story.server
-    online, offline, revoked = story.site("online"), story.site("offline", "--host=edge.example"), story.site("gone")
+    online, revoked = story.install_site("online"), story.install_site("gone")
+    offline = story.install_site("offline", token_options=["--host=edge.example"])
     server.must("reader", "add", "dashboards", "--stream", "events")
     assert story.est("simpleenroll", token=server.token("online/pump").partition(":")[2]) == "devices"
     server.must("site", "revoke", "gone")
@@ -136,7 +115,8 @@ def test_two_rotations_lose_no_event_and_a_restore_fails_closed(story, monkeypat
     wait_until(lambda: issuer_of(site_certificate(online)) == "sites 2", PATIENCE_S, "the site has renewed")
     assert story.est("simplereenroll") == "devices 2"
     story.wait_for_dependents("offline")
-    story.wait_for_each_reading_once("dashboards")
+    story.settled("online")
+    assert story.has_each_reading_once("dashboards")
     shutil.copy(story.pki / "handout/dashboards-ca.crt", server.home)
     assert "needs confirmation" in server.run("pki", "rotate", "--retire").stderr
     during = [(path, shutil.copytree(path, story.directory / f"backup-{path.name}")) for path in backed_up(server)]
@@ -147,7 +127,8 @@ def test_two_rotations_lose_no_event_and_a_restore_fails_closed(story, monkeypat
     story.send(online)
     assert story.rotate("--status")["state"] == "retiring"
     assert story.rotate()["state"] == "none"
-    story.wait_for_each_reading_once("dashboards")
+    story.settled("online")
+    assert story.has_each_reading_once("dashboards")
     old_login = ("--tls-certificate", old_admin, "--tls-key", server.etc / "tls/admin.key")
     old_login += ("--tls-authorities", story.pki / "authority.crt", "--core", f"localhost:{server.ports['core']}")
     assert "does not trust the CA" in server.run("stream", "list", *old_login).stderr
@@ -167,13 +148,15 @@ def test_two_rotations_lose_no_event_and_a_restore_fails_closed(story, monkeypat
     systemctl(offline, "start", "edge")
     for site in (online, offline):
         story.send(site)
-    story.wait_for_each_reading_once()
+    story.settled("online", "offline")
+    assert story.has_each_reading_once()
     systemctl(revoked, "restart", "edge")  # so that it asks now, however long its retry delay has grown
     refusal = "gone is refused: its certificate is revoked"
     wait_until(lambda: refusal in log_of(server, "bridge"), PATIENCE_S, "the revoked site gets no new certificate")
     assert [issuer_of(site_certificate(one)) for one in (online, offline, revoked)] == ["sites 3", "sites 3", "sites"]
-    story.send(story.site("new"))
-    story.wait_for_each_reading_once()
+    story.send(story.install_site("new"))
+    story.settled("new")
+    assert story.has_each_reading_once()
 
 
 def backed_up(server):
@@ -186,8 +169,8 @@ def test_added_servers_follow_also_if_they_are_offline_at_the_retirement(story):
     machines = {name: story.machine(name) for name in ("core-2", "core-3", "bridge-2")}
     for name, machine in machines.items():
         role = "node" if "core" in name else "bridge"
-        joined(machine, role, added(story.server, story.stack, role)[0])
-    site = story.site("plant")
+        add_server(story, machine, role)
+    site = story.install_site("plant")
     systemctl(machines["core-3"], "stop", "core")
     story.rotate()
     story.wait_for_dependents("core-3")
@@ -196,9 +179,7 @@ def test_added_servers_follow_also_if_they_are_offline_at_the_retirement(story):
     systemctl(machines["core-3"], "start", "core")
     wait_until(lambda: story.server.run("cluster", "health").returncode == 0, PATIENCE_S, "the cluster is healthy")
     assert "plant" in machines["core-2"].must("tail", "events", "--from=earliest", "--count=1").stdout
-    joined(
-        machines["core-2"], "bridge", added(story.server, story.stack, "bridge")[0], "--set=metrics_listen=127.0.0.1:0"
-    )
+    add_server(story, machines["core-2"], "bridge", "--set=metrics_listen=127.0.0.1:0")
     systemctl(story.server, "stop", "bridge")
     story.send(site)
     story.wait_for_each_reading_once()
@@ -206,7 +187,7 @@ def test_added_servers_follow_also_if_they_are_offline_at_the_retirement(story):
 
 @pytest.mark.long
 def test_a_site_of_an_earlier_version_works_in_the_overlap_and_returns_when_it_is_upgraded(story):
-    site, earlier = story.site("plant"), {"PYTHONPATH": V0_2_0.python_path()}
+    site, earlier = story.install_site("plant"), {"PYTHONPATH": V0_2_0.python_path()}
     systemctl(site, "restart", "edge", env=earlier)
     assert {"kind": "site", "name": "plant"} in story.rotate()["dependents"]
     story.send(site)
@@ -221,7 +202,7 @@ def test_a_site_of_an_earlier_version_works_in_the_overlap_and_returns_when_it_i
 
 @pytest.mark.long
 def test_a_rotation_whose_key_is_lost_is_abandoned_and_another_follows(story):
-    server, online, offline = story.server, story.site("online"), story.site("offline")
+    server, online, offline = story.server, story.install_site("online"), story.install_site("offline")
     story.est("simpleenroll", token=server.token("online/pump").partition(":")[2])
     story.rotate()
     story.wait_for_dependents("online/pump")
@@ -259,7 +240,7 @@ def released():
 
 @pytest.mark.long
 def test_released_sites_outlast_an_abandoned_rotation_and_hold_up_the_next_retirement(story, released):
-    server, followed, absent = story.server, story.site("followed"), story.site("absent")
+    server, followed, absent = story.server, story.install_site("followed"), story.install_site("absent")
     systemctl(followed, "restart", "edge", env=released)
     systemctl(absent, "stop", "edge")
     story.rotate()
@@ -289,7 +270,7 @@ def test_released_sites_outlast_an_abandoned_rotation_and_hold_up_the_next_retir
 @pytest.mark.long
 @pytest.mark.peer("faketime")
 def test_sites_with_slow_clocks_outlast_rotations_and_renewals(story, released):
-    server, old, new = story.server, story.site("old"), story.site("new")
+    server, old, new = story.server, story.install_site("old"), story.install_site("new")
     clock, bridge = JumpingClock(story.directory / "clock"), server.root / "var/lib/tidegate/bridge-tls/certificate.crt"
     first_end = read_certificate(bridge).ends
     clock.jump(200 * 86_400)
@@ -317,7 +298,7 @@ def test_sites_with_slow_clocks_outlast_rotations_and_renewals(story, released):
 
 @pytest.mark.peer("faketime")
 def test_a_gateway_comes_back_by_itself_after_nine_years(story):
-    server, site, clock = story.server, story.site("plant"), JumpingClock(story.directory / "clock")
+    server, site, clock = story.server, story.install_site("plant"), JumpingClock(story.directory / "clock")
     systemctl(site, "stop", "edge")
     systemctl(server, "stop", "bridge", "core")
     clock.jump(9.5 * 365 * 86_400)

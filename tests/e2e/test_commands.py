@@ -9,7 +9,7 @@ from tests.e2e.valve import TIMEOUT_S, valve
 from tests.support.cluster import Cluster
 from tests.support.commits import V0_1_0, V0_2_0_PREVIEW, every_release, parts_of
 from tests.support.device import Device
-from tests.support.gateway import Gateway, Wiring
+from tests.support.gateway import Gateway
 from tests.support.processes import TidegatePart
 from tests.support.waiting import until
 from tidegate.event import StreamPartition
@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 @pytest.fixture
 def parts(tmp_path):
-    with Gateway(tmp_path, Wiring(options={"edge": ["--reconnect-delay-max-s", "0.2"]})) as gateway:
+    with Gateway(tmp_path, options={"edge": ["--reconnect-delay-max-s", "0.2"]}) as gateway:
         yield gateway
 
 
@@ -62,7 +62,7 @@ async def test_a_command_passes_a_released_edge_or_bridge(parts, release, old):
     with Device(parts.ports["edge"], "pump") as pump:
         pump.connect()
         pump.publish_acknowledged([b"event"])
-    parts.wait_drained(TIMEOUT_S)
+    parts.site.wait_drained()
     async with tidegate.Gateway(parts.address("core"), timeout_s=TIMEOUT_S) as gateway:
         with valve(parts) as device:
             sent = await gateway.send("edge-1", "valve-3", "open")
@@ -80,7 +80,7 @@ async def test_a_command_waits_through_an_edge_and_a_bridge_that_know_no_command
         with Device(parts.ports["edge"], "pump") as pump:
             pump.connect()
             pump.publish_acknowledged([b"event"])
-        parts.wait_drained(TIMEOUT_S)
+        parts.site.wait_drained()
 
     parts.start("core", "bridge")
     start_released("edge")

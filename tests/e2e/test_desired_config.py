@@ -7,7 +7,7 @@ import pytest
 
 from tests.cli.commands.tidegate import tidegate
 from tests.support.device import Device
-from tests.support.gateway import Gateway, Wiring
+from tests.support.gateway import Gateway
 from tests.support.relay import Relay
 from tests.support.waiting import wait_until
 from tidegate import Gateway as Commander
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.timeout(600)
 
 @pytest.fixture
 def gateway(tmp_path):
-    with Gateway(tmp_path, Wiring(options={"edge": ["--presence-interval-s", "0.5"]})) as gateway:
+    with Gateway(tmp_path, options={"edge": ["--presence-interval-s", "0.5"]}) as gateway:
         gateway.start("core", "bridge", "edge")
         reports(gateway, online=True)
         yield gateway
@@ -72,7 +72,7 @@ def says(gateway, client_id, *payloads):
 
 
 def arrived(gateway):
-    gateway.wait_drained(TIMEOUT_S)
+    gateway.settled()
     return [event.topic for event in gateway.read("events")]
 
 

@@ -3,14 +3,14 @@
 import asyncio
 import json
 import shutil
-from contextlib import ExitStack
 
 import pytest
 
 from tests.cli.commands.tidegate import in_process
 from tests.e2e.cards import DATA, boot, card, is_online, new_token, operate, run_edge
 from tests.support.certificates import tls_options
-from tests.support.site_gateway import PATIENCE_S, Gateway
+from tests.support.gateway import Gateway
+from tests.support.site import PATIENCE_S
 from tests.support.waiting import wait_until
 from tidegate.kafka_admin import KafkaAdmin, RequestRefused
 from tidegate_admin.cluster.stream_catalog import read_newest
@@ -30,8 +30,8 @@ ON_FIBRE, ON_LTE = ({"local": ["private/#"]}, set()), ({"local": ["private/#"], 
 @pytest.fixture(scope="module")
 def gateway(tmp_path_factory):
     """Everything is declared before the first site exists."""
-    with ExitStack() as stack:
-        gateway = Gateway(tmp_path_factory.mktemp("desired"), stack, nodes=1)
+    with Gateway(tmp_path_factory.mktemp("desired")) as gateway:
+        gateway.secure()
         gateway.token = new_token(gateway, "--label", "link=lte")
         core = ["--core", gateway.nodes[0], *tls_options(gateway.admin)]
         wait_until(lambda: in_process("site", "desired", *core).exit_code == 0, PATIENCE_S, "the streams exist")
@@ -71,7 +71,7 @@ def test_a_site_that_joins_is_relabelled_and_is_replaced_gets_what_is_declared(g
         reaches(tmp_path / "first", state)
 
     operate(gateway, "site", "replace", "truck", with_core=True)  # the old edge still runs
-    joined(gateway, tmp_path / "second", "truck")
+    second = joined(gateway, tmp_path / "second", "truck")
     reaches(tmp_path / "second", ON_LTE)
     edge.kill()
     shown = json.loads(operate(gateway, "site", "desired", "truck", "--json", with_core=True).stdout)
@@ -80,7 +80,7 @@ def test_a_site_that_joins_is_relabelled_and_is_replaced_gets_what_is_declared(g
         ("add meter", "link=lte"),
     ]
     assert [one["subject"] for one in shown["sites"]] == ["settings", "accounts"]
-    gateway.parts["second"].kill()
+    second.kill()
 
 
 def test_a_bridge_cannot_declare_anything(gateway):
@@ -122,10 +122,10 @@ def test_another_bridge_takes_over(gateway, tmp_path):
 
     edge = joined(gateway, root := tmp_path / "barn", "barn")
     reaches(root, ON_LTE)
-    gateway.parts["bridge-2"].kill()
-    wait_until(lambda: holder().endswith(gateway.ready["bridge-1"]["listen"]), PATIENCE_S, "bridge-1 has the lease")
-    gateway.start("bridge-2")
-    gateway.parts["bridge-1"].kill()
+    gateway.kill("bridge-2")
+    wait_until(lambda: holder().endswith(gateway.address("bridge")), PATIENCE_S, "bridge-1 has the lease")
+    gateway.launch("bridge-2")
+    gateway.kill("bridge")
     edge.kill()
     for file in (root / DATA).glob("*.json"):
         shutil.move(file, tmp_path)

@@ -6,27 +6,24 @@ import os
 import re
 import shlex
 import subprocess
-from contextlib import ExitStack, chdir
+from contextlib import chdir
 from pathlib import Path
 
 import pytest
 
 from tests.cli.commands.tidegate import in_process
-from tests.support import gateway as plain
 from tests.support.certificates import tls_options
 from tests.support.commits import V0_2_0, every_release, parts_of
 from tests.support.device import Device
+from tests.support.gateway import Gateway
 from tests.support.homes import private_home
 from tests.support.machines import is_quoted, steps_of
 from tests.support.markdown import blocks_of, manual
 from tests.support.peers import require_peer
-from tests.support.ports import free_port
-from tests.support.site_gateway import PATIENCE_S, Gateway
+from tests.support.site import PATIENCE_S
 from tests.support.waiting import wait_until
 from tidegate_admin.trust.contexts.store import Context, ContextFile
-from tidegate_admin.trust.enrolment import enrol
 from tidegate_bridge.commands.outcome_shares import ALLOWANCE_BYTES
-from tidegate_runtime.tls.identity import TlsIdentity
 from tidegate_wire.mqtt.packets import Publish, Suback, Subscribe, Subscription
 from tidegate_wire.uplink.commands import OUTCOMES_STREAM, Outcome, Poll, Status
 from tidegate_wire.uplink.event import EDGES_STREAM
@@ -73,24 +70,14 @@ class Operator:
                 Path(file).write_text(block.text)
 
     def start_edge(self, name):
-        gateway, home = self.gateway, self.gateway.directory / name
-        if name not in gateway.words:
+        gateway = self.gateway
+        if name not in gateway.data_dirs:
             lines = dict(csv.reader(Path("tokens.csv").read_text().splitlines()))
-            enrol(lines[name].split()[-1], home / "tls")
-            identity = TlsIdentity(*(home / "tls" / file for file in ("site.crt", "site.key", "authority.crt")))
-            self.port = str(free_port())
-            links = [
-                "--uplink",
-                f"mqtts://{gateway.uplink}",
-                "--join",
-                gateway.join,
-                "--listen",
-                f"127.0.0.1:{self.port}",
-            ]
-            gateway.words[name] = ["edge", "--id", name, "--data-dir", str(home), *links, *tls_options(identity)]
+            gateway.enrolled(name, gateway.directory / name, lines[name].split()[-1])
+            self.port = str(gateway.ports[name])
         else:  # with a fixed interval, its status reports leave out a field
-            gateway.words[name] += ["--presence-interval-s", "5"]
-        gateway.start(name).wait_ready(PATIENCE_S)
+            gateway.options[name] += ["--presence-interval-s", "5"]
+        gateway.restart(name)
         wait_until(lambda: self.run(f"tidegate site logs {name} -n 1 --wait 5")[0] == 0, PATIENCE_S, f"{name} answers")
 
     def can_publish(self, name, password, topic):
@@ -103,8 +90,8 @@ def operator(tmp_path, monkeypatch):
     require_peer("mosquitto_pub")
     for name, value in private_home(tmp_path).items():
         monkeypatch.setenv(name, value)
-    with ExitStack() as stack, chdir(tmp_path):
-        gateway = Gateway(tmp_path, stack, nodes=1)
+    with Gateway(tmp_path) as gateway, chdir(tmp_path):
+        gateway.secure()
         admin = gateway.admin
         files = {"tls_certificate": admin.certificate, "tls_key": admin.key, "tls_authorities": admin.authorities}
         login = {name: os.fspath(path) for name, path in files.items()}
@@ -154,7 +141,7 @@ def test_the_pages_work_as_printed(operator):
     operator.check("tidegate acl add carl --role monitor", 0, "")
     for line in ("site logs plant-7", "site doctor plant-7", "device sync"):
         operator.check(f"tidegate {line} {carl}", 4, "--role commander")
-    gateway.parts["plant-7"].terminate()
+    gateway.part("plant-7").terminate()
     wait_until(
         lambda: "offline since" in operator.run("tidegate site doctor plant-7 --wait 1")[1], PATIENCE_S, "offline"
     )
@@ -173,7 +160,7 @@ def test_the_pages_work_as_printed(operator):
     settings = manual("sites/configure", "Change the settings of sites")
     operator.type_page(settings.replace("--site plant-7", "--site plant-7 --hold-s 1"), ["fleet.toml"])
 
-    stored = [*Path("pki").rglob("*.json"), *Path("plant-7").glob("*.json"), *Path("data-1").glob("tidegate.*/*.log")]
+    stored = [*Path("pki").rglob("*.json"), *Path("plant-7").glob("*.json"), *Path("core").glob("tidegate.*/*.log")]
     contents = b"".join(file.read_bytes() for file in stored)
     assert contents.count(b"$7$") > 20
     assert not any(password.encode() in contents for password in ("wet and cold", meters["plant-7"]))
@@ -183,7 +170,7 @@ def test_the_pages_work_as_printed(operator):
 
 @every_release(before=V0_2_0)
 def test_an_older_edge_is_reported_as_too_old(tmp_path, release):
-    with plain.Gateway(tmp_path, plain.Wiring()) as gateway:
+    with Gateway(tmp_path) as gateway:
         gateway.start("core", "bridge")
         with parts_of(release.python_path()):
             gateway.start("edge")
@@ -208,7 +195,7 @@ def test_a_bridge_stops_storing_the_outcomes_of_commands_that_nobody_sent(tmp_pa
         edge.receive(Suback)
 
     numbers, answer = itertools.count(), b"x" * 65_000
-    with plain.Gateway(tmp_path, plain.Wiring()) as gateway:
+    with Gateway(tmp_path) as gateway:
         gateway.start("core", "bridge")
         port = gateway.ports["bridge"]
         with Device(port, client_id("loud")) as loud, Device(port, client_id("quiet")) as quiet:

@@ -4,7 +4,6 @@ import json
 import os
 import socket
 import ssl
-import subprocess
 import sys
 from contextlib import ExitStack
 
@@ -15,7 +14,7 @@ from tests.support.markdown import manual, programs_of
 from tests.support.peers import require_peer
 from tests.support.ports import free_ports
 from tests.support.processes import Process
-from tests.support.server import PATIENCE_S, Machine
+from tests.support.server import PATIENCE_S, Machine, systemctl
 
 pytestmark = [pytest.mark.long, pytest.mark.peer("haproxy"), pytest.mark.timeout(900)]
 
@@ -34,10 +33,6 @@ def local_page(first, second, uplink, join):
         page = page.replace(name, local)
     assert "example.com" not in page
     return page
-
-
-def systemctl(machine, verb, component):
-    subprocess.run([machine.systemctl, verb, f"tidegate-{component}"], env=os.environ | machine.env, check=True)
 
 
 def logged(machine):

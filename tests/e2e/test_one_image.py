@@ -7,7 +7,6 @@ import subprocess
 import sys
 import tomllib
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
 from pathlib import Path
 from urllib.request import urlopen
 
@@ -16,9 +15,11 @@ from paho.mqtt import publish
 
 from tests.cli.commands.tidegate import in_process
 from tests.e2e.cards import DATA, SETTINGS, boot, card, is_online, new_token, operate, run_edge
+from tests.support.gateway import BRIDGES, Gateway
 from tests.support.peers import require_peer
 from tests.support.server import Machine
-from tests.support.site_gateway import ACCEPTED, CONNECT, PATIENCE_S, Gateway, heard
+from tests.support.site import PATIENCE_S
+from tests.support.tls_clients import ACCEPTED, CONNECT, heard
 from tests.support.tmpfs import small_disk
 from tests.support.waiting import wait_until
 from tidegate_admin.fleet.sites.bridge_client import BridgeClient
@@ -33,13 +34,11 @@ from tidegate_wire.errors import RefusedError
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
-BRIDGES = ("bridge-1", "bridge-2")
-
 
 @pytest.fixture(scope="module")
 def gateway(tmp_path_factory):
-    with ExitStack() as stack:
-        yield Gateway(tmp_path_factory.mktemp("image"), stack, nodes=1)
+    with Gateway(tmp_path_factory.mktemp("image")) as gateway:
+        yield gateway.secure()
 
 
 def states(gateway):
@@ -92,7 +91,7 @@ def test_a_wrong_setting_is_reported_for_the_token_file(gateway, tmp_path, line)
 
 def test_two_bridges_agree_on_names_and_uses(gateway):
     secret = new_token(gateway, "--uses", "3").rpartition(".")[2]
-    bridges = [Address.parse(words[words.index("--join-listen") + 1]) for words in map(gateway.words.get, BRIDGES)]
+    bridges = [Address.parse(gateway.address(f"{name}-join")) for name in BRIDGES]
 
     def ask(number):
         client = BridgeClient([bridges[number % 2]], TlsTrust(gateway.admin.authorities).client_context())
@@ -307,7 +306,7 @@ def test_a_site_waits_for_approval(gateway, tmp_path):
     assert ("waits for approval" in boot(good), "waits for approval" in boot(bad)) == (True, True)
     assert (states(gateway)["good"], "good" in Inventory(gateway.pki).sites()) == ("waiting", False)
     needs_attention(gateway, "These sites wait for approval: bad, good.")
-    with urlopen(f"http://{gateway.ready['bridge-1']['metrics']}/metrics") as metrics:
+    with urlopen(f"http://{gateway.part('bridge').wait_ready()['metrics']}/metrics") as metrics:
         assert b'tidegate_bridge_machines_waiting{reason="approval"} 2.0' in metrics.read()
     operate(gateway, "site", "revoke", "bad")
     operate(gateway, "site", "approve", "bad", exit_code=2)

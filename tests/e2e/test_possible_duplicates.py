@@ -5,9 +5,9 @@ import shutil
 
 import pytest
 
-from tests.e2e.server_with_sites import Server, wait_for_value
 from tests.support.gateway import Gateway
-from tests.support.waiting import until
+from tests.support.site import PATIENCE_S
+from tests.support.waiting import until, wait_until
 from tidegate_edge.event_log.recovery.backup import back_up, restore
 from tidegate_edge.event_log.recovery.duplicates import REPORTED_MINUTES, PossibleDuplicates
 from tidegate_edge.event_log.recovery.salvage import salvage
@@ -16,43 +16,50 @@ pytestmark = pytest.mark.timeout(600)
 
 
 @pytest.fixture(scope="module")
-def server(tmp_path_factory):
-    with Server(tmp_path_factory.mktemp("duplicates")) as server:
-        yield server
+def gateway(tmp_path_factory):
+    with Gateway(tmp_path_factory.mktemp("duplicates")) as gateway:
+        gateway.start("core", "bridge")
+        yield gateway
 
 
-def with_backlog(server, name, config=""):
+def with_backlog(gateway, name, config=""):
     """Return a site that has delivered one event, and has five more of which none is in a batch."""
-    site = server.site(name, config)
+    site = gateway.launch_site(name, config)
     site.deliver(1)
     site.relay.cut()
     site.edge.terminate()  # the next process gets no producer id, so it can't plan a batch
-    site.launch()
+    site.start()
     site.publish(5)
-    return site, server.directory / name
+    return site, gateway.directory / name
 
 
 def reported_after_start(site):
     """Start the edge, and return the count in a report that follows its first delivery."""
     before = site.report().started_ms
     site.relay.mend()
-    site.launch()
+    site.start()
     site.deliver(1)
-    wait_for_value(lambda: (one := site.report()).started_ms not in (before, None) and not one.backlog_events, True)
+    wait_until(
+        site.report,
+        PATIENCE_S,
+        "the site reports its delivery",
+        every_s=0.2,
+        holds=lambda report: report.started_ms not in (before, None) and not report.backlog_events,
+    )
     return site.report().possible_duplicates
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("resend", "duplicates"), [(True, 5), pytest.param(False, 0, marks=pytest.mark.long)])
-def test_a_restored_backlog_counts_unless_the_bridge_knows_it(server, tmp_path, resend, duplicates):
-    site, data = with_backlog(server, f"restored-{duplicates}")
+def test_a_restored_backlog_counts_unless_the_bridge_knows_it(gateway, tmp_path, resend, duplicates):
+    site, data = with_backlog(gateway, f"restored-{duplicates}")
     back_up(data, tmp_path / "backup")
     site.relay.mend()
     site.deliver(1)
     site.edge.terminate()
     restore(tmp_path / "backup", data, replace=True, resend=resend)
     assert reported_after_start(site) == duplicates
-    stored = [one.payload for one in Gateway.read(server, "events") if one.edge == site.name]  # they have new ids
+    stored = [one.payload for one in gateway.read("events") if one.edge == site.name]  # they have new ids
     assert len(stored) - len(set(stored)) == duplicates
     site.edge.kill()
     assert reported_after_start(site) == duplicates
@@ -61,14 +68,14 @@ def test_a_restored_backlog_counts_unless_the_bridge_knows_it(server, tmp_path, 
 @pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.parametrize(("way", "count"), [("salvaged", 5), ("killed", 0), ("new-card", 0)])
-def test_only_a_backlog_that_was_rolled_back_counts(server, way, count):
-    site, data = with_backlog(server, way)
+def test_only_a_backlog_that_was_rolled_back_counts(gateway, way, count):
+    site, data = with_backlog(gateway, way)
     site.edge.kill()
     if way == "salvaged":
         salvage(data / "event-log.db", way, "a test")
     elif way == "new-card":
         shutil.rmtree(data)
-        site.launch()
+        site.start()
         site.publish(3)
         site.edge.kill()
     assert reported_after_start(site) == count
@@ -77,12 +84,12 @@ def test_only_a_backlog_that_was_rolled_back_counts(server, way, count):
 
 @pytest.mark.slow
 @pytest.mark.long
-def test_a_held_event_in_a_backup_counts(server, tmp_path):
-    site = server.site("held", '[[streams]]\nname = "slow"\ntopics = ["slow"]\ninterval_s_min = 3600\n')
+def test_a_held_event_in_a_backup_counts(gateway, tmp_path):
+    site = gateway.launch_site("held", '[[streams]]\nname = "slow"\ntopics = ["slow"]\ninterval_s_min = 3600\n')
     site.deliver(2, "slow")
-    back_up(server.directory / "held", tmp_path / "backup")
+    back_up(gateway.directory / "held", tmp_path / "backup")
     site.edge.terminate()
-    restore(tmp_path / "backup", server.directory / "held", replace=True)
+    restore(tmp_path / "backup", gateway.directory / "held", replace=True)
     assert reported_after_start(site) >= 1
 
 

@@ -17,7 +17,7 @@ from tests.support.certificates import LOOPBACK, Authority
 from tests.support.ports import free_port
 from tests.support.proxies import tinyproxy
 from tests.support.server import PATIENCE_S, Machine
-from tests.support.site_gateway import ACCEPTED, CONNECT, answer, connect, heard
+from tests.support.tls_clients import ACCEPTED, CONNECT, answer, connect, heard
 from tests.support.waiting import wait_until
 from tidegate_admin.install.server.layout import ServerLayout
 from tidegate_admin.trust.ca.authority import issue, issue_for_device, make_authority, read_authority

@@ -6,8 +6,7 @@ import pytest
 
 from tests.support.commits import V0_1_0, every_release, parts_of
 from tests.support.device import Device
-from tests.support.gateway import Gateway, Wiring
-from tests.support.relay import Relay
+from tests.support.gateway import Gateway
 from tests.support.waiting import wait_until
 from tidegate_wire.uplink.event import EDGES_STREAM
 
@@ -25,15 +24,17 @@ def wait_for_report(gateway, **fields):
 @pytest.mark.parametrize("old", ["edge", "bridge", "core"])
 def test_events_arrive_once_over_lost_acks_and_an_upgrade(tmp_path, release, old):
     events, today = [b"event %d" % number for number in range(600)], version("tidegate")
-    gateway = Gateway(tmp_path, Wiring(options={"edge": ["--reconnect-delay-max-s", "0.2"]}))
-    with gateway, Relay(gateway.ports["bridge"]) as relay, Device(gateway.ports["edge"], "pump-7") as device:
-        gateway.wiring.uplink_port = relay.port
+    with (
+        Gateway(tmp_path, options={"edge": ["--reconnect-delay-max-s", "0.2"]}) as gateway,
+        Device(gateway.ports["edge"], "pump-7") as device,
+    ):
+        relay = gateway.site.add_relay()
         with parts_of(release.python_path()):
             gateway.start(old)
         gateway.start(*(name for name in ("core", "bridge", "edge") if name != old))
         device.connect()
         device.publish_acknowledged(events[:300])
-        gateway.wait_drained(60)
+        gateway.site.wait_drained()
         wait_for_report(gateway, software=f"tidegate-edge {release.version if old == 'edge' else today}")
         if release is V0_1_0 and old != "core":  # it has no reports on demand
             wait_for_report(gateway, interval_ms=5_000)
@@ -46,6 +47,6 @@ def test_events_arrive_once_over_lost_acks_and_an_upgrade(tmp_path, release, old
             gateway.kill(name)
         relay.mend()
         gateway.start(*restarted)
-        gateway.wait_drained(60)
+        gateway.site.wait_drained()
         assert [event.payload for event in gateway.read("events")] == events
         wait_for_report(gateway, software=f"tidegate-edge {today}", watched=False)

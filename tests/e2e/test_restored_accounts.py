@@ -4,12 +4,12 @@ import json
 import os
 import shutil
 import subprocess
-from contextlib import ExitStack
 
 import pytest
 from paho.mqtt import MQTTException, publish
 
-from tests.e2e.servers import Gateway, joined, lose
+from tests.e2e.servers import TWO_STREAMS, add_server, lose
+from tests.support.gateway import Gateway
 from tests.support.server import PATIENCE_S
 from tests.support.waiting import wait_until
 
@@ -30,8 +30,8 @@ def wait_for_status(server, text):
 
 
 def test_a_site_keeps_its_newer_accounts_until_they_are_adopted(tmp_path):
-    with ExitStack() as stack:
-        gateway = Gateway(tmp_path, stack)
+    with Gateway(tmp_path) as gateway:
+        gateway.install(TWO_STREAMS)
         server, plant = gateway.server, gateway.machine("plant")
         plant.must(*plant.edge_join(server.token("plant")))
         wait_for_status(server, "1 of 1 online")
@@ -68,8 +68,8 @@ def test_a_site_keeps_its_newer_accounts_until_they_are_adopted(tmp_path):
 
 
 def test_a_site_whose_join_no_backup_has_follows_a_rotation_after_the_restore(tmp_path):
-    with ExitStack() as stack:
-        gateway = Gateway(tmp_path, stack)
+    with Gateway(tmp_path) as gateway:
+        gateway.install(TWO_STREAMS)
         server, plant = gateway.server, gateway.machine("plant")
         server.must("server", "backup", tmp_path / "backups")
         plant.must(*plant.edge_join(server.token("plant")))
@@ -87,8 +87,8 @@ def test_a_site_whose_join_no_backup_has_follows_a_rotation_after_the_restore(tm
 
 
 def test_a_rotation_waits_for_a_site_of_which_no_backup_has_the_token(tmp_path):
-    with ExitStack() as stack:
-        gateway = Gateway(tmp_path, stack)
+    with Gateway(tmp_path) as gateway:
+        gateway.install(TWO_STREAMS)
         server, plant = gateway.server, gateway.machine("plant")
         server.must("server", "backup", tmp_path / "usb")
         (tmp_path / "usb").rename(tmp_path / "unplugged")
@@ -107,11 +107,11 @@ def test_a_rotation_waits_for_a_site_of_which_no_backup_has_the_token(tmp_path):
 
 
 def test_a_restored_cluster_has_the_readers_and_streams_that_any_of_its_nodes_knew(tmp_path):
-    with ExitStack() as stack:
-        gateway = Gateway(tmp_path, stack)
+    with Gateway(tmp_path) as gateway:
+        gateway.install(TWO_STREAMS)
         server, *others = machines = [gateway.server, *map(gateway.machine, ("core-2", "core-3"))]
         for node in others:
-            joined(node, "node", gateway.add("node")[0])
+            add_server(gateway, node, "node")
         server.must("reader", "add", "contractor", "--stream=events")
         for machine in machines:
             machine.must("cluster", "backup", tmp_path / "copies", "--config", machine.etc / "core.toml")
@@ -129,11 +129,11 @@ def test_a_restored_cluster_has_the_readers_and_streams_that_any_of_its_nodes_kn
 
 
 def test_the_leaders_of_a_restored_cluster_get_the_records_that_only_one_server_has_kept(tmp_path):
-    with ExitStack() as stack:
-        gateway = Gateway(tmp_path, stack)
+    with Gateway(tmp_path) as gateway:
+        gateway.install(TWO_STREAMS)
         server, *others = machines = [gateway.server, *map(gateway.machine, ("core-2", "core-3"))]
         for node in others:
-            joined(node, "node", gateway.add("node")[0])
+            add_server(gateway, node, "node")
         server.must("mapping", "set", "removed/#", "--keep=a")
         for number, machine in enumerate(machines):
             machine.must("server", "backup", tmp_path / f"backups-{number}")

@@ -6,12 +6,13 @@ import shlex
 import shutil
 import subprocess
 import threading
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
-from tests.e2e.servers import Gateway, lose
+from tests.e2e.servers import TWO_STREAMS, lose
+from tests.support.gateway import Gateway
 from tests.support.server import PATIENCE_S
 from tests.support.waiting import wait_until
 
@@ -26,8 +27,8 @@ def start(server, *names):
 
 
 def test_the_changes_of_any_machine_are_in_force_as_soon_as_the_restored_core_serves(tmp_path):
-    with ExitStack() as stack:
-        gateway = Gateway(tmp_path, stack)
+    with Gateway(tmp_path) as gateway:
+        gateway.install(TWO_STREAMS)
         server, laptop = gateway.server, gateway.machine("laptop")
         laptop.etc.mkdir(parents=True)
         shutil.copy(server.etc / "contexts.toml", laptop.etc)
@@ -103,8 +104,9 @@ def webhook():
 @pytest.mark.parametrize("has_backup", [True, False], ids=["backup", "none"])
 @pytest.mark.parametrize("folders", [("etc", "var"), ("var/lib/tidegate/core",)], ids=["server", "data"])
 def test_a_closed_bridge_is_notified_with_the_one_command_that_opens_it(tmp_path, folders, has_backup):
-    with ExitStack() as stack:
-        gateway, (url, messages) = Gateway(tmp_path, stack), stack.enter_context(webhook())
+    with Gateway(tmp_path) as gateway:
+        gateway.install(TWO_STREAMS)
+        url, messages = gateway.enter_context(webhook())
         server, plant = gateway.server, gateway.machine("plant")
         (server.home / "alarms.toml").write_text(f'status_after = "10s"\n[[notify]]\nurl = "{url}"\n')
         server.must("alarms", "install", "alarms.toml")

@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 from tests.support.cluster import Cluster
 from tests.support.commits import V0_1_0, every_release, parts_of
 from tests.support.device import Device
-from tests.support.gateway import Gateway, Wiring
+from tests.support.gateway import Gateway
 from tests.support.waiting import wait_until
 from tidegate import Consumer
 from tidegate_cli.commands import make_app
@@ -44,7 +44,7 @@ def read(cluster):
 def test_every_event_is_there_once_and_keeps_its_offset_through_each_step(tmp_path, release):
     today, numbers, done, seen = version("tidegate"), itertools.count(1), threading.Event(), []
     options = {"edge": ["--reconnect-delay-max-s", "0.2"], "bridge": ["--stream-partitions", "1"]}
-    gateway = Gateway(tmp_path, Wiring(options=options))
+    gateway = Gateway(tmp_path, options=options)
 
     def publish():
         while not done.wait(0.1):

@@ -9,8 +9,8 @@ from contextlib import ExitStack
 import pytest
 from paho.mqtt import publish
 
-from tests.e2e.servers import Gateway, added, free_settings, joined
-from tests.support import site_gateway
+from tests.e2e.servers import TWO_STREAMS, add_server, added, free_settings, health, joined
+from tests.support.gateway import Gateway
 from tests.support.processes import TidegatePart
 from tests.support.server import PATIENCE_S, Machine
 from tests.support.waiting import wait_until
@@ -27,6 +27,11 @@ from tidegate_wire.records import read_fetched_records
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 
+def invitation(gateway, hours=1, host="127.0.0.1"):
+    """Return a node's token for which no signer waits."""
+    return invite(gateway.pki, "node", [host], hours=hours).text
+
+
 def refusal(directory, token, role="node", **given):
     """Try to join in this process. It has to fail, and to leave the machine empty."""
     machine = Machine(directory, systemd=False)
@@ -40,28 +45,28 @@ def refusal(directory, token, role="node", **given):
 
 @pytest.fixture(scope="module")
 def gateway(tmp_path_factory):
-    with ExitStack() as stack:
-        yield Gateway(tmp_path_factory.mktemp("growth"), stack)
+    with Gateway(tmp_path_factory.mktemp("growth")) as gateway:
+        yield gateway.install(TWO_STREAMS)
 
 
 def test_a_token_with_a_changed_signature_is_refused(gateway, tmp_path):
-    body, signature, secret = gateway.invite().split(".")
+    body, signature, secret = invitation(gateway).split(".")
     assert "signature is wrong" in str(refusal(tmp_path, f"{body}.{signature[::-1]}.{secret}"))
 
 
 def test_an_expired_token_is_refused(gateway, tmp_path):
-    error = refusal(tmp_path, gateway.invite(hours=-1))
+    error = refusal(tmp_path, invitation(gateway, hours=-1))
     assert ("the token expired" in str(error), "server add" in error.hint) == (True, True)
 
 
 def test_a_token_whose_signer_is_gone_is_explained(gateway, tmp_path, monkeypatch):
     monkeypatch.setattr(join, "SIGNER_TIMEOUT_S", 0.3)
-    error = refusal(tmp_path, gateway.invite())
+    error = refusal(tmp_path, invitation(gateway))
     assert (type(error), "has not signed" in str(error)) == (UnreachableError, True)
 
 
 def test_a_host_name_that_does_not_resolve_is_named_on_both_machines(gateway, tmp_path, monkeypatch):
-    token, resolve = gateway.invite(host="127.0.0.9"), socket.getaddrinfo
+    token, resolve = invitation(gateway, host="127.0.0.9"), socket.getaddrinfo
 
     def resolve_others(host, *more, **options):
         if host in ("127.0.0.9", "core-2.example"):
@@ -71,25 +76,25 @@ def test_a_host_name_that_does_not_resolve_is_named_on_both_machines(gateway, tm
     monkeypatch.setattr(socket, "getaddrinfo", resolve_others)
     assert "127.0.0.9 does not resolve" in str(refusal(tmp_path, token))
     with pytest.raises(ConfigError, match=r"core-2\.example does not resolve"):
-        gateway.invite(host="core-2.example")
+        invitation(gateway, host="core-2.example")
     (gateway.pki / "servers" / ServerToken.parse(token).statement.name).unlink()
 
 
 def test_a_node_that_the_gateway_cannot_reach_does_not_join(gateway, tmp_path):
     with socket.create_server(("127.0.0.2", 0)) as free:
         elsewhere = f"127.0.0.2:{free.getsockname()[1]}"
-    assert "can't connect to 127.0.0.1" in str(refusal(tmp_path, gateway.invite(), listen=elsewhere))
+    assert "can't connect to 127.0.0.1" in str(refusal(tmp_path, invitation(gateway), listen=elsewhere))
 
 
 def test_a_node_asks_for_the_readers_port_of_its_gateway(gateway, tmp_path):
     machine = Machine(tmp_path, systemd=False)
     options = (f"--set={name}={one}" for name, one in free_settings(machine, "node").items() if name != "listeners")
-    done = machine.run("server", "join", gateway.invite(), *options)
+    done = machine.run("server", "join", invitation(gateway), *options)
     assert f"port {gateway.server.ports['readers']}, which is in use" in done.stderr
 
 
 def test_a_bridge_joins_without_a_copied_key_and_its_token_works_once(gateway, tmp_path):
-    token, signer = gateway.add("bridge")
+    token, signer = added(gateway.server, gateway, "bridge")
     taken = f"127.0.0.1:{gateway.server.ports['uplink']}"
     error = refusal(tmp_path / "busy", token, "bridge", listen=taken)
     assert (type(error), "which is in use" in str(error)) == (RefusedError, True)
@@ -113,9 +118,9 @@ def test_a_bridge_joins_without_a_copied_key_and_its_token_works_once(gateway, t
 
 def test_three_nodes_survive_a_new_disk_in_the_first_and_a_bridge_starts_without_it(gateway):
     server, (second, third) = gateway.server, map(gateway.machine, ("core-2", "core-3"))
-    assert "add a third one now" in joined(second, "node", gateway.add("node")[0])
-    assert [one["votes"] for one in gateway.health()["nodes"]] == [True, False]
-    token = gateway.add("node")[0]
+    assert "add a third one now" in add_server(gateway, second, "node")
+    assert [one["votes"] for one in health(gateway.server)["nodes"]] == [True, False]
+    token = added(gateway.server, gateway, "node")[0]
     for _ in range(2):  # the command can be repeated
         assert "3 nodes and 3 voters, and every partition has three replicas" in joined(third, "node", token)
 
@@ -129,18 +134,18 @@ def test_three_nodes_survive_a_new_disk_in_the_first_and_a_bridge_starts_without
 
     shutil.rmtree(state / "core")
     server.must("core", "install")
-    wait_until(lambda: gateway.health()["problems"] == [], PATIENCE_S, "the cluster is healthy")
-    health = gateway.health()
-    assert (health["fragile"], [one["votes"] for one in health["nodes"]]) == (0, [True, True, True])
+    wait_until(lambda: health(gateway.server)["problems"] == [], PATIENCE_S, "the cluster is healthy")
+    report = health(gateway.server)
+    assert (report["fragile"], [one["votes"] for one in report["nodes"]]) == (0, [True, True, True])
     assert (server.root / "tidegate-core.log").read_text().count("cluster_founded") == 1
 
 
 @pytest.mark.long
 def test_an_added_bridge_follows_the_first_ones_settings_also_while_that_is_offline(tmp_path):
-    with ExitStack() as stack:
-        gateway = Gateway(tmp_path, stack)
+    with Gateway(tmp_path) as gateway:
+        gateway.install(TWO_STREAMS)
         server, second, site = gateway.server, gateway.machine("bridge-2"), gateway.machine("site")
-        joined(second, "bridge", gateway.add("bridge")[0])
+        add_server(gateway, second, "bridge")
         site.must(*site.edge_join(server.token("mill")))
         server.must("bridge", "install", "--set=streams=events,early,late", "--set=site_key_streams=early,late")
         log = second.root / "tidegate-bridge.log"
@@ -160,10 +165,10 @@ def test_an_added_bridge_follows_the_first_ones_settings_also_while_that_is_offl
 
 
 def test_a_node_joins_a_gateway_that_was_set_up_by_hand(tmp_path):
-    with ExitStack() as stack:
-        by_hand = site_gateway.Gateway(tmp_path, stack, nodes=1)
-        operator, machine = (stack.enter_context(Machine(tmp_path / name)) for name in ("operator", "new"))
-        token, _ = added(operator, stack, "node", "--dir", by_hand.pki)
+    with Gateway(tmp_path) as by_hand:
+        by_hand.secure()
+        operator, machine = map(by_hand.machine, ("operator", "new"))
+        token, _ = added(operator, by_hand, "node", "--dir", by_hand.pki)
         assert "the cluster has 2 nodes" in joined(machine, "node", token)
 
 

@@ -1,17 +1,16 @@
 """A server moves to a new machine by a last backup and a restore."""
 
-from contextlib import ExitStack
-
 import pytest
 
-from tests.e2e.servers import Gateway, lose
+from tests.e2e.servers import TWO_STREAMS, lose
+from tests.support.gateway import Gateway
 
 pytestmark = pytest.mark.slow
 
 
 def test_all_services_return_although_the_old_server_was_uninstalled_after_its_backup(tmp_path):
-    with ExitStack() as stack:
-        server = Gateway(tmp_path, stack).server
+    with Gateway(tmp_path) as gateway:
+        server = gateway.install(TWO_STREAMS).server
         server.must(
             "sink", "parquet", "install", f"--set=to={tmp_path / 'archive'}", "--set=metrics_listen=127.0.0.1:0"
         )

@@ -1,12 +1,12 @@
 """Tests `server remove` with real services that keep running while they are removed."""
 
 import json
-from contextlib import ExitStack
 
 import pytest
 from paho.mqtt import publish
 
-from tests.e2e.servers import Gateway, joined
+from tests.e2e.servers import TWO_STREAMS, add_server, health
+from tests.support.gateway import Gateway
 from tests.support.markdown import manual
 from tests.support.server import PATIENCE_S
 from tests.support.waiting import wait_until
@@ -17,8 +17,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 @pytest.fixture(scope="module")
 def gateway(tmp_path_factory):
-    with ExitStack() as stack:
-        yield Gateway(tmp_path_factory.mktemp("removal"), stack)
+    with Gateway(tmp_path_factory.mktemp("removal")) as gateway:
+        yield gateway.install(TWO_STREAMS)
 
 
 @pytest.mark.parametrize(
@@ -33,7 +33,7 @@ def test_the_first_server_and_an_unknown_one_are_refused(gateway, name, code, re
 
 def test_the_site_of_a_running_bridge_fails_over_and_loses_nothing(gateway):
     server, second, site = gateway.server, gateway.machine("bridge-2"), gateway.machine("site")
-    joined(second, "bridge", gateway.add("bridge")[0])
+    add_server(gateway, second, "bridge")
     site.must(*site.edge_join(server.token("mill")))
     known, port = site.root / "var/lib/tidegate/edge/bridges.json", str(second.ports["uplink"])
     wait_until(lambda: known.exists() and port in known.read_text(), PATIENCE_S, "the edge can fail over")
@@ -60,9 +60,9 @@ def test_the_site_of_a_running_bridge_fails_over_and_loses_nothing(gateway):
 def test_a_running_node_is_removed_only_once_another_can_take_its_replicas(gateway):
     server, nodes = gateway.server, {number: gateway.machine(f"core-{number}") for number in (2, 3, 4)}
     for number in (2, 3):
-        joined(nodes[number], "node", gateway.add("node")[0])
+        add_server(gateway, nodes[number], "node")
     assert "nothing was moved" in server.run("server", "remove", "core-3").stderr
-    joined(nodes[4], "node", gateway.add("node")[0])
+    add_server(gateway, nodes[4], "node")
     assert "core-3 would be revoked and removed" in server.must("server", "remove", "3", "--plan").stdout
     assert "core-3" not in SiteRegistry(gateway.pki).states()
 
@@ -72,14 +72,14 @@ def test_a_running_node_is_removed_only_once_another_can_take_its_replicas(gatew
     reason = "has the only replica of partitions of single"
     wait_until(lambda: reason in server.run("server", "remove", "core-3").stderr, PATIENCE_S, "the removal is refused")
     nodes[3].must("core", "install")
-    wait_until(lambda: gateway.health()["problems"] == [], PATIENCE_S, "the node is back")
+    wait_until(lambda: health(gateway.server)["problems"] == [], PATIENCE_S, "the node is back")
 
     for _ in range(2):  # the command can be repeated
         assert "core-3 is removed" in server.must("server", "remove", "core-3").stdout
-    wait_until(lambda: gateway.health()["problems"] == [], PATIENCE_S, "the cluster is healthy")
-    health = gateway.health()
-    assert {one["node"]: one["votes"] for one in health["nodes"]} == {1: True, 2: True, 4: True}
-    assert health["fragile"] == 1, "only the stream single has fewer than three replicas"
+    wait_until(lambda: health(gateway.server)["problems"] == [], PATIENCE_S, "the cluster is healthy")
+    report = health(gateway.server)
+    assert {one["node"]: one["votes"] for one in report["nodes"]} == {1: True, 2: True, 4: True}
+    assert report["fragile"] == 1, "only the stream single has fewer than three replicas"
     assert SiteRegistry(gateway.pki).states()["core-3"] == "revoked"
     context = server.must("context", "show").stdout
     assert [f":{nodes[number].ports['core']}" in context for number in (3, 4)] == [False, True]

@@ -2,13 +2,13 @@
 
 import json
 import re
-from contextlib import ExitStack
 
 import psycopg
 import pytest
 from paho.mqtt import publish
 
-from tests.e2e.servers import Gateway, joined, lose
+from tests.e2e.servers import TWO_STREAMS, add_server, health, lose
+from tests.support.gateway import Gateway
 from tests.support.markdown import manual
 from tests.support.postgres import Postgres
 from tests.support.server import PATIENCE_S
@@ -27,10 +27,11 @@ def send(plant, *payloads):
 
 @pytest.mark.peer("postgres")
 def test_after_a_restore_sites_readers_and_sinks_carry_on_and_revoked_sites_stay_out(tmp_path):
-    with ExitStack() as stack:
-        gateway, dsn = Gateway(tmp_path, stack), stack.enter_context(Postgres()).new_database()
+    with Gateway(tmp_path) as gateway:
+        gateway.install(TWO_STREAMS)
+        dsn = gateway.enter_context(Postgres()).new_database()
         server, (plant, stolen, late) = gateway.server, map(gateway.machine, ("plant", "stolen", "late"))
-        database = stack.enter_context(psycopg.connect(dsn, autocommit=True))
+        database = gateway.enter_context(psycopg.connect(dsn, autocommit=True))
 
         def wait_for_rows(*payloads):
             def rows(table):
@@ -90,8 +91,8 @@ def test_after_a_restore_sites_readers_and_sinks_carry_on_and_revoked_sites_stay
 
 @pytest.mark.long
 def test_a_site_that_has_seen_a_lost_revocation_closes_the_bridge_until_the_operator_syncs(tmp_path):
-    with ExitStack() as stack:
-        gateway = Gateway(tmp_path, stack)
+    with Gateway(tmp_path) as gateway:
+        gateway.install(TWO_STREAMS)
         server, plant = gateway.server, gateway.machine("plant")
         plant.must(*plant.edge_join(server.token("plant")))
         server.token("stolen")
@@ -115,13 +116,13 @@ def test_a_site_that_has_seen_a_lost_revocation_closes_the_bridge_until_the_oper
 
 @pytest.mark.long
 def test_the_first_server_rejoins_nodes_that_were_added_after_its_backup(tmp_path):
-    with ExitStack() as stack:
-        gateway = Gateway(tmp_path, stack)
+    with Gateway(tmp_path) as gateway:
+        gateway.install(TWO_STREAMS)
         server, bridge, second, third = gateway.server, *map(gateway.machine, ("bridge-2", "core-2", "core-3"))
         server.must("server", "backup", tmp_path / "backups")
-        joined(bridge, "bridge", gateway.add("bridge")[0])
+        add_server(gateway, bridge, "bridge")
         for node in (second, third):
-            joined(node, "node", gateway.add("node")[0])
+            add_server(gateway, node, "node")
         server.must("stream", "create", "later")
         known = bridge.root / "var/lib/tidegate/bridge/core-nodes.json"
         wait_until(lambda: len(json.loads(known.read_text())["addresses"]) == 3, PATIENCE_S, "the bridge knows all")
@@ -130,6 +131,6 @@ def test_the_first_server_rejoins_nodes_that_were_added_after_its_backup(tmp_pat
             wait_until(lambda one=machine: "2 of 3 up" in one.run("status").stdout, PATIENCE_S, "status works there")
 
         assert "no event is missing" in server.must("server", "restore", tmp_path / "backups").stderr
-        wait_until(lambda: gateway.health()["problems"] == [], PATIENCE_S, "the cluster is healthy")
-        assert [one["votes"] for one in gateway.health()["nodes"]] == [True, True, True]
+        wait_until(lambda: health(gateway.server)["problems"] == [], PATIENCE_S, "the cluster is healthy")
+        assert [one["votes"] for one in health(gateway.server)["nodes"]] == [True, True, True]
         assert "later" in server.must("stream", "list").stdout

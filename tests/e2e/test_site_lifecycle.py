@@ -10,7 +10,7 @@ from paho.mqtt import publish
 
 from tests.support.commits import V0_2_0_PREVIEW, V0_4_0, every_release
 from tests.support.server import PATIENCE_S, Machine
-from tests.support.site_gateway import ACCEPTED, CONNECT, heard
+from tests.support.tls_clients import ACCEPTED, CONNECT, heard
 from tests.support.waiting import wait_until
 from tidegate_admin.fleet.accounts.password_file import set_password
 from tidegate_admin.install.edge import join_site

@@ -4,13 +4,15 @@ import json
 import shutil
 import ssl
 import struct
-from contextlib import ExitStack
 
 import pytest
 
 from tests.cli.commands.tidegate import tidegate
 from tests.support.certificates import Authority
-from tests.support.site_gateway import ACCEPTED, API_VERSIONS, CONNECT, PATIENCE_S, Gateway, heard, local
+from tests.support.gateway import Gateway
+from tests.support.ports import free_port
+from tests.support.site import PATIENCE_S
+from tests.support.tls_clients import ACCEPTED, API_VERSIONS, CONNECT, heard
 from tests.support.waiting import wait_until
 from tidegate_admin.fleet.sites.registry import SiteRegistry
 from tidegate_admin.observe.doctor.findings import CheckResult
@@ -43,8 +45,8 @@ OPENS = {
 
 @pytest.fixture
 def gateway(tmp_path_factory):
-    with ExitStack() as stack:
-        yield Gateway(tmp_path_factory.mktemp("sites"), stack, nodes=1)
+    with Gateway(tmp_path_factory.mktemp("sites")) as gateway:
+        yield gateway.secure()
 
 
 def reply(address, identity, request):
@@ -62,10 +64,10 @@ def opens_uplink(address, identity, name):
 
 def test_every_listener_against_every_kind_of_certificate(gateway, tmp_path):
     gateway.enrolled("home", tmp_path / "home")
-    edge, trusted = local(), tmp_path / "trusted.crt"
-    gateway.words["home"] += ["--tls-listen", edge]
-    gateway.words["bridge-2"] += ["--edges-without-role", "listed-*"]
-    started = [gateway.start(name) for name in ("home", "bridge-2")]
+    edge, trusted = f"127.0.0.1:{free_port()}", tmp_path / "trusted.crt"
+    gateway.options["home"] += ["--tls-listen", edge]
+    gateway.options["bridge-2"] += ["--edges-without-role", "listed-*"]
+    gateway.restart("home", "bridge-2")
     trusted.write_text("".join(file.read_text() for file in gateway.pki.glob("*authority.crt")))
     issued = {role: gateway.authority.identity(role, role=role) for role in ("node", "bridge", "edge")}
     issued |= {name: gateway.authority.identity(name) for name in ("no-role", "listed-no-role")}
@@ -81,8 +83,6 @@ def test_every_listener_against_every_kind_of_certificate(gateway, tmp_path):
     clients["enrolled-device"] = enrolled = TlsIdentity(tmp_path / "crt", tmp_path / "key", trusted)
     enrolled.certificate.write_text(json.loads(heard(gateway.join, TlsTrust(trusted), request.encode()))["certificate"])
     enrolled.key.write_bytes(pem(key))
-    for part in started:
-        part.wait_ready(PATIENCE_S)
     wait_until(lambda: opens_uplink(gateway.uplink, clients["edge"], "edge"), PATIENCE_S, "the bridge admits edges")
 
     def served(name, client):
@@ -100,40 +100,36 @@ def test_every_listener_against_every_kind_of_certificate(gateway, tmp_path):
 
     assert {name: {at for at, yes in served(name, one).items() if yes} for name, one in clients.items()} == OPENS
 
-    gateway.parts["home"].wait_for_log("uplink.producer_taken", PATIENCE_S)
+    gateway.part("home").wait_for_log("uplink.producer_taken", PATIENCE_S)
     without_role = gateway.authority.identity("home")
-    gateway.parts["home"].kill()
+    gateway.kill("home")
     wait_until(lambda: opens_uplink(gateway.uplink, without_role, "home"), PATIENCE_S, "a known edge needs no role")
 
 
 def test_a_revocation_survives_a_restore_and_a_bridge_that_is_down(gateway, tmp_path):
-    def restart(*names):
-        for part in [gateway.start(name) for name in names]:
-            part.wait_ready(PATIENCE_S)
-
     def admits(name):
         return opens_uplink(gateway.uplink, sites[name], name)
 
     sites = {name: gateway.enrolled(name, tmp_path / name) for name in ("stolen", "kept")}
-    data, backup = str(gateway.directory / "data-1"), str(tmp_path / "backup")
+    data, backup = str(gateway.data_dir("core")), str(tmp_path / "backup")
     assert tidegate("cluster", "backup", backup, "--data-dir", data, timeout_s=PATIENCE_S).returncode == 0
-    second = local()
-    gateway.words["bridge-2"] += ["--join-listen", second]
-    restart("bridge-2")
+    second = f"127.0.0.1:{free_port()}"
+    gateway.options["bridge-2"] += ["--join-listen", second]
+    gateway.restart("bridge-2")
     gateway.registry.open(join=second, uplink=f"mqtts://{gateway.uplink}")
     gateway.registry.open(join=gateway.join, uplink=f"mqtts://{gateway.uplink}")
-    gateway.parts["bridge-1"].kill()
-    gateway.site("revoke", "stolen")
-    gateway.start("stolen").wait_for_log("its certificate is revoked", PATIENCE_S)
-    for name in ("stolen", "bridge-2", "core-1"):
-        gateway.parts[name].kill()
+    gateway.kill("bridge")
+    gateway.site_command("revoke", "stolen")
+    gateway.launch("stolen").wait_for_log("its certificate is revoked", PATIENCE_S)
+    for name in ("stolen", "bridge-2", "core"):
+        gateway.kill(name)
     with pytest.raises(UnreachableError, match="kept-out is not locked out yet"):
         SiteRegistry(gateway.pki, pauses_s=()).revoke("kept-out", remove=False, force=True)
 
     restored = tidegate("cluster", "restore", backup, "--replace", "--data-dir", data, timeout_s=PATIENCE_S)
     assert "tidegate site sync" in restored.stdout + restored.stderr
-    restart("core-1", "bridge-2")
-    gateway.parts["bridge-2"].wait_for_log("site_list_out_of_date", PATIENCE_S)
+    gateway.restart("core", "bridge-2")
+    gateway.part("bridge-2").wait_for_log("site_list_out_of_date", PATIENCE_S)
     assert not admits("stolen")
     assert not admits("kept")
     listed = tidegate("site", "list", cwd=gateway.directory, timeout_s=PATIENCE_S)
@@ -141,18 +137,18 @@ def test_a_revocation_survives_a_restore_and_a_bridge_that_is_down(gateway, tmp_
     assert "lacks the revocation of kept-out, stolen" in listed.stderr
     for (finding,) in (check_against_folder(gateway.pki), check_at_bridge(Address.parse(second), gateway.admin)):
         assert (finding.verdict, "tidegate site sync" in finding.remedy) == (CheckResult.FAILED, True)
-    gateway.site("sync")
+    gateway.site_command("sync")
     assert (admits("stolen"), admits("kept")) == (False, True)
 
     # A new cluster, and a bridge without a copy of the list: a joined site's certificate reveals the loss.
-    for name in ("bridge-2", "core-1"):
-        gateway.parts[name].kill()
+    for name in ("bridge-2", "core"):
+        gateway.kill(name)
     shutil.rmtree(data)
     (gateway.pki / "bridge-2-site-list.jsonl").unlink()
-    restart("core-1", "bridge-2")
+    gateway.restart("core", "bridge-2")
     wait_until(lambda: heard(gateway.uplink, gateway.admin, CONNECT) == ACCEPTED, PATIENCE_S, "it has read the list")
     assert not admits("stolen")
-    gateway.parts["bridge-2"].wait_for_log("does not list the join of stolen", PATIENCE_S)
-    gateway.site("sync")
+    gateway.part("bridge-2").wait_for_log("does not list the join of stolen", PATIENCE_S)
+    gateway.site_command("sync")
     assert (admits("stolen"), admits("kept")) == (False, True)
     assert [finding.verdict for finding in check_against_folder(gateway.pki)] == [CheckResult.OK]

@@ -21,19 +21,12 @@ from cryptography.hazmat.primitives.serialization import Encoding, pkcs7
 
 from tests.cli.commands.tidegate import tidegate
 from tests.support.certificates import Authority, tls_options
+from tests.support.gateway import Gateway
 from tests.support.peers import require_peer
+from tests.support.ports import free_port
 from tests.support.processes import TidegatePart, mosquitto_broker
-from tests.support.site_gateway import (
-    ACCEPTED,
-    API_VERSIONS,
-    CONNECT,
-    PATIENCE_S,
-    Gateway,
-    answer,
-    connect,
-    heard,
-    local,
-)
+from tests.support.site import PATIENCE_S
+from tests.support.tls_clients import ACCEPTED, API_VERSIONS, CONNECT, answer, connect, heard
 from tests.support.waiting import wait_until
 from tidegate import Consumer
 from tidegate_admin.fleet.sites.registry import SiteRegistry
@@ -48,8 +41,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 @pytest.fixture(scope="module")
 def gateway(tmp_path_factory):
-    with ExitStack() as stack:
-        yield Gateway(tmp_path_factory.mktemp("sites"), stack)
+    with Gateway(tmp_path_factory.mktemp("sites")) as gateway:
+        yield gateway.secure(nodes=3)
 
 
 def produce(gateway, stream, edges):
@@ -88,7 +81,7 @@ def test_a_token_serves_one_key_once_and_while_it_is_fresh(gateway, tmp_path):
         (7, b"a JSON object"),
     ):
         line = json.dumps(question).encode() + b"\n"
-        assert words in heard(gateway.ready["bridge-2"]["join_listen"], TlsTrust(gateway.authority.certificate), line)
+        assert words in heard(gateway.address("bridge-2-join"), TlsTrust(gateway.authority.certificate), line)
     for bad, words in (
         (foreign, "a different CA"),
         (gateway.registry.token("late", hosts=[], hours=0), "the token expired"),
@@ -107,10 +100,10 @@ def test_a_site_opens_no_core_and_stays_revoked_until_it_joins_anew(gateway, tmp
     with connect(gateway.uplink, stolen) as session:
         assert answer(session, CONNECT) == ACCEPTED
         began_s = time.monotonic()
-        gateway.site("revoke", "stolen")
+        gateway.site_command("revoke", "stolen")
         assert answer(session) == b""
         print(f"cut at another bridge after {time.monotonic() - began_s:.1f} s")  # noqa: T201 # as above
-    gateway.start("bridge-2").wait_ready(PATIENCE_S)
+    gateway.restart("bridge-2")
     gateway.wait_for_bridges()
     assert heard(gateway.uplink, stolen, CONNECT) == b""
     assert b"is revoked" in heard(gateway.join, stolen, b'{"ask": "check"}\n')
@@ -133,7 +126,7 @@ def test_a_certificate_that_has_ended_is_renewed_for_a_year(gateway, tmp_path):
     ended(400)
     assert b"more than a year ago" in heard(gateway.join, identity, b'{"ask": "check"}\n')
     ended(100)
-    edge = gateway.start("winter")
+    edge = gateway.launch("winter")
     edge.wait_for_log("uplink.producer_taken", PATIENCE_S)
     assert identity.validity().ends > now + timedelta(days=360)
     assert edge.terminate() == 0
@@ -143,13 +136,13 @@ def test_a_device_opens_its_own_edge_until_it_is_revoked(gateway, tmp_path):
     gateway.enrolled("north", tmp_path)
     gateway.registry.token("south", hosts=[], hours=1)
     (tmp_path / "list.csv").write_text("site,device\nnorth,boiler\nnorth,pump\nsouth,boiler\n")
-    files = [gateway.directory / file for file in gateway.site("devices", str(tmp_path / "list.csv")).split()]
+    files = [gateway.directory / file for file in gateway.site_command("devices", str(tmp_path / "list.csv")).split()]
     believed = tmp_path / "both.crt"
     believed.write_text("".join(file.read_text() for file in gateway.pki.glob("*authority.crt")))
     boiler, pump, far = (TlsIdentity(file, file.with_suffix(".key"), believed) for file in files)
-    edge = local()
-    gateway.words["north"] += ["--tls-listen", edge]
-    gateway.start("north").wait_ready(PATIENCE_S)
+    edge = f"127.0.0.1:{free_port()}"
+    gateway.options["north"] += ["--tls-listen", edge]
+    gateway.restart("north")
     assert heard(edge, far, CONNECT) == heard(gateway.uplink, pump, CONNECT) == b""
     assert heard(gateway.nodes[0], pump, API_VERSIONS) == b""
     other = gateway.authority.identity("stolen-by-hand", role="edge")
@@ -157,12 +150,12 @@ def test_a_device_opens_its_own_edge_until_it_is_revoked(gateway, tmp_path):
     with connect(edge, boiler) as session:
         assert answer(session, CONNECT) == ACCEPTED
         began_s = time.monotonic()
-        gateway.site("revoke", "north/boiler")
+        gateway.site_command("revoke", "north/boiler")
         assert answer(session) == b""
         print(f"cut at the edge after {time.monotonic() - began_s:.1f} s")  # noqa: T201 # as above
     wait_until(lambda: any("boiler" in one.read_text() for one in tmp_path.glob("revoked.json")), PATIENCE_S, "saved")
-    gateway.words["north"] += ["--join", local()]  # it starts again while no bridge can be asked
-    gateway.start("north").wait_ready(PATIENCE_S)
+    gateway.options["north"] += ["--join", f"127.0.0.1:{free_port()}"]  # it starts again while no bridge can be asked
+    gateway.restart("north")
     assert (heard(edge, boiler, CONNECT), heard(edge, pump, CONNECT)) == (b"", ACCEPTED)
 
 
@@ -286,7 +279,7 @@ def test_a_removed_site_takes_no_event_of_another_along(gateway):
     done = tidegate(*remove, "shared", cwd=gateway.directory, timeout_s=2 * PATIENCE_S)
     assert "1 of its events deleted, 0 left" in done.stderr
     assert read() == [(2, b"event-2")]
-    files = list(gateway.directory.glob("data-*/shared-0/*.log"))
+    files = list(gateway.directory.glob("core*/shared-0/*.log"))
     assert len({file.parent for file in files}) == 3
     wait_until(lambda: not any(map(has_west, files)), 2 * PATIENCE_S, "no replica has any")
 
@@ -302,16 +295,17 @@ def test_a_removed_site_leaves_nothing_at_a_broker_and_does_not_come_back_throug
         at, broker = ["-h", "127.0.0.1", "-p", str(port)], f"mqtt://127.0.0.1:{port}"
         subprocess.run([require_peer("mosquitto_pub"), *at, "-q", "1", "-r", "-t", "mark", "-m", "none"], check=True)
         own = tls_options(gateway.authority.identity("bridge-3", role="bridge"))
-        gateway.words["bridge-3"] = [*gateway.words["bridge-1"][:5], "--broker", broker, *own]
-        links = ["--uplink", broker, "--listen", "127.0.0.1:0"]
-        gateway.words["far"] = ["edge", "--id", "far", "--data-dir", str(tmp_path / "far"), *links]
-        with gateway.start("bridge-3") as bridge:
+        trust = ["--core", ",".join(gateway.nodes), "--site-authority", str(gateway.pki / "site-authority.pem")]
+        gateway.add_site("far")
+        gateway.options["far"] += ["--uplink", broker]
+        with TidegatePart(["bridge", *trust, "--broker", broker, *own], tmp_path) as bridge:
             bridge.wait_ready(PATIENCE_S)
-            gateway.start("far")
+            gateway.launch("far")
             wait_until(lambda: b"far" in retained(), PATIENCE_S, "its presence is retained")
             gateway.registry.revoke("far", remove=True, force=True)
             wait_until(lambda: retained() == b"none\n", PATIENCE_S, "it is cleared")
-            with gateway.start("far") as edge:
+            gateway.restart("far")
+            with gateway.part("far") as edge:
                 bridge.wait_for_log("it was removed", PATIENCE_S)
                 assert "uplink.producer_taken" not in edge.output()
             wait_until(lambda: retained() == b"none\n", PATIENCE_S, "and cleared again")
@@ -323,13 +317,13 @@ def test_every_node_cuts_a_revoked_client_and_remembers_it(gateway):
         sessions = [stack.enter_context(connect(node, reader)) for node in gateway.nodes]
         assert all(answer(session, API_VERSIONS) for session in sessions)
         began_s = time.monotonic()
-        gateway.site("revoke", "dashboards")
+        gateway.site_command("revoke", "dashboards")
         for session in sessions:
             while answer(session):
                 pass
         print(f"cut at three nodes after {time.monotonic() - began_s:.1f} s")  # noqa: T201 # as above
-    data = gateway.directory / "data-3"
+    data = gateway.data_dir("core-3")
     wait_until(lambda: any("dashboards" in one.read_text() for one in data.glob("revoked.json")), PATIENCE_S, "saved")
-    gateway.start("core-3").wait_ready(PATIENCE_S)
+    gateway.restart("core-3")
     assert [heard(node, reader, API_VERSIONS) for node in gateway.nodes] == [b""] * 3
     wait_until(lambda: bool(heard(gateway.nodes[2], gateway.admin, API_VERSIONS)), PATIENCE_S, "others are served")

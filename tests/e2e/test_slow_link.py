@@ -3,7 +3,7 @@
 import asyncio
 
 from tests.cli.commands.tidegate import tidegate
-from tests.support.gateway import Gateway, Wiring
+from tests.support.gateway import Gateway
 from tests.support.markdown import manual, programs_of
 from tests.support.waiting import wait_until
 from tidegate import Table
@@ -28,7 +28,7 @@ async def machines_at_reading(core, sequence, count):
 def test_an_alarm_and_the_newest_values_pass_the_backlog(tmp_path):
     (policies,) = programs_of(manual("sites/configure", "Choose what a slow link carries"), "toml")
     (fleet := tmp_path / "fleet.toml").write_text(policies.replace("truck-1", "edge-1"))
-    with Gateway(tmp_path, Wiring()) as gateway:
+    with Gateway(tmp_path) as gateway:
         gateway.start("core", "bridge", "edge")
         core, sim = gateway.address("core"), f"sim --target mqtt://{gateway.address('edge')}"
         wait_until(lambda: gateway.read(EDGES_STREAM), PATIENCE_S, "the edge reports")
@@ -37,4 +37,4 @@ def test_an_alarm_and_the_newest_values_pass_the_backlog(tmp_path):
         run(f"{sim} --topic alarm/{{device}} --name siren --devices 1 --rate 1 --seconds 1")
         assert "alarm/siren-0001" in run(f"tail alarms --core {core} --from earliest --count 1")
         assert asyncio.run(machines_at_reading(core, 3000, count=3)) == ["d-0001", "d-0002", "d-0003"]
-        assert dict(gateway.query_edge("SELECT name, events FROM streams"))["machines"] > 0
+        assert dict(gateway.site.query("SELECT name, events FROM streams"))["machines"] > 0

@@ -1,13 +1,13 @@
 """Tests that `status` and the bridge's metrics report a machine that can't join because its token is used up."""
 
 import json
-from contextlib import ExitStack
 
 import pytest
 
 from tests.e2e.cards import boot, card, new_token, operate
 from tests.observability.scrape import scrape
-from tests.support.site_gateway import PATIENCE_S, Gateway
+from tests.support.gateway import Gateway
+from tests.support.site import PATIENCE_S
 from tests.support.waiting import wait_until
 from tidegate_bridge.status.spent_tokens import KEPT_S, SpentTokens
 from tidegate_wire.uplink.bridge_report import UNREPORTED_SITES_MAX
@@ -16,8 +16,8 @@ from tidegate_wire.uplink.bridge_report import UNREPORTED_SITES_MAX
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_a_machine_is_reported_until_it_gets_a_new_token(tmp_path):
-    with ExitStack() as stack:
-        gateway = Gateway(tmp_path, stack, nodes=1)
+    with Gateway(tmp_path) as gateway:
+        gateway.secure()
 
         def refused():
             attention = json.loads(operate(gateway, "status", "--json", with_core=True).stdout)["attention"]
@@ -30,7 +30,7 @@ def test_a_machine_is_reported_until_it_gets_a_new_token(tmp_path):
         wait_until(refused, PATIENCE_S, "status reports the machine")
         (text,) = refused()
         assert ("can't join as barn" in text, "is used up" in text) == (True, True)
-        metrics = "".join(scrape(gateway.ready[name]["metrics"]) for name in ("bridge-1", "bridge-2"))
+        metrics = "".join(scrape(gateway.part(name).wait_ready()["metrics"]) for name in ("bridge", "bridge-2"))
         assert 'tidegate_bridge_machines_waiting{reason="token"} 1' in metrics
 
         file = second / "boot/firmware/tidegate-token.txt"

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from confluent_kafka import Consumer, TopicPartition
 
-from tests.support.gateway import Gateway, Wiring
+from tests.support.gateway import Gateway
 from tests.support.waiting import wait_until
 from tidegate_wire.uplink.event import BATCHES_STREAM, BRIDGES_STREAM, EDGES_STREAM
 
@@ -83,7 +83,7 @@ def wait_told(gateway: Gateway, events: int) -> dict[str, Any]:
 
 @pytest.mark.slow
 def test_the_gateways_own_streams_say_what_was_published_over_an_edges_death(tmp_path: Path) -> None:
-    with Gateway(tmp_path, Wiring(options=OPTIONS)) as gateway:
+    with Gateway(tmp_path, options=OPTIONS) as gateway:
         gateway.start("core", "bridge", "edge")
         first = publish(gateway, "pump")
         alive = wait_told(gateway, first)
@@ -99,7 +99,7 @@ def test_the_gateways_own_streams_say_what_was_published_over_an_edges_death(tmp
 
         check_traces(gateway, first)
 
-        gateway.wait_drained(20)
+        gateway.settled()
         gateway.kill("edge")
         wait_until(lambda: not last(gateway, EDGES_STREAM, "edge-1")["online"], 20, "its last will is written")
         will = last(gateway, EDGES_STREAM, "edge-1")

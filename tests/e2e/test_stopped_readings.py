@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.e2e.server_with_sites import Server
+from tests.support.gateway import Gateway
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(300)]
@@ -10,16 +10,17 @@ pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(300)]
 
 def test_a_typo_in_a_sites_own_forward_setting_is_reported_until_it_is_corrected(tmp_path):
     def findings():
-        return [one["text"] for one in server.status()["attention"] if one["kind"] == "no readings"]
+        return [one["text"] for one in gateway.status()["attention"] if one["kind"] == "no readings"]
 
     def restart_with(topic_filter):
         site.edge.terminate()
-        (server.directory / "mill.toml").write_text(f'forward = ["{topic_filter}"]')
-        site.launch()
+        (gateway.directory / "mill.toml").write_text(f'forward = ["{topic_filter}"]')
+        site.start()
         site.deliver(3, "sensors/pump")
 
-    with Server(tmp_path) as server:
-        site = server.site("mill")
+    with Gateway(tmp_path) as gateway:
+        gateway.start("core", "bridge")
+        site = gateway.launch_site("mill")
         site.deliver(3, "sensors/pump")
         restart_with("sensor/#")
         wait_until(lambda: site.report().readings_trouble, 120, "the site reports it unasked")

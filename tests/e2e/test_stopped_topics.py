@@ -3,7 +3,7 @@
 import pytest
 
 from tests.cli.commands.tidegate import in_process
-from tests.e2e.server_with_sites import Server
+from tests.support.gateway import Gateway
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -11,18 +11,19 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 def test_a_typo_that_stops_some_topics_is_applied_and_reported_until_local_names_them(tmp_path):
     def run(*words):
-        result = in_process(*words, "--core", server.address("core"))
+        result = in_process(*words, "--core", gateway.address("core"))
         return result.stdout + result.stderr
 
     def findings():
-        return [one["text"] for one in server.status()["attention"] if one["kind"] == "not forwarded"]
+        return [one["text"] for one in gateway.status()["attention"] if one["kind"] == "not forwarded"]
 
     def apply(settings):
         (file := tmp_path / "fleet.toml").write_text(f'[all]\nforward = ["plant/#", "pcl/#"]\n{settings}')
         return run("config", "apply", str(file), "--site=mill", "--hold-s=0.1")
 
-    with Server(tmp_path) as server:
-        site = server.site("mill")
+    with Gateway(tmp_path) as gateway:
+        gateway.start("core", "bridge")
+        site = gateway.launch_site("mill")
         for topic in ("plant/temperature", "plc/rpm"):
             site.deliver(1, topic)
         wait_until(lambda: site.report().online, 60, "the site has reported")

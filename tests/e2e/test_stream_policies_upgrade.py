@@ -4,8 +4,7 @@ import pytest
 
 from tests.support.commits import V0_2_0_PREVIEW, parts_of
 from tests.support.device import Device
-from tests.support.gateway import Gateway, Wiring
-from tests.support.relay import Relay
+from tests.support.gateway import Gateway
 from tests.support.waiting import wait_until
 from tidegate_wire.mqtt.packets import Puback, Publish, Suback, Subscribe, Subscription
 
@@ -36,7 +35,7 @@ def test_a_log_of_format_3_opens_whole_and_versions_work_together(tmp_path, old_
     config.write_text(STREAMS)
     (tmp_path / "run").mkdir()
     options = ["--reconnect-delay-max-s", "0.2", "--config", str(config)]
-    gateway = Gateway(tmp_path / "run", Wiring(options={"edge": options}))
+    gateway = Gateway(tmp_path / "run", options={"edge": options})
 
     def publish(some):
         with Device(gateway.ports["edge"], "pump") as device:
@@ -44,13 +43,13 @@ def test_a_log_of_format_3_opens_whole_and_versions_work_together(tmp_path, old_
             for topic in ("alarm", "reading"):
                 device.publish_acknowledged(some, topic=topic)
 
-    with gateway, Relay(gateway.ports["bridge"]) as relay, Device(gateway.ports["edge"], "display") as display:
-        gateway.wiring.uplink_port = relay.port
+    with gateway, Device(gateway.ports["edge"], "display") as display:
+        relay = gateway.site.add_relay()
         with parts_of(old):
             gateway.start("edge", *["bridge"] * old_bridge)
         gateway.start("core", *["bridge"] * (not old_bridge))
         publish(payloads[:200])
-        gateway.wait_drained(90)
+        gateway.site.wait_drained()
         display.connect()
         display.send(Subscribe(packet_id=1, subscriptions=(Subscription(topic_filter="alarm", qos=1),)))
         display.receive(Suback)
@@ -59,7 +58,7 @@ def test_a_log_of_format_3_opens_whole_and_versions_work_together(tmp_path, old_
         publish(payloads[200:400])
         wait_until(lambda: relay.packets_dropped > 0, 60, "a batch is in flight")
         gateway.kill("edge")
-        assert gateway.query_edge("PRAGMA user_version") == [(3,)]
+        assert gateway.site.query("PRAGMA user_version") == [(3,)]
 
         relay.mend()
         config.write_text("uplink_bytes_per_s_max = 100000\n" + STREAMS + POLICIES)
@@ -67,7 +66,7 @@ def test_a_log_of_format_3_opens_whole_and_versions_work_together(tmp_path, old_
         assert display.connect().session_present
         assert display.receive(Publish).payload == payloads[200]
         publish(payloads[400:])
-        gateway.wait_drained(90)
+        gateway.site.wait_drained()
         for stream in ("alarms", "events"):
             assert [event.payload for event in gateway.read(stream)] == payloads
 
@@ -75,7 +74,7 @@ def test_a_log_of_format_3_opens_whole_and_versions_work_together(tmp_path, old_
             hub.connect()
             hub.send(Publish(topic="hub/lamp", payload=b"on", qos=1, packet_id=1, retain=True))
             hub.receive(Puback)
-        gateway.wait_drained(90)
+        gateway.site.wait_drained()
         assert ("uplink.latest_unsupported" in gateway.part("edge").output()) == old_bridge
         (lamp,) = gateway.read("lamps")
         assert (lamp.device, lamp.client_id, lamp.retained) == ("lamp", "hub", True)

@@ -5,15 +5,16 @@ import json
 import select
 import socket
 import subprocess
-from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from tests.support.gateway import Gateway
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
 from tests.support.processes import mosquitto_broker
-from tests.support.site_gateway import ACCEPTED, CONNECT, PATIENCE_S, Gateway, heard, local
+from tests.support.site import PATIENCE_S
+from tests.support.tls_clients import ACCEPTED, CONNECT, heard
 from tests.support.waiting import wait_until
 from tidegate_runtime.enrolment.signing import Signer, pem, read_key
 from tidegate_runtime.tls.identity import read_certificate
@@ -24,8 +25,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 @pytest.fixture(scope="module")
 def gateway(tmp_path_factory):
-    with ExitStack() as stack:
-        yield Gateway(tmp_path_factory.mktemp("checks"), stack, nodes=1)
+    with Gateway(tmp_path_factory.mktemp("checks")) as gateway:
+        yield gateway.secure()
 
 
 @pytest.fixture
@@ -40,8 +41,14 @@ def was_asked(join_port, within_s=0):
 
 
 def start_edge(gateway, name, join_port, *options, host="127.0.0.1"):
-    gateway.words[name] += ["--join", f"{host}:{join_port.getsockname()[1]}", "--tls-listen", local(), *options]
-    return gateway.start(name)
+    gateway.options[name] += [
+        "--join",
+        f"{host}:{join_port.getsockname()[1]}",
+        "--tls-listen",
+        f"127.0.0.1:{free_port()}",
+        *options,
+    ]
+    return gateway.launch(name)
 
 
 def revoked(home):
@@ -63,10 +70,10 @@ def test_revocations_arrive_on_the_uplink_also_after_a_restart_of_the_bridge(gat
         wait_until(lambda: "north/boiler" in revoked(tmp_path), PATIENCE_S, "the edge is notified")
         assert not was_asked(join_port)
 
-        gateway.parts["bridge-2"].kill()
+        gateway.kill("bridge-2")
         assert was_asked(join_port, within_s=20), "without an uplink, the edge waits for revocations at the join port"
         revoke("north/pump")
-        gateway.start("bridge-2").wait_ready(PATIENCE_S)
+        gateway.restart("bridge-2")
         assert heard(gateway.uplink, gateway.admin, CONNECT) == ACCEPTED, "it reads the site list before it accepts"
         wait_until(lambda: "north/pump" in revoked(tmp_path), PATIENCE_S, "the checks are back on the uplink")
     assert revoked(tmp_path) == {"north/early", "north/boiler", "north/pump"}
@@ -79,8 +86,8 @@ def test_a_certificate_that_is_due_is_renewed_once_and_revocations_still_arrive(
         "east", read_key(identity.key).public_key(), starts=starts, ends=ends, role="edge"
     )
     identity.certificate.write_bytes(pem(due))
-    gateway.words["east"] += ["--tls-listen", local()]
-    with gateway.start("east") as edge:
+    gateway.options["east"] += ["--tls-listen", f"127.0.0.1:{free_port()}"]
+    with gateway.launch("east") as edge:
         edge.wait_for_log("certificate_renewed", PATIENCE_S)
         gateway.registry.revoke("east/boiler", remove=False, force=True)
         wait_until(lambda: "east/boiler" in revoked(tmp_path), PATIENCE_S, "the edge is notified")

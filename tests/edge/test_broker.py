@@ -8,7 +8,8 @@ from paho.mqtt.client import MQTTv31
 
 from tests.support.certificates import Authority
 from tests.support.device import Device
-from tests.support.site import DEADLINE_S, Site
+from tests.support.gateway import lone_site
+from tests.support.site import DEADLINE_S
 from tests.support.tmpfs import small_disk
 from tests.support.waiting import wait_until
 from tidegate_broker import EndpointStats
@@ -20,7 +21,7 @@ from tidegate_wire.mqtt.packets import Puback
 
 @pytest.mark.slow
 def test_sessions_retained_messages_wills_and_the_names_of_devices_survive_a_kill_9(tmp_path):
-    with Site(tmp_path) as site:
+    with lone_site(tmp_path) as site:
         site.start()
         site.client("historian", clean_session=False).listen("pump/#", qos=2).leave()
         pump = site.client("pump", will=("pump/status", "dead"), keepalive=4)
@@ -37,7 +38,7 @@ def test_sessions_retained_messages_wills_and_the_names_of_devices_survive_a_kil
 
 @pytest.mark.slow
 def test_below_the_disks_minimum_the_site_goes_on_and_no_event_is_acknowledged(tmp_path):
-    with Site(tmp_path, 'local = ["lamp/#"]') as site:
+    with lone_site(tmp_path, 'local = ["lamp/#"]') as site:
         site.start("--disk-free-bytes-min", str(1 << 60))
         lamp = site.client("lamp", clean_session=False).listen("#")
         event = site.client("meter").publish("meter", "7", qos=1)
@@ -53,7 +54,7 @@ def test_below_the_disks_minimum_the_site_goes_on_and_no_event_is_acknowledged(t
 
 @pytest.mark.slow
 def test_a_stop_without_room_writes_down_what_nobody_sends_again_and_calls_nobody_dead(tmp_path):
-    with Site(tmp_path) as site:
+    with lone_site(tmp_path) as site:
         site.start("--disk-free-bytes-min", str(1 << 60))
         meter = site.client("meter", will=("meter/status", "dead")).listen("#")
         for qos in (0, 1, 0, 0):
@@ -68,7 +69,7 @@ def test_a_stop_without_room_writes_down_what_nobody_sends_again_and_calls_nobod
 
 @pytest.mark.slow
 def test_an_edge_starts_and_serves_its_site_on_a_disk_without_a_free_byte(tmp_path):
-    with small_disk(tmp_path, 32 << 20) as disk, Site(tmp_path, 'local = ["lamp/#"]') as site:
+    with small_disk(tmp_path, 32 << 20) as disk, lone_site(tmp_path, 'local = ["lamp/#"]') as site:
         for topic, payload in (("lamp/folded", "1"), ("lamp/noted", "2" * 100_000)):
             site.start("--data-dir", str(disk.path))
             site.client("switch").say(topic, payload, retain=True)
@@ -92,7 +93,7 @@ def test_an_edge_starts_and_serves_its_site_on_a_disk_without_a_free_byte(tmp_pa
 @pytest.mark.slow
 def test_what_goes_up_what_stays_and_what_is_too_large(tmp_path):
     config = 'forward = ["sensors/#"]\nlocal = ["sensors/+/log"]\nmessage_bytes_max = 1000\nsys_interval_s = 0.1'
-    with Site(tmp_path, config) as site:
+    with lone_site(tmp_path, config) as site:
         site.start()
         old = site.client("old", protocol=MQTTv31).listen("#")
         for topic in ("sensors/1", "sensors/1/log", "lamp"):
@@ -125,7 +126,7 @@ def test_each_listener_has_its_rules_and_a_renewed_certificate_is_shown(tmp_path
         listen_wss = "127.0.0.1:0"
         listeners = [{{listen = "127.0.0.1:0", own_rules = true}}]
     """
-    with Site(tmp_path, config) as site:
+    with lone_site(tmp_path, config) as site:
         site.start()
         inside = site.client("inside", port=site.port("listeners.0"))
         tls, websocket = {"authority": identity.authorities}, {"transport": "websockets"}

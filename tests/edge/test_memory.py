@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import socket
 import ssl
-import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
@@ -13,10 +12,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.edge.raw_devices import TIDEGATE, connect, packet, publish, receive, running, text
+from tests.edge.raw_devices import connect, packet, publish, receive, text
+from tests.support.certificates import Authority, tls_options
+from tests.support.gateway import Gateway
 from tests.support.markdown import manual
 from tests.support.ports import free_port
-from tests.support.waiting import wait_until
 from tidegate_admin.observe.doctor.checks import make_plan
 from tidegate_broker.password_file import PasswordHash
 from tidegate_edge.configuration.accounts import StoredAccounts
@@ -25,13 +25,9 @@ from tidegate_edge.settings import EdgeSettings
 from tidegate_runtime.files import allow_open_files
 from tidegate_wire.uplink.device_accounts import ACCOUNTS_MAX, Account, AccountUpdate
 
+PATIENCE_S = 600
 DEFAULTS = EdgeSettings(id="e1", data_dir=Path("unused"), uplink="mqtt://127.0.0.1:1")
 CONFIG = """
-id = "e1"
-data_dir = "edge"
-tls_certificate = "pki/e1.crt"
-tls_key = "pki/e1.key"
-tls_authorities = "pki/authority.crt"
 tls_require_certificate = false
 allow_anonymous = true
 disk_write_budget_gb_day = 0
@@ -47,42 +43,42 @@ latest = true
 """
 
 
-class Site:
-    def __init__(self, directory: Path) -> None:
-        self.directory = directory
-        self.plain, self.secure, self.uplink = free_port(), free_port(), free_port()
+class Load:
+    """Fills the limits of a site, and measures its edge's memory."""
+
+    def __init__(self, gateway: Gateway) -> None:
+        self.gateway, self.site = gateway, gateway.add_site("e1", CONFIG)
+        self.plain, self.secure = gateway.ports["e1"], free_port()
+        self.identity = Authority(gateway.directory / "pki").identity("e1")
         self.peak_bytes = 0
 
     @contextmanager
     def edge(self):
-        listen = f"--listen=127.0.0.1:{self.plain}", f"--tls-listen=127.0.0.1:{self.secure}"
-        with running(
-            self.directory, "edge", "--config=edge.toml", *listen, f"--uplink=mqtt://127.0.0.1:{self.uplink}"
-        ) as edge:
-            self._status = Path(f"/proc/{edge.pid}/status")
-            self.measure("started")
-            yield
+        edge = self.gateway.launch("e1", f"--tls-listen=127.0.0.1:{self.secure}", *tls_options(self.identity))
+        edge.wait_ready(PATIENCE_S)
+        self.measure("started")
+        yield
+        edge.terminate(PATIENCE_S)
 
     def measure(self, stage: str) -> None:
-        status = dict(line.split(":", 1) for line in self._status.read_text().splitlines())
+        status = dict(
+            line.split(":", 1) for line in Path(f"/proc/{self.site.edge.pid}/status").read_text().splitlines()
+        )
         now, peak = (1024 * int(status[name].split()[0]) for name in ("VmRSS", "VmHWM"))
         self.peak_bytes = max(self.peak_bytes, peak)
         print(f"{stage:<40} {now / 1e6:4.0f} MB, peak {peak / 1e6:4.0f} MB", flush=True)  # noqa: T201
 
     def logged(self, event: str) -> bool:
-        return event in (self.directory / "edge.log").read_text()
+        return event in self.site.edge.output()
 
     def install(self) -> None:
-        for words in (["init", "pki"], ["issue", "e1", "--dir=pki", "--host=localhost"]):
-            subprocess.run([*TIDEGATE, "pki", *words], cwd=self.directory, capture_output=True, check=True)
-        (self.directory / "edge.toml").write_text(CONFIG)
-        (self.directory / "edge").mkdir(mode=0o700)
+        (data_dir := self.gateway.data_dir("e1")).mkdir(mode=0o700)
         password = str(PasswordHash.of(b"secret", bytes(12), 1))
         accounts = {
             f"meter-{n:05}": Account(password_hash=password, publish=tuple(f"meters/{n}/{k}/#" for k in range(34)))
             for n in range(ACCOUNTS_MAX)
         }
-        StoredAccounts().updated(AccountUpdate(accounts=accounts)).write(self.directory / "edge")
+        StoredAccounts().updated(AccountUpdate(accounts=accounts)).write(data_dir)
 
     def fill_stored_state(self) -> None:
         """Fill retained messages, sessions, subscriptions, retransmission windows and queues."""
@@ -109,7 +105,7 @@ class Site:
 
     def fill_the_rest(self, stack: ExitStack) -> None:
         """Fill the tables of stream policies, births, QoS 2 exchanges, connections and buffers, and drain a backlog."""
-        tls = ssl.create_default_context(cafile=self.directory / "pki/authority.crt")
+        tls = ssl.create_default_context(cafile=self.identity.authorities)
         hub = stack.enter_context(connect(self.plain, "hub"))
         publish(hub, [(f"z/s{n}", b'{"t":20.5,"h":40}') for n in range(55_000)])
         self.measure("stream policies")
@@ -138,10 +134,8 @@ class Site:
                 link.sendall(packet(0x30, text("camera") + bytes(950_000))[:-10])
         list(pool.map(camera, links[100:112]))
         self.measure("buffers")
-        core = f"127.0.0.1:{free_port()}"
-        stack.enter_context(running(self.directory, "core", f"--listen={core}", "--data-dir=core"))
-        stack.enter_context(running(self.directory, "bridge", f"--listen=127.0.0.1:{self.uplink}", f"--core={core}"))
-        wait_until(lambda: self.logged("producer_taken"), 600, "the uplink is available", every_s=0.1)
+        self.gateway.start("core", "bridge")
+        self.site.edge.wait_for_log("producer_taken", PATIENCE_S)
         list(pool.map(camera, links[200:212]))
         time.sleep(10)  # the edge sends batches meanwhile
         self.measure("draining the backlog")
@@ -152,13 +146,14 @@ class Site:
 @pytest.mark.real_start
 def test_an_edge_at_all_its_default_limits_fits_its_memory_plan(tmp_path):
     allow_open_files()
-    site = Site(tmp_path)
-    site.install()
-    with site.edge():
-        site.fill_stored_state()
-    with site.edge(), ExitStack() as stack:
-        site.fill_the_rest(stack)
-    assert site.peak_bytes <= DEFAULT_PEAK_BYTES < 512e6
+    with Gateway(tmp_path) as gateway:
+        load = Load(gateway)
+        load.install()
+        with load.edge():
+            load.fill_stored_state()
+        with load.edge(), ExitStack() as stack:
+            load.fill_the_rest(stack)
+    assert load.peak_bytes <= DEFAULT_PEAK_BYTES < 512e6
 
 
 def test_doctor_and_the_manual_use_the_measured_figure():

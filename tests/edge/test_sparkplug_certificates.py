@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.support.site import Site
+from tests.support.gateway import lone_site
 from tidegate_edge.devices.sparkplug_certificates import PREFIX, SparkplugCertificates
 from tidegate_wire.mqtt.messages import Burst
 
@@ -22,7 +22,7 @@ def test_only_births_are_retained_and_the_oldest_make_room():
 @pytest.mark.slow
 def test_a_host_that_connects_later_gets_the_birth_and_no_client_can_replace_it(tmp_path):
     topic = "spBv1.0/g/NBIRTH/n"
-    with Site(tmp_path) as site:
+    with lone_site(tmp_path) as site:
         site.start()
         node = site.client("node")
         node.say(topic, "birth")

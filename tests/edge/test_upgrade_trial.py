@@ -8,7 +8,7 @@ from itertools import count
 import pytest
 
 from tests.support.device import Device
-from tests.support.gateway import Gateway, Wiring
+from tests.support.gateway import Gateway
 from tests.support.waiting import wait_until
 from tidegate_edge.upgrade.installer import Request
 from tidegate_edge.upgrade.remote import FILE_NAME
@@ -36,7 +36,7 @@ def site(tmp_path_factory):
     directory = tmp_path_factory.mktemp("trial")
     (home := directory / "installer").mkdir()
     variables = {"PYTHONPATH": str(home), "STATE_DIRECTORY": str(home), "PYTHONDONTWRITEBYTECODE": "1"}
-    with Gateway(directory, Wiring(environments={"edge": variables})) as gateway:
+    with Gateway(directory, environments={"edge": variables}) as gateway:
         (record := gateway.data_dir("edge") / FILE_NAME).parent.mkdir()
         record.write_text(json.dumps({"version": "99", "asked": "download"}))
         (home / "sitecustomize.py").write_text(REDIRECTION)

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.gateway import Gateway, Wiring
+from tests.support.gateway import Gateway
 from tests.support.power_cut import PowerCutDisks
 
 
 @pytest.fixture
 def site(tmp_path):
     with PowerCutDisks(tmp_path, 1) as disks:
-        wiring = Wiring(options={"edge": ["--disk-free-bytes-min", "0"]}, data_dirs={"edge": disks.paths[1] / "edge"})
-        with Gateway(tmp_path, wiring) as gateway:
+        options, data_dirs = {"edge": ["--disk-free-bytes-min", "0"]}, {"edge": disks.paths[1] / "edge"}
+        with Gateway(tmp_path, options=options, data_dirs=data_dirs) as gateway:
             yield gateway, disks
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.gateway import DEFAULT_STREAM, Gateway, Wiring
+from tests.support.gateway import DEFAULT_STREAM, Gateway
 from tests.support.relay import Relay
 from tests.support.seeds import seeded
 from tests.support.waiting import wait_until
@@ -21,9 +21,8 @@ OBSERVED_S = 1.5
 
 @contextmanager
 def limited_gateway(directory: Path, *options: str) -> Iterator[tuple[Gateway, Relay]]:
-    gateway = Gateway(directory, Wiring(options={"edge": ["--reconnect-delay-max-s", "0.5", *options]}))
-    with Relay(gateway.ports["bridge"]) as relay, gateway:
-        gateway.wiring.uplink_port = relay.port
+    with Gateway(directory, options={"edge": ["--reconnect-delay-max-s", "0.5", *options]}) as gateway:
+        relay = gateway.site.add_relay()
         gateway.start("core", "bridge", "edge")
         yield gateway, relay
 
@@ -38,17 +37,17 @@ def test_a_full_backlog_that_refuses_acknowledges_nothing_until_the_uplink_made_
         fleet = gateway.start_fleet(devices=10, rate_hz=100.0, seconds=5)
         edge = gateway.part("edge")
         edge.wait_for_log("backlog_full", 20)
-        stored = gateway.backlog()
+        stored = gateway.site.backlog()
         wait_until(lambda: gateway.published() > gateway.acknowledged() >= stored, 20, "the ledger has caught up")
         time.sleep(OBSERVED_S)
-        assert gateway.acknowledged() == gateway.backlog() == stored
-        assert EVENTS_MAX <= gateway.backlog() < EVENTS_MAX + 1_000, "the limit may be passed by one group"
+        assert gateway.acknowledged() == gateway.site.backlog() == stored
+        assert EVENTS_MAX <= gateway.site.backlog() < EVENTS_MAX + 1_000, "the limit may be passed by one group"
         gateway.stop("edge")  # while devices wait for an answer that does not come
         assert "Traceback" not in edge.output()
         gateway.start("edge")
         relay.mend()
         assert fleet.wait(40) == 0, fleet.output()
-        counts = gateway.assert_holds(20)
+        counts = gateway.assert_holds()
         assert counts.acknowledged == counts.published > EVENTS_MAX
         assert gateway.losses() == []
 
@@ -64,20 +63,19 @@ def test_a_full_backlog_that_drops_the_oldest_accounts_for_each_event_also_over_
     chance = seeded()
     with limited_gateway(tmp_path, "--when-full", "drop_oldest", *limit) as (gateway, relay):
         assert gateway.start_fleet(devices=10, rate_hz=200.0, seconds=0.5, name="first").wait(40) == 0
-        gateway.wait_drained(30)
+        gateway.settled()
         relay.drop_publishes(b"/ack")  # before the fleet begins: all of its events stay, and are more than the limit
         fleet = gateway.start_fleet(devices=10, rate_hz=200.0, seconds=5)
         wait_until(lambda: relay.packets_dropped > 5, 20, "batches are in flight")
         relay.cut()
         lost = "SELECT value FROM meta WHERE key = 'lost_events'"
-        wait_until(lambda: int(gateway.query_edge(lost)[0][0]) > 0, 20, "the oldest events are dropped")
+        wait_until(lambda: int(gateway.site.query(lost)[0][0]) > 0, 20, "the oldest events are dropped")
         for _ in range(2):
             time.sleep(chance.uniform(0.0, 0.4))  # the random instant
             gateway.kill("edge")
             gateway.start("edge")
         assert fleet.wait(40) == 0, fleet.output()
         relay.mend()
-        gateway.wait_drained(30)
 
         counts = gateway.verify()
         losses = gateway.losses()

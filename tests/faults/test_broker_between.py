@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.gateway import DEFAULT_STREAM, Gateway, PartName, Wiring
+from tests.support.gateway import DEFAULT_STREAM, Gateway
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
 from tests.support.processes import mosquitto_broker
@@ -17,7 +17,7 @@ from tests.support.seeds import seeded
 from tests.support.waiting import wait_until
 from tidegate_devtools.local.amqtt_broker import amqtt_broker
 
-BRIDGES: tuple[PartName, ...] = ("bridge", "bridge-2")
+BRIDGES: tuple[str, ...] = ("bridge", "bridge-2")
 QUICK = ["--keepalive-s", "2", "--reconnect-delay-max-s", "0.5"]
 
 
@@ -27,14 +27,14 @@ def test_kills_of_bridges_and_of_mosquitto_between_lose_and_double_nothing(tmp_p
     chance = seeded()
     program = require_peer("mosquitto")
     port = free_port()
-    gateway = Gateway(tmp_path, Wiring(options={"edge": QUICK}, broker_port=port))
+    gateway = Gateway(tmp_path, options={"edge": QUICK}, broker_port=port)
     with ExitStack() as stack, gateway:
         mosquitto = stack.enter_context(ExitStack())
         mosquitto.enter_context(mosquitto_broker(program, tmp_path, port=port))
         gateway.start("core", "bridge", "bridge-2", "edge")
         fleet = gateway.start_fleet(devices=10, rate_hz=50.0)
         wait_until(lambda: gateway.read(DEFAULT_STREAM) != [], 20, "events reach the core")
-        victims: tuple[PartName | None, ...] = ("bridge", None, "bridge-2", "bridge", None)
+        victims: tuple[str | None, ...] = ("bridge", None, "bridge-2", "bridge", None)
         for victim in victims:
             time.sleep(chance.uniform(0.2, 1.0))  # the random instant
             if victim is not None:
@@ -45,8 +45,7 @@ def test_kills_of_bridges_and_of_mosquitto_between_lose_and_double_nothing(tmp_p
                 mosquitto.close()  # kill -9
                 mosquitto.enter_context(mosquitto_broker(program, tmp_path, port=port))
         gateway.end_fleet(fleet)
-        gateway.assert_holds(30)
-        gateway.wait_drained(30)
+        gateway.assert_holds()
 
 
 @pytest.mark.slow
@@ -62,8 +61,7 @@ async def test_two_bridges_at_amqtt_lose_and_double_nothing(tmp_path: Path) -> N
             gateway.start("edge")
             fleet = gateway.start_fleet(devices=10, rate_hz=50.0, seconds=2)
             assert fleet.wait(40) == 0, fleet.output()
-            gateway.assert_holds(30)
-            gateway.wait_drained(30)
+            gateway.assert_holds()
 
     async with amqtt_broker() as port:
-        await asyncio.to_thread(run, Gateway(tmp_path, Wiring(options={"edge": QUICK}, broker_port=port)))
+        await asyncio.to_thread(run, Gateway(tmp_path, options={"edge": QUICK}, broker_port=port))

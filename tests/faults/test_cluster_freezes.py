@@ -11,7 +11,7 @@ import pytest
 from confluent_kafka import Producer
 
 from tests.support.cluster import Cluster
-from tests.support.gateway import Gateway, Wiring
+from tests.support.gateway import Gateway
 from tests.support.injection import SYNCS, injected
 from tests.support.seeds import seeded
 from tests.support.trial import HEALED_S, PARTITIONS, TOPIC, round_timeout_s, rounds, trial
@@ -63,7 +63,7 @@ def stuck(calls):
 def test_a_producer_with_defaults_and_the_bridge_go_on_while_their_leader_hangs(tmp_path: Path, hang) -> None:
     """On an open connection librdkafka would wait for a minute."""
     cluster = Cluster(tmp_path)
-    with cluster, Gateway(tmp_path, Wiring(options={"bridge": ["--core", cluster.bootstrap]})) as gateway:
+    with cluster, Gateway(tmp_path, options={"bridge": ["--core", cluster.bootstrap]}) as gateway:
         cluster.start()
         cluster.create_topic(TOPIC, 1)
         gateway.ports["core"] = cluster.plans[1].address.port

@@ -15,7 +15,7 @@ from tests.cli.commands.stream_checks import Operator
 from tests.cli.commands.tidegate import in_process
 from tests.support.cluster import Cluster
 from tests.support.commits import V0_4_0
-from tests.support.gateway import Gateway, Wiring
+from tests.support.gateway import Gateway
 from tests.support.kafka_requests import produce
 from tests.support.tmpfs import SmallDisk, small_disk
 from tests.support.waiting import wait_until
@@ -200,8 +200,9 @@ def test_a_copied_reserve_gets_its_blocks_again(tmp_path):
 def test_status_and_doctor_call_it_a_full_disk(tmp_path, options):
     with ExitStack() as stack:
         disk = stack.enter_context(small_disk(tmp_path, DISK_BYTES))
-        wiring = Wiring(options={"core": options}, data_dirs={"core": disk.path / "core"})
-        gateway = stack.enter_context(Gateway(tmp_path, wiring))
+        gateway = stack.enter_context(
+            Gateway(tmp_path, options={"core": options}, data_dirs={"core": disk.path / "core"})
+        )
         gateway.start("core", "bridge", "edge")
         operator, fleet = Operator(gateway.address("core")), gateway.start_fleet(devices=2, rate_hz=10.0)
         wait_until(lambda: gateway.read("events") and gateway.read("tidegate.bridges"), 60, "the gateway works")
@@ -218,4 +219,4 @@ def test_status_and_doctor_call_it_a_full_disk(tmp_path, options):
         assert "the disk of node 1 is full" in doctor
         disk.make_room()
         gateway.end_fleet(fleet)
-        gateway.assert_holds(60)
+        gateway.assert_holds()

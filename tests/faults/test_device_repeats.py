@@ -38,7 +38,7 @@ def wait_stored(gateway: Gateway, payload: bytes) -> None:
     """Until the edge's log has the event, or had it, and the core has it."""
 
     def is_stored() -> bool:
-        rows = gateway.query_edge("SELECT payload FROM all_events")
+        rows = gateway.site.query("SELECT payload FROM all_events")
         return (payload,) in rows or payload in payloads(gateway)
 
     wait_until(is_stored, 60, "the edge stores the event")
@@ -52,8 +52,7 @@ def restart_edge(gateway: Gateway, device: Device) -> None:
 
 def assert_downstream(gateway: Gateway, expected: list[bytes]) -> None:
     """The core has exactly these, and nothing more is on its way."""
-    wait_until(lambda: len(payloads(gateway)) >= len(expected), 20, "the events arrive")
-    gateway.wait_drained(20)
+    gateway.settled()
     assert payloads(gateway) == expected
 
 
@@ -204,7 +203,7 @@ def test_a_paho_client_over_many_kills_of_the_edge_has_each_event_there_once_and
         finally:
             client.disconnect()
             client.loop_stop()
-        gateway.wait_drained(20)
+        gateway.settled()
         assert payloads(gateway) == [b"event %d" % number for number in range(count)]
 
 
@@ -220,4 +219,4 @@ def test_a_fleet_with_qos_2_over_kills_of_the_edge_loses_and_doubles_nothing(tmp
             gateway.kill("edge")
             gateway.start("edge")
         gateway.end_fleet(fleet)
-        gateway.assert_holds(20)
+        gateway.assert_holds()

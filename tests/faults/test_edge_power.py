@@ -38,7 +38,7 @@ def test_power_cuts_under_load_lose_and_double_nothing(site):
             cut_power(gateway, disks)
             gateway.start("edge")
     fleet.terminate()
-    gateway.assert_holds(60)
+    gateway.assert_holds()
     assert not list(gateway.data_dir("edge").glob("damaged*"))
 
 
@@ -65,7 +65,7 @@ def test_power_cuts_amid_bursts_lose_and_double_nothing_that_was_acknowledged(si
             gateway.start("edge")
     if not has_uplink:
         gateway.start("bridge")
-    gateway.wait_drained(60)
+    gateway.settled()
     read = [int(event.payload) for event in gateway.read(DEFAULT_STREAM)]
     assert read == sorted(set(read))
     assert acknowledged <= set(read) <= set(sent)
@@ -112,5 +112,5 @@ def test_nothing_is_acknowledged_that_stands_on_a_commit_which_only_the_page_cac
         device.publish_acknowledged([b"after"])
         cut_power(gateway, disks)
     gateway.start("core", "bridge", "edge")
-    gateway.wait_drained(60)
+    gateway.settled()
     assert [event.payload for event in gateway.read(DEFAULT_STREAM)] == [b"before", b"after"]

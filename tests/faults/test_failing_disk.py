@@ -28,14 +28,14 @@ def test_an_edge_whose_sync_fails_says_so_and_goes_on_by_itself_when_the_disk_wo
         with failing_syncs(edge.pid, tmp_path / "strace.log", first=chance.randrange(1, 60)):
             wait_until(lambda: "EIO" in (tmp_path / "strace.log").read_text(), 90, "a sync fails")  # on a busy disk
             edge.wait_for_log("event_log.disk_failed", 20)
-            gateway.assert_holds(20)
+            gateway.assert_holds()
         assert "the event log in" in edge.output()
         assert "Traceback" not in edge.output()
         acknowledged = gateway.acknowledged()
         assert acknowledged > 0
-        wait_until(lambda: gateway.verify().acknowledged > acknowledged, 20, "the edge takes events again")
+        wait_until(lambda: gateway.acknowledged() > acknowledged, 20, "the edge takes events again")
         gateway.end_fleet(fleet)
-        gateway.assert_holds(20)
+        gateway.assert_holds()
 
 
 @pytest.mark.slow
@@ -61,7 +61,7 @@ def test_an_event_whose_sync_failed_is_not_acknowledged_and_what_was_acknowledge
         device.connect()
         device.publish(b"unsafe", packet_id=101, dup=True)  # whether or not it is on the disk after all
         assert device.receive(Puback).packet_id == 101
-        gateway.wait_drained(20)
+        gateway.settled()
         assert [event.payload for event in gateway.read(DEFAULT_STREAM)] == [*safe, b"unsafe"]
 
 
@@ -77,7 +77,7 @@ def test_a_used_up_quota_is_waited_out_like_a_full_disk(tmp_path: Path) -> None:
             device.publish(b"meanwhile", packet_id=101)
             edge.wait_for_log("disk_full", 30)
         assert device.receive(Puback).packet_id == 101
-        assert gateway.query_edge("SELECT payload FROM all_events") == [(b"before",), (b"meanwhile",)]
+        assert gateway.site.query("SELECT payload FROM all_events") == [(b"before",), (b"meanwhile",)]
 
 
 @pytest.mark.slow

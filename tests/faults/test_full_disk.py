@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.gateway import DEFAULT_STREAM, Gateway, Wiring
+from tests.support.gateway import DEFAULT_STREAM, Gateway
 from tests.support.relay import Relay
 from tests.support.tmpfs import SmallDisk, small_disk
 from tests.support.waiting import wait_until
@@ -30,13 +30,9 @@ STILL_WITHIN_S = 10.0
 @contextmanager
 def edge_on_small_disk(directory: Path, *options: str) -> Iterator[tuple[Gateway, SmallDisk, Relay]]:
     with small_disk(directory, EDGE_DISK_BYTES) as disk:
-        wiring = Wiring(
-            options={"edge": ["--disk-free-bytes-min", "0", "--reconnect-delay-max-s", "0.5", *options]},
-            data_dirs={"edge": disk.path / "edge"},
-        )
-        gateway = Gateway(directory, wiring)
-        with Relay(gateway.ports["bridge"]) as relay, gateway:
-            wiring.uplink_port = relay.port
+        edge = ["--disk-free-bytes-min", "0", "--reconnect-delay-max-s", "0.5", *options]
+        with Gateway(directory, options={"edge": edge}, data_dirs={"edge": disk.path / "edge"}) as gateway:
+            relay = gateway.site.add_relay()
             gateway.start("core", "bridge", "edge")
             yield gateway, disk, relay
 
@@ -64,14 +60,14 @@ def test_an_edge_whose_disk_another_program_fills_goes_on_by_itself_when_there_i
         edge = gateway.part("edge")
         edge.wait_for_log("event_log.appends_wait", 20)
         assert "disk_full" in edge.output()
-        gateway.wait_drained(20)  # what it has still runs to the core, and is freed
+        gateway.site.wait_drained()  # what it has still runs to the core, and is freed
         assert_nothing_is_acknowledged(gateway)
         before = gateway.acknowledged()
         disk.make_room()
         wait_until(lambda: gateway.acknowledged() > before, 20, "the edge takes events again")
         gateway.end_fleet(fleet)
         assert edge.running()
-        gateway.assert_holds(20)
+        gateway.assert_holds()
 
 
 @pytest.mark.slow
@@ -89,7 +85,7 @@ def test_an_edge_whose_backlog_fills_its_disk_goes_on_when_the_uplink_is_back(tm
         before = gateway.acknowledged()
         wait_until(lambda: gateway.acknowledged() > before, 30, "the edge takes events again")
         fleet.terminate()
-        gateway.assert_holds(30)
+        gateway.assert_holds()
 
 
 @pytest.mark.slow
@@ -108,10 +104,10 @@ def test_an_edge_killed_while_its_disk_is_full_loses_nothing(tmp_path: Path) -> 
         gateway.start("edge")
         wait_until(lambda: len(gateway.read(DEFAULT_STREAM)) > 0, 20, "the edge sends what it has")
         older = f"SELECT 1 FROM all_events WHERE sequence <= {acknowledged} LIMIT 1"  # new ones may take their room
-        wait_until(lambda: not gateway.query_edge(older), 20, "the edge frees what it had")
+        wait_until(lambda: not gateway.site.query(older), 20, "the edge frees what it had")
         disk.make_room()
         gateway.end_fleet(fleet)
-        gateway.assert_holds(20)
+        gateway.assert_holds()
 
 
 @pytest.mark.slow
@@ -119,30 +115,26 @@ def test_an_edge_killed_while_its_disk_is_full_loses_nothing(tmp_path: Path) -> 
 def test_a_core_with_a_full_disk_refuses_and_serves_reads_and_goes_on_when_there_is_room(
     tmp_path: Path, restarts: bool
 ) -> None:
-    with small_disk(tmp_path, CORE_DISK_BYTES) as disk:
-        wiring = Wiring(
-            options={"edge": ["--reconnect-delay-max-s", "0.5"], "bridge": ["--retry-ms", "500"]},
-            data_dirs={"core": disk.path / "core"},
-        )
-        with Gateway(tmp_path, wiring) as gateway:
-            gateway.start("core", "bridge", "edge")
-            fleet = gateway.start_fleet(devices=10, rate_hz=50.0)
-            wait_until(lambda: len(gateway.read(DEFAULT_STREAM)) > 200, 20, "events reach the core")
-            disk.fill()
-            wait_until(lambda: gateway.backlog() > 500, 20, "events wait at the edge")
-            before = gateway.read(DEFAULT_STREAM)
-            assert len(before) > 200
-            if restarts:
-                gateway.kill("core")
-                gateway.start("core")
-            acknowledged = gateway.acknowledged()
-            time.sleep(OBSERVED_S)
-            during = gateway.read(DEFAULT_STREAM)
-            assert [event.payload for event in during[: len(before)]] == [event.payload for event in before]
-            wait_until(lambda: gateway.acknowledged() > acknowledged, 20, "the edge takes events all the while")
-            disk.make_room()
-            gateway.end_fleet(fleet)
-            gateway.assert_holds(30)
-            gateway.wait_drained(20)
-            assert gateway.losses() == [], "a full disk is no reason to give a batch up"
-            assert "partition_failed" not in gateway.part("core").output(), "nor for the core to give a partition up"
+    options = {"edge": ["--reconnect-delay-max-s", "0.5"], "bridge": ["--retry-ms", "500"]}
+    with small_disk(tmp_path, CORE_DISK_BYTES) as disk, Gateway(tmp_path, options=options) as gateway:
+        gateway.data_dirs["core"] = disk.path / "core"
+        gateway.start("core", "bridge", "edge")
+        fleet = gateway.start_fleet(devices=10, rate_hz=50.0)
+        wait_until(lambda: len(gateway.read(DEFAULT_STREAM)) > 200, 20, "events reach the core")
+        disk.fill()
+        wait_until(lambda: gateway.site.backlog() > 500, 20, "events wait at the edge")
+        before = gateway.read(DEFAULT_STREAM)
+        assert len(before) > 200
+        if restarts:
+            gateway.kill("core")
+            gateway.start("core")
+        acknowledged = gateway.acknowledged()
+        time.sleep(OBSERVED_S)
+        during = gateway.read(DEFAULT_STREAM)
+        assert [event.payload for event in during[: len(before)]] == [event.payload for event in before]
+        wait_until(lambda: gateway.acknowledged() > acknowledged, 20, "the edge takes events all the while")
+        disk.make_room()
+        gateway.end_fleet(fleet)
+        gateway.assert_holds()
+        assert gateway.losses() == [], "a full disk is no reason to give a batch up"
+        assert "partition_failed" not in gateway.part("core").output(), "nor for the core to give a partition up"

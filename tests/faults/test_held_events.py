@@ -7,7 +7,7 @@ import json
 import pytest
 
 from tests.faults.devices import connect
-from tests.support.gateway import Gateway, Wiring
+from tests.support.gateway import Gateway
 from tests.support.site import DEADLINE_S
 from tests.support.waiting import wait_until
 from tidegate_wire.uplink.event import LOSS_STREAM
@@ -27,7 +27,7 @@ interval_s_min = 999
 def test_after_a_kill_the_core_has_each_last_value_or_a_loss_record(tmp_path):
     (tmp_path / "edge.toml").write_text(CONFIG)
     sizes = {f"solar/inverter/{number}": 10 if number else 50_000 for number in range(200)}
-    with Gateway(tmp_path, Wiring(options={"edge": ["--config", str(tmp_path / "edge.toml")]})) as gateway:
+    with Gateway(tmp_path, options={"edge": ["--config", str(tmp_path / "edge.toml")]}) as gateway:
         gateway.start("core", "bridge", "edge")
         hub = connect(gateway, "hub")
         # The camera's second picture uses up the write budget for QoS 0.

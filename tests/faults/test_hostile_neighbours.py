@@ -182,7 +182,7 @@ def test_honest_devices_lose_nothing_among_hostile_ones_and_memory_is_bounded(tm
         attackers.stop()
         gateway.end_fleet(fleet)
         assert gateway.part("edge").running()
-        gateway.assert_holds(20)
+        gateway.assert_holds()
         growth = highest - before
         print(f"RSS grew by {growth / 1e6:.1f} MB; rounds: {attackers.rounds}")  # noqa: T201
         assert growth < RSS_GROWTH_BYTES_MAX

@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.gateway import Gateway, PartName
+from tests.support.gateway import Gateway
 from tests.support.seeds import seeded
 
 ROUNDS = 20
 DEVICES = 10
 RATE_HZ = 20.0
-VICTIMS: tuple[PartName, ...] = ("edge", "bridge", "core")
+VICTIMS: tuple[str, ...] = ("edge", "bridge", "core")
 
 
 @pytest.mark.slow
@@ -35,5 +35,5 @@ def test_twenty_kills_under_load_lose_and_double_nothing(tmp_path: Path) -> None
         assert fleet.terminate() == 0, fleet.output()
         fleet = gateway.start_fleet(devices=DEVICES, rate_hz=RATE_HZ, seconds=1)  # sends what its flash still holds
         assert fleet.wait(60) == 0, fleet.output()
-        counts = gateway.assert_holds(60)
+        counts = gateway.assert_holds()
     assert counts.published >= DEVICES * ROUNDS

@@ -13,8 +13,7 @@ import os
 import re
 import signal
 import time
-from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from contextlib import contextmanager
 
 import pytest
 from confluent_kafka.admin import AdminClient
@@ -23,16 +22,13 @@ from confluent_kafka.cimpl import NewTopic
 from tests.admin.observe.looking import see, watching
 from tests.cli.commands.tidegate import in_process
 from tests.support.apache_kafka import DOWNLOAD_TIMEOUT_S, RECOVERY_TIMEOUT_S, ApacheKafkaCluster
-from tests.support.gateway import Gateway, Wiring
-from tests.support.processes import Process
-from tests.support.relay import Relay
+from tests.support.gateway import BRIDGES, Gateway
 from tests.support.seeds import seeded
 from tests.support.trial import rounds
 from tests.support.waiting import wait_until
 from tidegate_devtools.local.topology import EAGER_UPLINK
 
 SITES = ("north", "south", "west")
-BRIDGES = ("bridge", "bridge-2")
 STREAM = "events"
 DEVICES = 8
 RATE_HZ = 5.0
@@ -42,60 +38,45 @@ HELD_UP_S = 0.3
 pytestmark = [pytest.mark.peer("java"), pytest.mark.timeout(DOWNLOAD_TIMEOUT_S + rounds(1) * 600)]
 
 
-@dataclass
-class Site:
-    """An edge, its devices and its uplink."""
+def unacknowledged(site):
+    """The batches that the edge has built, and for which it has no acknowledgement."""
+    return set(site.query("SELECT number FROM batches"))
 
-    name: str
-    gateway: Gateway
-    uplink: Relay
-    fleet: Process
 
-    def unacknowledged(self):
-        """The batches that the edge has built, and for which it has no acknowledgement."""
-        return set(self.gateway.query_edge("SELECT number FROM batches"))
-
-    def backlog(self):
-        """The first and the last sequence number in the edge's log."""
-        query = f"SELECT min(sequence), max(sequence) FROM all_events WHERE stream = '{STREAM}'"
-        return self.gateway.query_edge(query)[0]
+def backlog(site):
+    """The first and the last sequence number in the edge's log."""
+    return site.query(f"SELECT min(sequence), max(sequence) FROM all_events WHERE stream = '{STREAM}'")[0]
 
 
 class Rig:
     """The gateway under load. Each `fault_` method injects one fault while batches are in flight, and repairs it."""
 
-    def __init__(self, kafka, directory, stack):
-        self.kafka = kafka
-        self.chance = seeded()
-        self.servers = stack.enter_context(Gateway(directory, Wiring(cluster=kafka.bootstrap)))
-        self.servers.start(*BRIDGES)
-        self.sites = [self._start_site(directory / name, BRIDGES[at % 2], stack) for at, name in enumerate(SITES)]
-
-    def _start_site(self, directory, bridge, stack):
-        directory.mkdir()
-        name, uplink = directory.name, stack.enter_context(Relay(self.servers.ports[bridge]))
-        options = {"edge": list(EAGER_UPLINK)}
-        wiring = Wiring(cluster=self.kafka.bootstrap, edge_id=name, uplink_port=uplink.port, options=options)
-        gateway = stack.enter_context(Gateway(directory, wiring))
-        gateway.start("edge")
-        return Site(name, gateway, uplink, gateway.start_fleet(devices=DEVICES, rate_hz=RATE_HZ, name=name))
+    def __init__(self, kafka, gateway):
+        self.kafka, self.gateway, self.chance = kafka, gateway, seeded()
+        self.sites, self.fleets = [gateway.add_site(name) for name in SITES], {}
+        for number, site in enumerate(self.sites):
+            site.add_relay(BRIDGES[number % 2])
+            gateway.options[site.name] += EAGER_UPLINK
+        gateway.start(*BRIDGES, *SITES)
+        for name in SITES:
+            self.fleets[name] = gateway.start_fleet(devices=DEVICES, rate_hz=RATE_HZ, name=name, site=name)
 
     # Faults.
 
     def fault_edge_killed(self):
         site = self.chance.choice(self.sites)
         with self.acknowledgements_lost(site):
-            site.gateway.kill("edge")
-        site.gateway.start("edge")
+            site.edge.kill()
+        site.start()
 
     def fault_bridge_killed(self):
         """The bridge's sites fail over to the other bridge, which has never seen their producer ids."""
         site = self.chance.choice(self.sites)
         bridge = self.bridge_of(site)
         with self.acknowledgements_lost(site):
-            self.servers.kill(bridge)
+            self.gateway.kill(bridge)
         self.fail_over(site)
-        self.servers.start(bridge)
+        self.gateway.start(bridge)
 
     def fault_uplinks_cut(self):
         """Each site comes back through the other bridge."""
@@ -103,7 +84,7 @@ class Rig:
             self.fail_over(site)
         with self.acknowledgements_lost(*self.sites):
             for site in self.sites:
-                site.uplink.cut()
+                site.relay.cut()
             time.sleep(self.chance.uniform(0.5, 2))  # the length of the outage
 
     def fault_leader_killed(self):
@@ -120,8 +101,8 @@ class Rig:
         """An edge restarts meanwhile, so that it needs a producer id while the cluster has no controller."""
         site = self.chance.choice(self.sites)
         self.kill_node(self.kafka.controller())
-        site.gateway.kill("edge")
-        site.gateway.start("edge")
+        site.edge.kill()
+        site.start()
         self.wait_flowing()
         self.kafka.start()
 
@@ -134,10 +115,10 @@ class Rig:
             self.kafka.kill()
         site = self.chance.choice(self.sites)
         bridge = self.bridge_of(site)
-        self.servers.kill(bridge)
-        site.gateway.kill("edge")
+        self.gateway.kill(bridge)
+        site.edge.kill()
         self.kafka.launch()
-        parts = [self.servers.launch(bridge), site.gateway.launch("edge")]
+        parts = [self.gateway.launch(bridge), self.gateway.launch(site.name)]
         self.kafka.wait_started()
         for part in parts:
             part.wait_ready()
@@ -148,28 +129,28 @@ class Rig:
         time.sleep(self.chance.uniform(0, 0.5))  # this chooses the moment, and synchronises nothing
 
     def bridge_of(self, site):
-        return next(name for name in BRIDGES if self.servers.ports[name] == site.uplink.target_port)
+        return next(name for name in BRIDGES if self.gateway.ports[name] == site.relay.target_port)
 
     def fail_over(self, site):
         (other,) = set(BRIDGES) - {self.bridge_of(site)}
-        site.uplink.target_port = self.servers.ports[other]
+        site.relay.target_port = self.gateway.ports[other]
 
     @contextmanager
     def acknowledgements_lost(self, *sites):
         """Inside the block, Kafka has stored batches of each site that the edge will have to send again."""
-        dropped = [site.uplink.packets_dropped for site in sites]
+        dropped = [site.relay.packets_dropped for site in sites]
         for site in sites:
-            site.uplink.drop_publishes(b"/ack")
+            site.relay.drop_publishes(b"/ack")
         for site, before in zip(sites, dropped, strict=True):
             wait_until(
-                lambda: site.uplink.packets_dropped > before and site.unacknowledged(),  # noqa: B023
+                lambda: site.relay.packets_dropped > before and unacknowledged(site),  # noqa: B023
                 RECOVERY_TIMEOUT_S,
                 "an ack is lost",
             )
         self.pause()
         yield
         for site in sites:
-            site.uplink.mend()
+            site.relay.mend()
 
     def kill_node(self, victim):
         """Kill a node while batches wait for their replication. A frozen follower holds them up."""
@@ -188,23 +169,23 @@ class Rig:
         wait_until(try_to_kill, RECOVERY_TIMEOUT_S, "batches wait for the frozen follower")
 
     def are_batches_held_up(self):
-        before = [site.unacknowledged() for site in self.sites]
+        before = [unacknowledged(site) for site in self.sites]
         time.sleep(HELD_UP_S)
-        return any(batches & site.unacknowledged() for site, batches in zip(self.sites, before, strict=True))
+        return any(batches & unacknowledged(site) for site, batches in zip(self.sites, before, strict=True))
 
     def wait_flowing(self):
         """Wait until Kafka has acknowledged every event that the edges have now, and the devices send again."""
         for site in self.sites:
-            assert site.fleet.running(), site.fleet.output()
-            count = site.gateway.acknowledged(site.name)
+            assert self.fleets[site.name].running(), self.fleets[site.name].output()
+            count = self.gateway.acknowledged(site.name)
             wait_until(
-                lambda: site.gateway.acknowledged(site.name) > count,  # noqa: B023
+                lambda: self.gateway.acknowledged(site.name) > count,  # noqa: B023
                 RECOVERY_TIMEOUT_S,
                 f"{site.name} gets events",
             )
-            last = site.backlog()[1] or 0
+            last = backlog(site)[1] or 0
             wait_until(
-                lambda: (site.backlog()[0] or last + 1) > last,  # noqa: B023
+                lambda: (backlog(site)[0] or last + 1) > last,  # noqa: B023
                 RECOVERY_TIMEOUT_S,
                 f"{site.name} forwards its backlog",
             )
@@ -246,8 +227,8 @@ def kafka(tmp_path_factory):
 
 
 def test_no_fault_loses_duplicates_or_reorders_an_event(kafka, tmp_path):
-    with ExitStack() as stack:
-        rig = Rig(kafka, tmp_path, stack)
+    with Gateway(tmp_path, cluster=kafka.bootstrap) as gateway:
+        rig = Rig(kafka, gateway)
         faults = [getattr(rig, name) for name in dir(rig) if name.startswith("fault_")]
         for _ in range(rounds(1)):
             for fault in rig.chance.sample(faults, len(faults)):
@@ -256,13 +237,10 @@ def test_no_fault_loses_duplicates_or_reorders_an_event(kafka, tmp_path):
                 print(time.strftime("%X"), fault.__name__)  # noqa: T201 # shown when the test fails
                 fault()
         rig.wait_flowing()
-        for site in rig.sites:
-            site.gateway.end_fleet(site.fleet, site.name)
-        for site in rig.sites:
-            site.gateway.wait_drained(RECOVERY_TIMEOUT_S)
-        for site in rig.sites:
-            print(site.name, site.gateway.assert_holds(RECOVERY_TIMEOUT_S, context=site.name))  # noqa: T201
-        assert rig.servers.losses() == []
+        for name, fleet in rig.fleets.items():
+            gateway.end_fleet(fleet, name)
+        print(gateway.assert_holds(RECOVERY_TIMEOUT_S))  # noqa: T201
+        assert gateway.losses() == []
 
 
 def test_commands_for_the_built_in_core_say_so_and_the_others_are_right(kafka):

@@ -6,7 +6,7 @@ import subprocess
 import pytest
 
 from tests.support.device import Device
-from tests.support.gateway import Gateway, Wiring
+from tests.support.gateway import Gateway
 from tests.support.injection import failing_syncs
 from tests.support.power_cut import PowerCutDisks
 from tests.support.waiting import wait_until
@@ -32,7 +32,7 @@ def gateway(tmp_path):
     (tmp_path / "edge.toml").write_text(SETTINGS)
     with PowerCutDisks(tmp_path, 1, size_mb=256) as disks:
         options = {"edge": ["--config", str(tmp_path / "edge.toml")]}
-        with Gateway(tmp_path, Wiring(options=options, data_dirs={"edge": disks.paths[1] / "edge"})) as gateway:
+        with Gateway(tmp_path, options=options, data_dirs={"edge": disks.paths[1] / "edge"}) as gateway:
             gateway.start("edge")
             publish(gateway, "meter", READINGS)
             for number, alarm in enumerate(ALARMS):
@@ -96,7 +96,7 @@ def test_an_edge_that_starts_on_a_read_only_card_forwards_its_backlog_once_throu
     remount(gateway, "rw")
     gateway.part("edge").wait_for_log("edge.ready", 60, starts + 1)
     publish(gateway, "meter", [b"after"])
-    gateway.wait_drained(60)
+    gateway.settled()
     assert (stored(gateway), len(stored(gateway, "alarms"))) == ([*READINGS, b"after"], len(ALARMS))
     assert "Traceback" not in gateway.part("edge").output()
 
@@ -139,7 +139,7 @@ def test_held_events_on_a_dead_card_are_reported_and_a_backup_rescues_them(gatew
     back_up(gateway, copy)
     gateway.stop("edge")
     subprocess.run([*TIDEGATE, "edge", "restore", copy, "--data-dir", card], check=True)
-    gateway.wiring.data_dirs["edge"] = card
+    gateway.data_dirs["edge"] = card
     gateway.start("edge")
     wait_until(lambda: stored(gateway, "climate") == [values[0], values[-1]], 60, "the last value arrives")
     assert stored(gateway) == READINGS
@@ -180,6 +180,6 @@ def test_when_the_card_works_again_retained_messages_stay_and_qos_0_events_get_a
         subscribed(lamp, "home/state")
         assert lamp.receive(Publish).payload == b"on"
     gateway.start("core", "bridge")
-    gateway.wait_drained(60)
+    gateway.settled()
     assert_backlog_arrives(gateway)
     assert [loss.count for loss in gateway.losses()] == [1]

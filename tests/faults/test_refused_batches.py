@@ -11,7 +11,7 @@ from confluent_kafka.admin import AdminClient
 from confluent_kafka.cimpl import NewTopic
 
 from tests.support.device import Device
-from tests.support.gateway import DEFAULT_STREAM, Gateway, Wiring
+from tests.support.gateway import DEFAULT_STREAM, Gateway
 from tests.support.relay import Relay
 from tests.support.seeds import seeded
 from tests.support.waiting import wait_until
@@ -33,9 +33,8 @@ def two_streams(directory: Path) -> Iterator[tuple[Gateway, Relay]]:
     """A gateway whose edge has two streams; nothing is started."""
     config = directory / "edge.toml"
     config.write_text(EDGE_CONFIG)
-    gateway = Gateway(directory, Wiring(options={"edge": ["--config", str(config)]}))
-    with Relay(gateway.ports["bridge"]) as relay, gateway:
-        gateway.wiring.uplink_port = relay.port
+    with Gateway(directory, options={"edge": ["--config", str(config)]}) as gateway:
+        relay = gateway.site.add_relay()
         yield gateway, relay
 
 
@@ -47,47 +46,43 @@ def payloads(gateway: Gateway, stream: str) -> list[bytes]:
     return [event.payload for event in gateway.read(stream)]
 
 
-def wait_read(gateway: Gateway, stream: str, expected: list[bytes]) -> None:
-    wait_until(lambda: len(payloads(gateway, stream)) >= len(expected), 20, f"{stream} arrives")
-    assert payloads(gateway, stream) == expected
-
-
 @pytest.mark.slow
 def test_a_stream_that_the_bridge_does_not_allow_waits_at_the_edge_until_it_does_and_others_go_on(
     tmp_path: Path,
 ) -> None:
     with two_streams(tmp_path) as (gateway, relay), Device(gateway.ports["edge"], "pump-7") as device:
-        allowing = gateway.wiring.options["bridge"] = []
         gateway.start("core", "edge")
         device.connect()
         relay.drop_publishes(b"/ack")
         sent = events(b"in-flight", 50)
         device.publish_acknowledged(sent, topic=OTHER_TOPIC)
         gateway.start("bridge")  # now, so that they are one batch: none goes behind a first one without its ack
-        wait_read(gateway, OTHER_STREAM, sent)
+        wait_until(lambda: payloads(gateway, OTHER_STREAM) == sent, 20, "the batch is stored and not acknowledged")
         gateway.kill("bridge")
         relay.mend()
 
-        gateway.wiring.options["bridge"] = ["--streams", DEFAULT_STREAM]
+        gateway.options["bridge"] = ["--streams", DEFAULT_STREAM]
         gateway.start("bridge")
         waiting = events(b"waiting", 500)
         device.publish_acknowledged(waiting, topic=OTHER_TOPIC)
         allowed = events(b"allowed", 500)
         device.publish_acknowledged(allowed)
-        wait_read(gateway, DEFAULT_STREAM, allowed)
+        gateway.settled(stream=DEFAULT_STREAM)
+        assert payloads(gateway, DEFAULT_STREAM) == allowed
         gateway.part("edge").wait_for_log("uplink.stream_not_", 20)
         assert payloads(gateway, OTHER_STREAM) == sent
         gateway.kill("edge")
         gateway.start("edge")
         device.connect()
         device.publish_acknowledged(events(b"more", 10))
-        wait_read(gateway, DEFAULT_STREAM, allowed + events(b"more", 10))
+        gateway.settled(stream=DEFAULT_STREAM)
+        assert payloads(gateway, DEFAULT_STREAM) == allowed + events(b"more", 10)
 
         gateway.kill("bridge")
-        gateway.wiring.options["bridge"] = allowing
+        gateway.options["bridge"] = []
         gateway.start("bridge")
-        wait_read(gateway, OTHER_STREAM, sent + waiting)
-        gateway.wait_drained(20)
+        gateway.settled()
+        assert payloads(gateway, OTHER_STREAM) == sent + waiting
         assert gateway.losses() == []
 
 
@@ -118,8 +113,8 @@ def test_an_event_that_the_core_refuses_for_good_is_kept_and_accounted_for_and_t
             sent += [*small, large, *after, *later]
             other += plain
             expected.update(later)
-        gateway.wait_drained(30)
-        wait_read(gateway, DEFAULT_STREAM, other)
+        gateway.settled()
+        assert payloads(gateway, DEFAULT_STREAM) == other
 
         read = payloads(gateway, OTHER_STREAM)
         losses = gateway.losses()
@@ -130,7 +125,7 @@ def test_an_event_that_the_core_refuses_for_good_is_kept_and_accounted_for_and_t
         assert expected <= set(read), "later events of the stream go on"
         assert all("message_too_large" in loss.reason and loss.stream == OTHER_STREAM for loss in losses), losses
 
-        kept = gateway.query_edge("SELECT first_sequence, record_count, record_batch FROM refused_batches")
+        kept = gateway.site.query("SELECT first_sequence, record_count, record_batch FROM refused_batches")
         assert {(first, count) for first, count, _ in kept} == {(loss.first_sequence, loss.count) for loss in losses}
         for first, count, record_batch in kept:
             values = [record.value for record in read_records(record_batch)]

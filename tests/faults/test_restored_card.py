@@ -14,8 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.device import Device
-from tests.support.gateway import DEFAULT_STREAM, Gateway, Wiring
-from tests.support.relay import Relay
+from tests.support.gateway import DEFAULT_STREAM, Gateway
 from tests.support.waiting import wait_until
 
 QUICK = ["--keepalive-s", "1", "--reconnect-delay-max-s", "0.2"]
@@ -46,9 +45,8 @@ def events(name: bytes, count: int) -> list[bytes]:
 def test_a_card_restored_twice_loses_no_new_event_though_batches_were_in_flight_at_the_backup(tmp_path: Path) -> None:
     backup = tmp_path / "backup.db"
     in_flight, uncut, later = events(b"in-flight", 50), events(b"uncut", 200), events(b"later", 600)
-    gateway = Gateway(tmp_path, Wiring(options={"edge": QUICK}))
-    with gateway, Relay(gateway.ports["bridge"]) as relay, Device(gateway.ports["edge"], "pump-7") as device:
-        gateway.wiring.uplink_port = relay.port
+    with Gateway(tmp_path, options={"edge": QUICK}) as gateway, Device(gateway.ports["edge"], "pump-7") as device:
+        relay = gateway.site.add_relay()
         gateway.start("core", "edge")
         relay.drop_publishes(b"/ack")
         device.connect()
@@ -62,14 +60,14 @@ def test_a_card_restored_twice_loses_no_new_event_though_batches_were_in_flight_
         device.publish_acknowledged(uncut)
         gateway.stop("edge")
         back_up(gateway.data_dir("edge"), backup)
-        cut_at_backup = gateway.query_edge("SELECT sum(record_count) FROM batches")[0][0]
+        cut_at_backup = gateway.site.query("SELECT sum(record_count) FROM batches")[0][0]
         assert cut_at_backup == len(in_flight), "the backup was to be made with batches in flight"
 
         relay.mend()
         gateway.start("edge")
         device.connect()
         device.publish_acknowledged(later)
-        gateway.wait_drained(20)
+        gateway.settled()
         gateway.stop("edge")
         assert read(gateway) == Counter(in_flight + uncut + later)
 
@@ -81,7 +79,7 @@ def test_a_card_restored_twice_loses_no_new_event_though_batches_were_in_flight_
             gateway.start("edge")
             device.connect()
             device.publish_acknowledged(new)
-            gateway.wait_drained(20)
+            gateway.settled()
             gateway.stop("edge")
             counts = read(gateway)
             assert set(counts) == {*in_flight, *uncut, *later, *expected_new}

@@ -8,18 +8,18 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.gateway import Gateway, PartName, Wiring
+from tests.support.gateway import Gateway
 from tests.support.seeds import seeded
 from tests.support.waiting import wait_until
 
-VICTIMS: tuple[PartName, ...] = ("edge", "bridge", "core")
+VICTIMS: tuple[str, ...] = ("edge", "bridge", "core")
 ROUNDS = 2
 
 
 @pytest.mark.slow
 def test_parts_that_are_stopped_and_started_under_load_lose_and_double_nothing(tmp_path: Path) -> None:
     chance = seeded()
-    with Gateway(tmp_path, Wiring(options={"edge": ["--reconnect-delay-max-s", "0.5"]})) as gateway:
+    with Gateway(tmp_path, options={"edge": ["--reconnect-delay-max-s", "0.5"]}) as gateway:
         gateway.start("core", "bridge", "edge")
         fleet = gateway.start_fleet(devices=10, rate_hz=50.0)
         wait_until(lambda: gateway.acknowledged() > 0, 20, "the fleet publishes")
@@ -28,8 +28,7 @@ def test_parts_that_are_stopped_and_started_under_load_lose_and_double_nothing(t
             gateway.stop(victim)
             gateway.start(victim)
         gateway.end_fleet(fleet)
-        gateway.assert_holds(20)
-        gateway.wait_drained(20)
+        gateway.assert_holds()
         for victim in VICTIMS:
             gateway.stop(victim)
             output = gateway.part(victim).output()
@@ -40,7 +39,7 @@ def test_parts_that_are_stopped_and_started_under_load_lose_and_double_nothing(t
 @pytest.mark.slow
 def test_parts_that_are_stopped_all_at_once_under_load_lose_nothing(tmp_path: Path) -> None:
     """What an operator's `systemctl stop` does: in no order, and nobody has anyone left to talk to."""
-    with Gateway(tmp_path, Wiring(options={"edge": ["--reconnect-delay-max-s", "0.5"]})) as gateway:
+    with Gateway(tmp_path, options={"edge": ["--reconnect-delay-max-s", "0.5"]}) as gateway:
         gateway.start("core", "bridge", "edge")
         fleet = gateway.start_fleet(devices=10, rate_hz=100.0)
         wait_until(lambda: gateway.acknowledged() > 100, 20, "the fleet publishes")
@@ -51,4 +50,4 @@ def test_parts_that_are_stopped_all_at_once_under_load_lose_nothing(tmp_path: Pa
             assert "Traceback" not in gateway.part(victim).output(), gateway.part(victim).output()[-4000:]
         gateway.start("core", "bridge", "edge")
         gateway.end_fleet(fleet)
-        gateway.assert_holds(20)
+        gateway.assert_holds()

@@ -12,7 +12,7 @@ from paho.mqtt.properties import Properties
 from tests.faults.devices import connect
 from tests.observability.scrape import scrape, value_of
 from tests.support.forking.client import COMMAND
-from tests.support.gateway import Gateway, Wiring
+from tests.support.gateway import Gateway
 from tests.support.power_cut import PowerCutDisks
 from tests.support.site import DEADLINE_S
 from tests.support.waiting import wait_until
@@ -70,7 +70,7 @@ def test_verify_accounts_for_every_acknowledged_message_through_a_kill_and_a_pow
     (tmp_path / "edge.toml").write_text(CONFIG)
     with PowerCutDisks(tmp_path, 1) as disks:
         options = {"edge": ["--config", str(tmp_path / "edge.toml")]}
-        with Gateway(tmp_path, Wiring(options=options, data_dirs={"edge": disks.paths[1] / "edge"})) as gateway:
+        with Gateway(tmp_path, options=options, data_dirs={"edge": disks.paths[1] / "edge"}) as gateway:
             gateway.start("core", "edge")
             # With QoS 2 no message is counted twice, so the counts have to be exact.
             fleets = {

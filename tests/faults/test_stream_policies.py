@@ -12,7 +12,6 @@ from tests.faults.power_cuts import cut_power, site  # noqa: F401 # a fixture
 from tests.observability.scrape import scrape, value_of
 from tests.support.clock import JumpingClock
 from tests.support.device import Device
-from tests.support.relay import Relay
 from tests.support.waiting import until, wait_until
 from tidegate import Table
 from tidegate_runtime.address import Address
@@ -52,7 +51,7 @@ def test_each_policy_holds_and_every_acknowledged_event_is_accounted_for(site): 
     acknowledged = {name: [] for name in ("alarms", "pictures", "fresh", "bills", "totals", "rooms", "plc")}
     clock, newest, began_ms = JumpingClock(gateway.directory / "clock"), {}, 1000 * time.time()
     clock.jump(-BEHIND_S)
-    gateway.wiring.environments["edge"] = clock.env
+    gateway.environments["edge"] = clock.env
 
     def publish(topic, count, size_bytes):
         payloads = [os.urandom(size_bytes) for _ in range(count)]
@@ -64,72 +63,71 @@ def test_each_policy_holds_and_every_acknowledged_event_is_accounted_for(site): 
             newest[topic] = payloads[-1]
 
     def waiting():
-        return dict(gateway.query_edge("SELECT name, events FROM streams"))
+        return dict(gateway.site.query("SELECT name, events FROM streams"))
 
     (gateway.directory / "edge.toml").write_text(CONFIG)
-    options = gateway.wiring.options["edge"]
+    options = gateway.options["edge"]
     options += ["--config", str(gateway.directory / "edge.toml"), "--metrics-listen", "127.0.0.1:0"]
-    with Relay(gateway.ports["bridge"]) as relay:
-        gateway.wiring.uplink_port = relay.port
-        relay.cut()
-        gateway.start("core", "bridge", "edge")
-        publish(BIRTH, 1, 100)
-        publish("bills", 1, 25_000)
-        publish("rooms/cellar", 400, 200)
-        for fault in (lambda: gateway.kill("edge"), lambda: cut_power(gateway, disks)):
-            with Device(gateway.ports["edge"], "till") as till:
-                till.connect()
-                till.publish(b"refused", 1, topic="bills")
-                publish("alarms", 20, 20)
-                publish("fresh", 20, 20)
-                publish("rooms/hall", 400, 200)
-                for _ in range(15):
-                    publish("pictures", 1, 30_000)
-                    publish(DATA, 50, 2_000)
-                wait_until(lambda: waiting()["fresh"] == 0, 60, "the fresh events expire")
-                with pytest.raises(TimeoutError):
-                    till.receive(Puback, 0.01)
-                fault()
-                till.drop()
-            gateway.start("edge")
-        assert 8 <= waiting()["pictures"] <= 11
-
-        gateway.kill("edge")
-        clock.jump(0)
-        options += ["--uplink-bytes-per-s-max", str(CAP_BYTES_PER_S)]
-        metrics_at = gateway.launch("edge").wait_ready()["metrics"]
-        started_s = time.monotonic()
-        relay.mend()
-        publish("totals", 1, 20)
-        publish("alarms", 1, 20)
-        wait_until(lambda: waiting()["alarms"] == 0, 60, "the alarms are delivered")
-        assert waiting()["plc"] > 100, "the alarms have passed the backlog"
-
-        copies = asyncio.run(wait_for_table(gateway.address("core"), newest))
-        assert copies["rooms/hall"].offset == -1, "the newest value has passed the backlog"
-
-        def has_estimate():
-            name, text = "tidegate_edge_backlog_drain_seconds", scrape(metrics_at)
-            return f"\n{name} " in text and 0 < value_of(text, name) < math.inf
-
-        wait_until(has_estimate, 60, "the edge estimates its drain time")
-        assert relay.bytes_up < CAP_BYTES_PER_S * (time.monotonic() - started_s) + 40_000
-        assert waiting()["totals"] == 1
-        relay.swallow(up=True)
-        built, connections = set(gateway.query_edge("SELECT crc FROM batches")), relay.connections
-        wait_until(  # with a full window the edge builds no new batch, and reconnects
-            lambda: set(gateway.query_edge("SELECT crc FROM batches")) - built or relay.connections > connections,
-            180,
-            "a batch is in flight that the core has not got",
-        )
-        cut_power(gateway, disks)
-        in_flight = gateway.query_edge("SELECT stream, partition, crc FROM batches")
-        relay.mend()
-        del options[-2:]
+    relay = gateway.site.add_relay()
+    relay.cut()
+    gateway.start("core", "bridge", "edge")
+    publish(BIRTH, 1, 100)
+    publish("bills", 1, 25_000)
+    publish("rooms/cellar", 400, 200)
+    for fault in (lambda: gateway.kill("edge"), lambda: cut_power(gateway, disks)):
+        with Device(gateway.ports["edge"], "till") as till:
+            till.connect()
+            till.publish(b"refused", 1, topic="bills")
+            publish("alarms", 20, 20)
+            publish("fresh", 20, 20)
+            publish("rooms/hall", 400, 200)
+            for _ in range(15):
+                publish("pictures", 1, 30_000)
+                publish(DATA, 50, 2_000)
+            wait_until(lambda: waiting()["fresh"] == 0, 60, "the fresh events expire")
+            with pytest.raises(TimeoutError):
+                till.receive(Puback, 0.01)
+            fault()
+            till.drop()
         gateway.start("edge")
-        wait_until(lambda: not any(waiting().values()), 120, "the backlog has drained")
-        publish("bills", 1, 20)
-        wait_until(lambda: not any(waiting().values()), 120, "the stream that refused takes events again")
+    assert 8 <= waiting()["pictures"] <= 11
+
+    gateway.kill("edge")
+    clock.jump(0)
+    options += ["--uplink-bytes-per-s-max", str(CAP_BYTES_PER_S)]
+    metrics_at = gateway.launch("edge").wait_ready()["metrics"]
+    started_s = time.monotonic()
+    relay.mend()
+    publish("totals", 1, 20)
+    publish("alarms", 1, 20)
+    wait_until(lambda: waiting()["alarms"] == 0, 60, "the alarms are delivered")
+    assert waiting()["plc"] > 100, "the alarms have passed the backlog"
+
+    copies = asyncio.run(wait_for_table(gateway.address("core"), newest))
+    assert copies["rooms/hall"].offset == -1, "the newest value has passed the backlog"
+
+    def has_estimate():
+        name, text = "tidegate_edge_backlog_drain_seconds", scrape(metrics_at)
+        return f"\n{name} " in text and 0 < value_of(text, name) < math.inf
+
+    wait_until(has_estimate, 60, "the edge estimates its drain time")
+    assert relay.bytes_up < CAP_BYTES_PER_S * (time.monotonic() - started_s) + 40_000
+    assert waiting()["totals"] == 1
+    relay.swallow(up=True)
+    built, connections = set(gateway.site.query("SELECT crc FROM batches")), relay.connections
+    wait_until(  # with a full window the edge builds no new batch, and reconnects
+        lambda: set(gateway.site.query("SELECT crc FROM batches")) - built or relay.connections > connections,
+        180,
+        "a batch is in flight that the core has not got",
+    )
+    cut_power(gateway, disks)
+    in_flight = gateway.site.query("SELECT stream, partition, crc FROM batches")
+    relay.mend()
+    del options[-2:]
+    gateway.start("edge")
+    wait_until(lambda: not any(waiting().values()), 120, "the backlog has drained")
+    publish("bills", 1, 20)
+    wait_until(lambda: not any(waiting().values()), 120, "the stream that refused takes events again")
 
     losses, events = gateway.losses(), gateway.read(*acknowledged)
     assert in_flight

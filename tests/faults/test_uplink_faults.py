@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.gateway import Gateway, Wiring
+from tests.support.gateway import Gateway
 from tests.support.relay import Relay
 from tests.support.seeds import seeded
 from tests.support.waiting import wait_until
@@ -23,9 +23,8 @@ QUICK = ["--keepalive-s", "1", "--reconnect-delay-max-s", "1"]
 @contextmanager
 def gateway_behind(directory: Path) -> Iterator[tuple[Gateway, Relay]]:
     """A gateway whose uplink goes through a relay."""
-    gateway = Gateway(directory, Wiring(options={"edge": QUICK}))
-    with gateway, Relay(gateway.ports["bridge"]) as relay:
-        gateway.wiring.uplink_port = relay.port
+    with Gateway(directory, options={"edge": QUICK}) as gateway:
+        relay = gateway.site.add_relay()
         gateway.start("core", "bridge", "edge")
         yield gateway, relay
 
@@ -46,7 +45,7 @@ def test_an_uplink_that_flaps_every_moment_loses_and_doubles_nothing(tmp_path: P
             time.sleep(chance.uniform(0.3, 2.0))
             relay.mend()
         gateway.end_fleet(fleet)
-        gateway.assert_holds(20)
+        gateway.assert_holds()
 
 
 @pytest.mark.slow
@@ -58,11 +57,10 @@ def test_a_link_that_goes_silent_and_heals_loses_and_doubles_nothing(tmp_path: P
         wait_until(lambda: gateway.read("events") != [], 20, "events reach the core")
         relay.swallow(up=ways != "down", down=ways != "up")
         wait_until(lambda: "uplink.disconnected" in edge_log(gateway), 20, "the edge notices the silence")
-        wait_until(lambda: gateway.backlog() > 300, 20, "events wait at the edge")
+        wait_until(lambda: gateway.site.backlog() > 300, 20, "events wait at the edge")
         relay.mend()
         gateway.end_fleet(fleet)
-        gateway.assert_holds(20)
-        gateway.wait_drained(20)
+        gateway.assert_holds()
         assert relay.bytes_swallowed > 0
 
 
@@ -76,8 +74,7 @@ def test_batches_whose_acks_are_lost_are_stored_once(tmp_path: Path) -> None:
         wait_until(lambda: relay.packets_dropped >= 10, 20, "acks are dropped")
         relay.mend()
         gateway.end_fleet(fleet)
-        gateway.assert_holds(20)
-        gateway.wait_drained(40)
+        gateway.assert_holds()
 
 
 @pytest.mark.slow
@@ -91,4 +88,3 @@ def test_connections_reset_in_the_middle_of_batches_lose_and_double_nothing(tmp_
         relay.mend()
         gateway.end_fleet(fleet)
         gateway.assert_holds(150)  # the edge may have made its batches very small, and keeps them so for an hour
-        gateway.wait_drained(20)

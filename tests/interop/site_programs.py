@@ -17,10 +17,11 @@ from urllib.request import ProxyHandler, Request, build_opener
 import pytest
 import yaml
 
+from tests.support.gateway import lone_site
 from tests.support.netns import Network
 from tests.support.peers import require_peer
 from tests.support.processes import Process
-from tests.support.site import DEADLINE_S, Site
+from tests.support.site import DEADLINE_S
 from tests.support.waiting import wait_until
 
 HOME_ASSISTANT = "homeassistant==2026.12.2"
@@ -94,7 +95,7 @@ def telegraf():
 
 @contextmanager
 def lonely_site(directory):
-    with Network(0) as network, network.inside(), Site(directory, "sys_interval_s = 1") as site:
+    with Network(0) as network, network.inside(), lone_site(directory, "sys_interval_s = 1") as site:
         site.start()
         yield site
         assert "mqtt_protocol_error" not in site.edge.output()
@@ -107,12 +108,12 @@ def wait_for_count(site, name, count):
 
 
 def launch(site, name, *command):
-    return site.enter_context(Process(list(map(str, command)), site.directory / f"{name}.log"))
+    return site.gateway.enter_context(Process(list(map(str, command)), site.gateway.directory / f"{name}.log"))
 
 
 def launch_zigbee2mqtt(site, node_modules, version):
     """With a plug that was paired before."""
-    data = site.directory / "zigbee2mqtt"
+    data = site.gateway.directory / "zigbee2mqtt"
     data.mkdir(exist_ok=True)
     settings = {"version": 5, "homeassistant": {"enabled": True}, "devices": {PLUG: {"friendly_name": "Küche Licht"}}}
     settings["mqtt"] = {"server": f"mqtt://127.0.0.1:{site.port()}", "version": version}
@@ -134,7 +135,7 @@ class HomeAssistant:
     URL = "http://127.0.0.1:8123/"
 
     def __init__(self, site, hass, protocol):
-        config = site.directory / "hass"
+        config = site.gateway.directory / "hass"
         config.mkdir()
         (config / "configuration.yaml").touch()
         self.process = launch(site, "hass", hass, "--skip-pip", "--config", config)

@@ -5,7 +5,7 @@ from contextlib import contextmanager, suppress
 import psycopg
 
 from tests.interop.site_programs import telegraf_with
-from tests.support.gateway import Gateway, Wiring
+from tests.support.gateway import Gateway
 from tests.support.postgres import Postgres, query
 from tests.support.processes import Process, TidegatePart
 from tests.support.waiting import wait_until
@@ -17,7 +17,7 @@ PLUGINS = ("inputs.modbus", "inputs.opcua_listener", "processors.starlark", "out
 @contextmanager
 def gateway_with_sink(directory, *edge_options):
     """Yields the gateway and the database's DSN. The sink starts before the edge has sent anything."""
-    with Postgres() as postgres, Gateway(directory, Wiring(options={"edge": list(edge_options)})) as gateway:
+    with Postgres() as postgres, Gateway(directory, options={"edge": list(edge_options)}) as gateway:
         gateway.start("core", "bridge")
         dsn = postgres.new_database()
         with TidegatePart(["sink", "postgres", "--core", gateway.address("core"), "--dsn", dsn], directory) as sink:

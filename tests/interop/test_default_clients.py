@@ -11,9 +11,8 @@ from tests.cli.commands.stream_checks import Operator
 from tests.support.apache_kafka import ApacheKafka
 from tests.support.commits import V0_3_0, parts_of
 from tests.support.device import Device
-from tests.support.gateway import Gateway, Wiring
+from tests.support.gateway import Gateway
 from tests.support.peers import require_peer
-from tests.support.relay import Relay
 from tests.support.waiting import wait_until
 
 KAFKAJS = "kafkajs@2.2.4"
@@ -81,7 +80,7 @@ def check_backlog_is_read(clients, gateway):
 
     def has_copies():
         """The edge copies only events that wait, and the first batches may take the whole backlog."""
-        if gateway.backlog() < 12_000:
+        if gateway.site.backlog() < 12_000:
             with Device(gateway.ports["edge"], "freezer-1") as device:
                 device.connect()
                 for _ in range(30):
@@ -90,7 +89,7 @@ def check_backlog_is_read(clients, gateway):
         return gateway.read("tidegate.latest.events")
 
     wait_until(has_copies, 120, "copies have arrived")
-    gateway.wait_drained(120)
+    gateway.site.wait_drained()
     wait_until(lambda: all(map(gateway.read, STREAMS)), 60, "a loss record has arrived")
     gateway.stop("edge")
     gateway.stop("bridge")
@@ -107,10 +106,9 @@ def check_backlog_is_read(clients, gateway):
 def gateway(tmp_path):
     (config := tmp_path / "edge.toml").write_text(EDGE_CONFIG)
     options = {"edge": ["--config", str(config)], "core": ["--group-initial-delay-ms", "0"]}
-    gateway = Gateway(tmp_path, Wiring(options=options))
-    # On a fast link, the backlog would arrive before the edge has any reason to send copies.
-    with Relay(gateway.ports["bridge"], up_bytes_per_s=50_000) as relay, gateway:
-        gateway.wiring.uplink_port = relay.port
+    with Gateway(tmp_path, options=options) as gateway:
+        # On a fast link, the backlog would arrive before the edge has any reason to send copies.
+        gateway.site.add_relay(up_bytes_per_s=50_000)
         yield gateway
 
 

@@ -21,7 +21,7 @@ from tests.cli.commands.stream_checks import Operator
 from tests.cli.commands.tidegate import in_process
 from tests.interop.kafka_retention_checks import deliver_old_events, held
 from tests.support.apache_kafka import POM, ApacheKafka, kafka_jars
-from tests.support.gateway import Gateway, Wiring
+from tests.support.gateway import Gateway
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
@@ -75,7 +75,7 @@ async def create_the_other_streams(kafka, bridge_port):
 def test_internal_streams_get_the_smallest_segments_that_the_cluster_allows(tmp_path):
     kafka = ApacheKafka(tmp_path, create_topic_policy_class_name="HostedPolicy")
     kafka.nodes[1] = replace(kafka.nodes[1], jars=jars_with_policy(tmp_path))
-    with kafka, Gateway(tmp_path, Wiring(cluster=kafka.bootstrap)) as gateway:
+    with kafka, Gateway(tmp_path, cluster=kafka.bootstrap) as gateway:
         gateway.start("bridge")
         deliver_old_events(gateway, "events")
         asyncio.run(create_the_other_streams(kafka, gateway.ports["bridge"]))
@@ -118,7 +118,7 @@ def without_topic_ids(port, kafka):
 def test_without_topic_ids_events_stay_and_every_command_says_so(tmp_path):
     core = f"127.0.0.1:{(port := free_port())}"
     kafka, operator = ApacheKafka(tmp_path, advertised_listeners=f"PLAINTEXT://{core}"), Operator(core)
-    with without_topic_ids(port, kafka), kafka, Gateway(tmp_path, Wiring(cluster=core)) as gateway:
+    with without_topic_ids(port, kafka), kafka, Gateway(tmp_path, cluster=core) as gateway:
         assert "no topic ids" in in_process("doctor", "--core", core).stdout  # before any stream exists
         for line in ("create brief --retention 1h", "alter brief --retention 1s --yes", "describe brief"):
             assert "no topic ids" in operator.run(f"stream {line}").stderr

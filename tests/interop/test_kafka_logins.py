@@ -22,7 +22,7 @@ from tests.core.server.guarded import OFFICE, admin_at, cluster_at, listener
 from tests.core.server.harness import batch_of, running_core
 from tests.support.apache_kafka import BRIEF, DOWNLOAD_TIMEOUT_S, ApacheKafka, KafkaTools
 from tests.support.certificates import Authority
-from tests.support.gateway import Gateway, Wiring
+from tests.support.gateway import Gateway
 from tests.support.ports import free_ports
 from tests.support.token_server import TokenServer
 from tests.support.waiting import until
@@ -258,11 +258,11 @@ def test_one_file_takes_a_gateway_and_its_commands_there(hosted, tmp_path, monke
     monkeypatch.setenv("SSL_CERT_FILE", str(hosted.authority.certificate))
     address, _ = hosted.way("PLAIN")
     file = ["--client-properties", str(java_properties(tmp_path / "client.properties", address, "SASL_SSL"))]
-    with Gateway(tmp_path, Wiring(options={"bridge": file})) as gateway:
+    with Gateway(tmp_path, options={"bridge": file}) as gateway:
         gateway.ports["core"] = address.port
         gateway.start("bridge", "edge")
         assert gateway.start_fleet(devices=3, rate_hz=50, seconds=1).wait(60) == 0
-        gateway.wait_drained(60)
+        gateway.site.wait_drained()
         said = gateway.part("bridge").output()
         for command, words in (
             (f"verify --ledger {tmp_path}/ledger-d.jsonl --stream events", "lost"),

@@ -13,7 +13,7 @@ from tests.support.apache_kafka import ApacheKafka
 from tests.support.markdown import manual
 from tests.support.ports import free_port
 from tests.support.server import Machine
-from tests.support.site_gateway import ACCEPTED, CONNECT, heard
+from tests.support.tls_clients import ACCEPTED, CONNECT, heard
 from tests.support.waiting import wait_until
 from tidegate import Consumer, Gateway, Login
 from tidegate_admin.trust.enrolment import enrol

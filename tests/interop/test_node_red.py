@@ -7,10 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.gateway import lone_site
 from tests.support.netns import Network
 from tests.support.peers import require_peer
 from tests.support.processes import Process
-from tests.support.site import DEADLINE_S, Site
+from tests.support.site import DEADLINE_S
 
 VERSION = "4.1.18"
 LEVELS = ("3", "4", "5")
@@ -51,7 +52,7 @@ def flow(level, port):
 @pytest.mark.peer("npm")
 @pytest.mark.timeout(900)
 def test_a_flow_is_born_passes_messages_on_and_is_missed_in_each_version(node_red, tmp_path):
-    with Network(0) as network, network.inside(), Site(tmp_path) as site:
+    with Network(0) as network, network.inside(), lone_site(tmp_path) as site:
         site.start()
         nodes = [{"id": "tab", "type": "tab"}, *(node for level in LEVELS for node in flow(level, site.port()))]
         (tmp_path / "flows.json").write_text(json.dumps(nodes))

@@ -12,10 +12,9 @@ import pytest
 from paho.mqtt.publish import multiple
 
 from tests.interop.site_programs import installed
-from tests.support.gateway import Gateway, Wiring
+from tests.support.gateway import Gateway
 from tests.support.markdown import manual, programs_of
 from tests.support.processes import Process
-from tests.support.relay import Relay
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer, pytest.mark.timeout(600)]
@@ -45,9 +44,9 @@ def publish(site, name, celsius):
     payloads = [reading(START + timedelta(minutes=minute), celsius + minute / 10) for minute in range(32)]
     payloads[3:3] = [b"\xff", b"", b"[1]", reading(START, "NaN"), reading(datetime.now(UTC) + timedelta(hours=5), 0)]
     messages = [(f"{kind}/{name}", payload, 1) for payload in payloads for kind in ("freezers", "ovens")]
-    multiple(messages, "127.0.0.1", site.ports["edge"], client_id="hub")
+    multiple(messages, "127.0.0.1", site.port(), client_id="hub")
     return [
-        f"{site.wiring.edge_id}/{name} 2026-03-02 08:{minute:02} mean={celsius + (minute + 2) / 10:.1f} count=5"
+        f"{site.id}/{name} 2026-03-02 08:{minute:02} mean={celsius + (minute + 2) / 10:.1f} count=5"
         for minute in range(0, 30, 5)
     ]
 
@@ -67,20 +66,15 @@ def test_a_late_site_gets_all_its_windows_and_none_of_another_sites_readings(tmp
     )
     monkeypatch.chdir(tmp_path)  # Quix Streams keeps its state in the working directory
     Path("bridge.toml").write_text(setting)
-    Path("edge.toml").write_text(f'reconnect_delay_s_max = 0.2\n{stream}\ntime_field = "time"\n')
-    Path("late").mkdir()
-    options = {part: [f"--config={tmp_path / part}.toml"] for part in ("bridge", "edge")}
-    with (
-        Gateway(tmp_path, Wiring(options=options, edge_id="shop-1")) as gateway,
-        Relay(gateway.ports["bridge"]) as link,
-        Gateway(tmp_path / "late", Wiring(options=options, edge_id="shop-3", uplink_port=link.port)) as late,
-    ):
+    config = f'reconnect_delay_s_max = 0.2\n{stream}\ntime_field = "time"\n'
+    with Gateway(tmp_path, options={"bridge": [f"--config={tmp_path}/bridge.toml"]}) as gateway:
+        punctual, late = gateway.add_site("shop-1", config), gateway.add_site("shop-3", config)
+        link = late.add_relay()
         link.cut()
-        late.start("edge")
-        gateway.start("core", "bridge", "edge")
-        on_time = publish(gateway, "freezer-1", -20) + publish(gateway, "freezer-10", -30)
+        gateway.start("core", "bridge", "shop-1", "shop-3")
+        on_time = publish(punctual, "freezer-1", -20) + publish(punctual, "freezer-10", -30)
         delayed = publish(late, "freezer-1", -5)
-        gateway.wait_drained(90)
+        gateway.settled("shop-1")
         Path("means.py").write_text(program.replace("127.0.0.1:19092", gateway.address("core")))
         with Process([python, "-I", "means.py"], tmp_path / "quix.log") as quix:
             assert windows(quix, 12) == on_time

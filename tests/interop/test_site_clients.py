@@ -13,9 +13,10 @@ import pytest
 from playwright.sync_api import sync_playwright
 
 from tests.e2e.chromium import CHROMIUM_OPTIONS
+from tests.support.gateway import lone_site
 from tests.support.peers import require_peer
 from tests.support.processes import mosquitto_broker
-from tests.support.site import DEADLINE_S, Site
+from tests.support.site import DEADLINE_S
 
 BROWSER_CLIENTS = {
     "mqtt@5.17.0": (
@@ -43,7 +44,7 @@ BROWSER_CLIENTS = {
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    with Site(tmp_path_factory.mktemp("site"), 'listen_ws = "127.0.0.1:0"') as site:
+    with lone_site(tmp_path_factory.mktemp("site"), 'listen_ws = "127.0.0.1:0"') as site:
         site.start()
         yield site
         assert "Traceback" not in site.edge.output()

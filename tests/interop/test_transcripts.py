@@ -8,7 +8,8 @@ the connection.
 import re
 import socket
 
-from tests.support.site import DEADLINE_S, Site
+from tests.support.gateway import lone_site
+from tests.support.site import DEADLINE_S
 
 TRANSCRIPT = """
 # Tasmota: a login, a retained will of QoS 1, all else at QoS 0
@@ -84,13 +85,13 @@ def packet(words):
 
 
 def test_each_client_hears_just_what_it_expects(tmp_path):
-    with Site(tmp_path) as site:
+    with lone_site(tmp_path) as site:
         site.start()
         clients = {}
         for name, verb, words in re.findall(r"^(\w+) (\S+)(.*)", TRANSCRIPT, re.MULTILINE):
             if name not in clients:
-                link = site.enter_context(socket.create_connection(("127.0.0.1", site.port()), DEADLINE_S))
-                clients[name] = link, site.enter_context(link.makefile("rb"))
+                link = site.gateway.enter_context(socket.create_connection(("127.0.0.1", site.port()), DEADLINE_S))
+                clients[name] = link, site.gateway.enter_context(link.makefile("rb"))
             link, received = clients[name]
             if verb == ">":
                 link.sendall(packet(words))

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import pytest
 
 from tests.observability.scrape import scrape, value_of
-from tests.support.gateway import Gateway, PartName, Wiring
+from tests.support.gateway import Gateway
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 from tidegate import Consumer
@@ -30,15 +30,15 @@ class ObservedGateway:
 @pytest.fixture(scope="package")
 def observed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ObservedGateway]:
     """Events have gone all the way through it, a group has read them, and it stands still."""
-    names: tuple[PartName, ...] = ("core", "bridge", "edge")
+    names: tuple[str, ...] = ("core", "bridge", "edge")
     addresses: dict[str, str] = {name: f"127.0.0.1:{free_port()}" for name in names}
-    options: dict[PartName, list[str]] = {name: ["--metrics-listen", addresses[name]] for name in names}
+    options: dict[str, list[str]] = {name: ["--metrics-listen", addresses[name]] for name in names}
     options["edge"] += ["--presence-interval-s", "0.5"]
-    with Gateway(tmp_path_factory.mktemp("observed"), Wiring(options=options)) as gateway:
+    with Gateway(tmp_path_factory.mktemp("observed"), options=options) as gateway:
         gateway.start(*names)
         with gateway.start_fleet(devices=5, rate_hz=20, seconds=2) as fleet:
             assert fleet.wait(60) == 0, fleet.output()
-        gateway.wait_drained(30)
+        gateway.settled()
         asyncio.run(_read_in_a_group(gateway.address("core"), gateway.acknowledged()))
         wait_until(
             lambda: value_of(scrape(addresses["bridge"]), "tidegate_bridge_stored_events_total") >= EVENTS_AT_LEAST,

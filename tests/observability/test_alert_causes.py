@@ -27,11 +27,11 @@ from tests.cli.commands.tidegate import in_process, tidegate
 from tests.e2e.cards import boot, card, new_token
 from tests.e2e.troubles import TROUBLES
 from tests.observability.time_lapse import TIMEOUT_S, Camera
-from tests.support import site_gateway
 from tests.support.certificates import Authority, tls_options
 from tests.support.clock import JumpingClock
 from tests.support.cluster import Cluster
 from tests.support.device import Device
+from tests.support.gateway import Gateway
 from tests.support.injection import failing_syncs, slow_syncs
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
@@ -40,7 +40,7 @@ from tests.support.processes import TidegatePart, mosquitto_broker
 from tests.support.relay import Relay
 from tests.support.tmpfs import small_disk
 from tests.support.waiting import until, wait_until
-from tidegate import Gateway
+from tidegate import Gateway as Commander
 from tidegate_admin.observe.state.causes import NEEDED
 from tidegate_admin.trust.ca.authority import issue
 from tidegate_devtools.alert_rules import TEMPLATE
@@ -198,10 +198,11 @@ def test_a_site_whose_upgrade_was_rolled_back(site, tmp_path):
 
 
 def test_a_machine_that_waits_for_approval(tmp_path):
-    with ExitStack() as stack:
-        gateway, camera = site_gateway.Gateway(tmp_path, stack, nodes=1), Camera(tmp_path)
+    with Gateway(tmp_path) as gateway:
+        gateway.secure()
+        camera = Camera(tmp_path)
         labels = frozenset({"job": "tidegate-bridge", "instance": "bridge-1"}.items())
-        camera.targets["bridge-1"] = gateway.ready["bridge-1"]["metrics"], labels
+        camera.targets["bridge-1"] = gateway.part("bridge").wait_ready()["metrics"], labels
         well = camera.when(lambda now: now("bridge_core_connections"))
         assert "waits for approval" in boot(card(tmp_path / "card", new_token(gateway, "--approve"), "mill"))
         waiting = camera.when(lambda now: now("bridge_machines_waiting") and now("bridge_core_connections"))
@@ -630,7 +631,7 @@ def a_site_joins_and_never_starts(gateway):
 def a_site_gets_an_empty_disk(gateway):
     async def send_accounts():
         update = AccountUpdate(accounts={"intruder": Account(deny=("#",))})
-        async with Gateway(gateway.core, login=gateway.login) as commands:
+        async with Commander(gateway.core, login=gateway.login) as commands:
             outcome = await commands.command(
                 "plant", None, update.encode(), topic=ACCOUNTS_HANDLER, timeout_s=TIMEOUT_S
             )

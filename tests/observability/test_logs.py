@@ -17,13 +17,12 @@ from pathlib import Path
 import pytest
 
 from tests.support.device import Device
-from tests.support.gateway import Gateway, PartName, Wiring
-from tests.support.waiting import wait_until
+from tests.support.gateway import Gateway
 from tidegate_wire.mqtt.packets import Puback
 from tidegate_wire.records import RecordBatchBuilder
 
-PARTS: tuple[PartName, ...] = ("core", "bridge", "edge")
-DEBUG: dict[PartName, list[str]] = {name: ["--log-level", "debug"] for name in PARTS}
+PARTS: tuple[str, ...] = ("core", "bridge", "edge")
+DEBUG: dict[str, list[str]] = {name: ["--log-level", "debug"] for name in PARTS}
 
 
 def traces_of(marker: bytes) -> set[str]:
@@ -36,17 +35,17 @@ def traces_of(marker: bytes) -> set[str]:
 def test_no_part_logs_a_payload_at_any_level(tmp_path: Path) -> None:
     marker = b"secret-" + secrets.token_hex(12).encode()
     options = {**DEBUG, "bridge": [*DEBUG["bridge"], "--batch-bytes-max", "20000"]}
-    with Gateway(tmp_path, Wiring(options=options)) as gateway:
+    with Gateway(tmp_path, options=options) as gateway:
         gateway.start("core", "edge")
         _publish(gateway, marker)
         gateway.start("bridge")
         _misbehave(gateway, marker)
-        gateway.wait_drained(30)
-        wait_until(lambda: any(marker in event.payload for event in gateway.read("events")), 20, "the events arrive")
+        gateway.settled()
+        assert any(marker in event.payload for event in gateway.read("events"))
         gateway.kill("core")
         _publish(gateway, marker)
         gateway.start("core")
-        gateway.wait_drained(60)
+        gateway.settled()
         for part in reversed(PARTS):
             gateway.stop(part)
         assert '"level": "debug"' in gateway.part("bridge").output()
@@ -110,10 +109,10 @@ def _until_closed(device: Device) -> None:
 
 @pytest.mark.slow
 def test_every_line_of_a_log_in_a_file_is_one_json_object(tmp_path: Path) -> None:
-    with Gateway(tmp_path, Wiring(options=DEBUG)) as gateway:
+    with Gateway(tmp_path, options=DEBUG) as gateway:
         gateway.start(*PARTS)
         _publish(gateway, b"payload")
-        gateway.wait_drained(30)
+        gateway.settled()
         for part in reversed(PARTS):
             gateway.stop(part)
         for part in PARTS:

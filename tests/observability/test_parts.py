@@ -12,7 +12,7 @@ from confluent_kafka.admin import AdminClient
 
 from tests.observability.conftest import EVENTS_AT_LEAST, ObservedGateway
 from tests.observability.scrape import get, metrics_in, readiness, scrape, value_of, values_in
-from tests.support.gateway import Gateway, Wiring
+from tests.support.gateway import Gateway
 from tests.support.ports import free_port
 from tests.support.processes import TidegatePart
 from tests.support.waiting import wait_until
@@ -172,7 +172,7 @@ def test_an_edge_without_an_uplink_is_ready_and_shows_it(tmp_path: Path) -> None
 def test_a_full_edge_is_not_ready_and_says_which_limit(tmp_path: Path) -> None:
     at = f"127.0.0.1:{free_port()}"
     options = ["--metrics-listen", at, "--backlog-events-max", "20"]
-    with Gateway(tmp_path, Wiring(options={"edge": options}, uplink_port=free_port())) as gateway:
+    with Gateway(tmp_path, options={"edge": options}) as gateway:
         gateway.start("edge")
         with gateway.start_fleet(devices=2, rate_hz=50, seconds=30):
             wait_until(lambda: readiness(at)[0] == 503, 20, "the log is full")
@@ -188,7 +188,7 @@ def test_a_full_edge_is_not_ready_and_says_which_limit(tmp_path: Path) -> None:
 def test_what_a_full_edge_drops_is_counted_by_reason(tmp_path: Path) -> None:
     at = f"127.0.0.1:{free_port()}"
     options = ["--metrics-listen", at, "--backlog-events-max", "50", "--when-full", "drop_oldest"]
-    with Gateway(tmp_path, Wiring(options={"edge": options}, uplink_port=free_port())) as gateway:
+    with Gateway(tmp_path, options={"edge": options}) as gateway:
         gateway.start("edge")
         with gateway.start_fleet(devices=2, rate_hz=50, seconds=30):
             wait_until(

@@ -7,7 +7,6 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from tests.support.gateway import Gateway
-from tests.support.waiting import wait_until
 from tidegate import BlockingConsumer, Event, frames
 from tidegate.errors import ConfigError
 from tidegate.frames import to_arrow, to_pandas
@@ -94,8 +93,8 @@ def test_a_site_that_has_not_delivered_the_whole_period_is_reported(tmp_path, ca
     with Gateway(tmp_path) as gateway:
         gateway.start("core", "bridge", "edge")
         gateway.end_fleet(gateway.start_fleet(devices=1, rate_hz=20))
-        gateway.wait_drained(60)
-        wait_until(lambda: not warnings(minute(0)), 60, "the site has reported")
+        gateway.settled()
+        assert not warnings(minute(0))
         gateway.stop("edge")
         (message,) = warnings(datetime.now(UTC))
         assert re.search(

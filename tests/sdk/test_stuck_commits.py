@@ -7,7 +7,7 @@ import threading
 import pytest
 
 from tests.sdk.streams import Core, numbers
-from tests.support.gateway import Gateway, Wiring
+from tests.support.gateway import Gateway
 from tidegate import Consumer
 from tidegate.errors import UnreachableError
 from tidegate.reading import reader_connection
@@ -15,7 +15,7 @@ from tidegate.reading import reader_connection
 
 async def test_an_automatic_commit_does_not_keep_a_consumer_from_polling_while_the_core_is_dead(tmp_path, monkeypatch):
     monkeypatch.setattr("tidegate.consumer._AUTO_COMMIT_INTERVAL_S", 0)
-    with Gateway(tmp_path, Wiring(options={"core": ["--group-initial-delay-ms", "0"]})) as gateway:
+    with Gateway(tmp_path, options={"core": ["--group-initial-delay-ms", "0"]}) as gateway:
         gateway.start("core")
         core = Core(gateway.address("core"))
         core.produce(stream := core.new_stream(1), 1, partitions=1)

@@ -10,7 +10,7 @@ import pytest
 
 import tidegate
 from tests.sdk.streams import Core
-from tests.support.gateway import Gateway, Wiring
+from tests.support.gateway import Gateway
 from tests.support.waiting import until
 from tidegate import Consumer, ConsumerLimits, StreamPartition, Table
 from tidegate.errors import CommitRefusedError, UnreachableError
@@ -39,7 +39,7 @@ except UnreachableError:
 
 @pytest.fixture
 def gateway(tmp_path):
-    with Gateway(tmp_path, Wiring(options={"core": ["--group-initial-delay-ms", "0"]})) as gateway:
+    with Gateway(tmp_path, options={"core": ["--group-initial-delay-ms", "0"]}) as gateway:
         gateway.start("core")
         yield gateway
 

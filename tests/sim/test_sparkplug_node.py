@@ -6,7 +6,8 @@ import sys
 
 import pytest
 
-from tests.support.site import DEADLINE_S, Site
+from tests.support.gateway import lone_site
+from tests.support.site import DEADLINE_S
 from tidegate_wire.sparkplug.births import Published
 from tidegate_wire.sparkplug.codec import decode, encode
 from tidegate_wire.sparkplug.message import REBIRTH, Metric
@@ -29,7 +30,7 @@ def test_a_node_is_born_again_on_request_and_after_a_lost_connection(tmp_path, v
             if is_wanted(message):
                 return message
 
-    with Site(tmp_path) as site:
+    with lone_site(tmp_path) as site:
         site.start()
         host = site.client("host").listen("spBv1.0/#")
         host.on_message = lambda _client, _data, packet: heard.put(packet)

@@ -12,7 +12,7 @@ from contextlib import nullcontext
 from pathlib import Path
 
 from tests.soak.churn import Churn
-from tests.soak.gateway import Gateway
+from tests.soak.gateway import SoakGateway
 from tests.soak.sampling import InternalStreams, measure_service
 from tests.soak.verdict import NO_CORE, NO_DATABASE, PHASES, STEADY, judge
 
@@ -53,8 +53,8 @@ def run(minutes):
     folder.mkdir(parents=True)
     print(f"The samples and the services' logs are in {folder}.", flush=True)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    with Gateway() as gateway, (path := folder / "samples.jsonl").open("w") as file:
-        gateway.install(folder)
+    with SoakGateway(folder) as gateway, (path := folder / "samples.jsonl").open("w") as file:
+        gateway.set_up()
         try:
             for record in soak(gateway, minutes):
                 print(json.dumps(record), file=file, flush=True)

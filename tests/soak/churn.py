@@ -5,10 +5,9 @@ import time
 import uuid
 from collections import Counter
 
-from tests.soak.gateway import systemctl
 from tests.support.device import Device
 from tests.support.postgres import query
-from tests.support.server import PATIENCE_S
+from tests.support.server import PATIENCE_S, systemctl
 from tests.support.waiting import NotInTimeError, wait_until
 from tidegate_wire.mqtt.packets import Puback
 

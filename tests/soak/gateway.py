@@ -1,16 +1,15 @@
 """The gateway of the soak test, as the install commands set it up: a server with three sinks and alarms, two sites."""
 
-import os
-import subprocess
 from contextlib import ExitStack, contextmanager
 
 from tests.alarms.receivers import webhook
+from tests.support.gateway import Gateway
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
 from tests.support.postgres import Postgres
 from tests.support.processes import mosquitto_broker
 from tests.support.relay import Relay
-from tests.support.server import Machine
+from tests.support.server import systemctl
 
 RULES = """
 [[alarm]]
@@ -29,25 +28,20 @@ url = "{url}"
 """
 
 
-def systemctl(machine, verb, component):
-    subprocess.run([machine.systemctl, verb, f"tidegate-{component}"], env=os.environ | machine.env, check=True)
-
-
-class Gateway(ExitStack):
+class SoakGateway(Gateway):
     """The site `flapping` has its uplink through `relay`, and the site `restarting` is there to be restarted."""
 
-    def install(self, directory):
-        self._directory, self._broker_port = directory, free_port()
+    def set_up(self):
+        self._broker_port = free_port()
         self._broker = self.enter_context(ExitStack())
         self._start_broker()
         self._postgres, self.hook = self.enter_context(Postgres()), self.enter_context(webhook())
         self.dsn = self._postgres.new_database()
-        self.server = server = self.enter_context(Machine(directory / "server"))
-        server.must(*server.server_install())
+        server = self.install().server
         self.relay = self.enter_context(Relay(server.ports["uplink"]))
         self.sites = {
-            "flapping": self._join("flapping", f"--set=uplink=mqtts://localhost:{self.relay.port}"),
-            "restarting": self._join("restarting"),
+            "flapping": self.install_site("flapping", f"--set=uplink=mqtts://localhost:{self.relay.port}"),
+            "restarting": self.install_site("restarting"),
         }
         self.archive = server.root / "var/lib/tidegate/sink-parquet/archive"
         server.must("sink", "postgres", "install", f"--set=dsn={self.dsn}")
@@ -60,13 +54,8 @@ class Gateway(ExitStack):
         """The machine and the component of each service that must be running now."""
         self.running |= {f"edge {name}": (site, "edge") for name, site in self.sites.items()}
 
-    def _join(self, name, *options):
-        site = self.enter_context(Machine(self._directory / name))
-        site.must(*site.edge_join(self.server.token(name)), *options)
-        return site
-
     def _start_broker(self):
-        self._broker.enter_context(mosquitto_broker(require_peer("mosquitto"), self._directory, port=self._broker_port))
+        self._broker.enter_context(mosquitto_broker(require_peer("mosquitto"), self.directory, port=self._broker_port))
 
     @contextmanager
     def without_core(self):

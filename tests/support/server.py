@@ -109,6 +109,11 @@ class Machine:
         return sorted(file.stem for file in self.root.glob("*.pid"))
 
 
+def systemctl(machine, verb, *components, env=None):
+    units = [f"tidegate-{component}" for component in components]
+    subprocess.run([machine.systemctl, verb, *units], env=os.environ | machine.env | (env or {}), check=True)
+
+
 def file_stamps(folder):
     """Return what changes with any write below a folder, even one that is undone."""
     return {path: (path.lstat().st_ino, path.lstat().st_ctime_ns) for path in (folder, *folder.rglob("*"))}

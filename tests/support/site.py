@@ -1,42 +1,84 @@
-"""An edge without an uplink, as the broker of a site, and paho-mqtt clients for it."""
+"""A site of the test gateway, and paho-mqtt clients for its edge."""
 
 import queue
 import sqlite3
-from contextlib import ExitStack, closing
+from collections import defaultdict
+from contextlib import closing
+from itertools import count
 
 from paho.mqtt.client import Client
 from paho.mqtt.enums import CallbackAPIVersion
 
-from tests.support.ports import free_port
-from tests.support.processes import TidegatePart
-from tidegate_devtools.local import topology
+from tests.support.device import Device
+from tests.support.relay import Relay
+from tests.support.waiting import wait_until
 from tidegate_runtime.address import Address
+from tidegate_wire.uplink.event import EDGES_STREAM
+from tidegate_wire.uplink.status_report import StatusReport
 
 DEADLINE_S = 60
+"""For the edge's answer to a client."""
+PATIENCE_S = 120
+"""For anything that involves the whole gateway."""
 
 
-class Site(ExitStack):
-    """`config` is the edge's TOML file. The edge and all clients end with the `with`."""
+class Site:
+    """An edge, its uplink and its devices. The gateway knows it by `name`, and the core knows it by `id`."""
 
-    def __init__(self, directory, config=""):
-        super().__init__()
-        self.directory = directory
-        (directory / "edge.toml").write_text(config)
-        listen, nobody = f"127.0.0.1:{free_port()}", f"127.0.0.1:{free_port()}"
-        config_option = ("--config", str(directory / "edge.toml"))
-        self._arguments = topology.edge("site", listen, nobody, directory / "edge", *config_option)
+    def __init__(self, gateway, name, edge_id):
+        self.gateway, self.name, self.id, self.relay = gateway, name, edge_id, None
+        self.acknowledged = defaultdict(list)
+        """For each topic, the device and the payload of each event from `publish`, oldest first."""
+        self._numbers = count(1)
+        self._event_ids = {}
+
+    @property
+    def edge(self):
+        """The edge's latest process."""
+        return self.gateway.part(self.name)
 
     def start(self, *options):
-        arguments = [*self._arguments, "--disk-free-bytes-min", "0", *options]
-        self.edge = self.enter_context(TidegatePart(arguments, self.directory))
-        self._ready = self.edge.wait_ready()
+        """Start the edge, and wait until it is ready. The options apply to this start only."""
+        self.gateway.launch(self.name, *options).wait_ready()
 
     def port(self, listener="listen"):
-        return Address.parse(self._ready[listener]).port
+        return Address.parse(self.edge.wait_ready()[listener]).port
+
+    def add_relay(self, bridge="bridge", **options):
+        """Return a relay to a bridge. The uplink passes through it from the edge's next start."""
+        self.relay = self.gateway.enter_context(Relay(self.gateway.ports[bridge], **options))
+        return self.relay
+
+    # Its event log.
 
     def query(self, statement):
-        with closing(sqlite3.connect(self.directory / "edge/event-log.db")) as database:
+        """Run an SQL statement on the event log. The edge may be running."""
+        path = self.gateway.data_dir(self.name) / "event-log.db"
+        with closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True, timeout=5)) as database:
             return database.execute(statement).fetchall()
+
+    def backlog(self):
+        return self.query("SELECT count(*) FROM all_events")[0][0]
+
+    def wait_drained(self):
+        """Wait until the event log is empty. This is for sites without a complete time: see `Gateway.settled`."""
+        wait_until(self.backlog, PATIENCE_S, f"the event log of {self.id} is empty", holds=lambda events: not events)
+
+    # Its devices.
+
+    def publish(self, number, topic="events", *, devices=1, padding=bytes):
+        """Let each device publish that many events. Each payload is unique, and ends with `padding()`."""
+        for name in (f"{topic}-{index}" for index in range(devices)):
+            payloads = [b"%d " % next(self._numbers) + padding() for _ in range(number)]
+            with Device(self.port(), name) as device:
+                device.connect()
+                device.publish_acknowledged(payloads, topic=topic)
+            self.acknowledged[topic] += [(name, payload) for payload in payloads]
+
+    def deliver(self, *arguments, **options):
+        """Publish, and wait until the core has acknowledged everything."""
+        self.publish(*arguments, **options)
+        self.wait_drained()
 
     def client(self, name, *, port=None, login=None, will=None, authority=None, keepalive=60, **options):
         """A client that has had its CONNACK, and does not come back by itself."""
@@ -49,9 +91,23 @@ class Site(ExitStack):
             client.tls_set(str(authority))
         client.connect("127.0.0.1", port or self.port(), keepalive)
         client.loop_start()
-        self.callback(client.leave)
+        self.gateway.callback(client.leave)
         client.flags, client.code = client.answers.get(timeout=DEADLINE_S)
         return client
+
+    # What the core has of it.
+
+    def stored(self, stream="events"):
+        """Return its events in the form of `acknowledged`, and assert that none has come back with another id."""
+        events = [event for event in self.gateway.read(stream) if event.edge == self.id]
+        for event in events:
+            assert self._event_ids.setdefault(event.payload, event.id) == event.id
+        return [(event.device, event.payload) for event in events]
+
+    def report(self):
+        """Return its newest status report."""
+        reports = [event.payload for event in self.gateway.read(EDGES_STREAM) if event.device == self.id]
+        return StatusReport.decode(reports[-1]) if reports else StatusReport(edge=self.id, online=False)
 
 
 class Paho(Client):

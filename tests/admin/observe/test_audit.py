@@ -16,7 +16,7 @@ from confluent_kafka.admin import AdminClient
 
 from tests.admin.observe.looking import see, watching
 from tests.support.device import Device
-from tests.support.gateway import DEFAULT_STREAM, Gateway, Wiring
+from tests.support.gateway import DEFAULT_STREAM, Gateway
 from tests.support.relay import Relay
 from tidegate.event import StreamPartition
 from tidegate_admin.observe.state.auditor import Auditor
@@ -40,9 +40,8 @@ def impatient(monkeypatch: pytest.MonkeyPatch, repeats_count_at_once: None) -> N
 @contextmanager
 def _gateway(directory: Path, *options: str) -> Iterator[tuple[Gateway, Relay]]:
     edge = ["--reconnect-delay-max-s", "0.5", "--presence-interval-s", "1", *options]
-    gateway = Gateway(directory, Wiring(options={"edge": edge}))
-    with Relay(gateway.ports["bridge"]) as relay, gateway:
-        gateway.wiring.uplink_port = relay.port
+    with Gateway(directory, options={"edge": edge}) as gateway:
+        relay = gateway.site.add_relay()
         gateway.start("core", "bridge", "edge")
         yield gateway, relay
 
@@ -111,7 +110,7 @@ async def test_what_an_edge_dropped_is_explained_by_its_loss_records(tmp_path: P
             second = gateway.start_fleet(devices=10, rate_hz=200, seconds=2.5, name="b")
             await asyncio.to_thread(second.wait, 60)
             relay.mend()
-            await asyncio.to_thread(gateway.wait_drained, 60)
+            await asyncio.to_thread(gateway.settled)
             last = gateway.start_fleet(devices=5, rate_hz=20, seconds=0.5, name="c")
             await asyncio.to_thread(last.wait, 30)
             lost = sum(loss.count for loss in await asyncio.to_thread(gateway.losses))
@@ -183,9 +182,8 @@ async def test_an_audit_that_retention_overtook_goes_on_where_the_log_begins(tmp
 
 
 async def test_a_quiet_edge_reports_while_it_is_watched_and_is_missed_when_its_link_goes_dead(tmp_path: Path) -> None:
-    gateway = Gateway(tmp_path)
-    with Relay(gateway.ports["bridge"]) as relay, gateway:
-        gateway.wiring.uplink_port = relay.port
+    with Gateway(tmp_path) as gateway:
+        relay = gateway.site.add_relay()
         gateway.start("core", "bridge", "edge")
         async with watching(gateway.address("core")) as feed:
             picture = await see(
@@ -202,7 +200,7 @@ async def test_a_core_that_was_put_back_gets_its_events_again_and_none_counts_tw
 
         def publish(count: int) -> None:
             device.publish_acknowledged([b"%d" % number for number in range(count)])
-            gateway.wait_drained(60)
+            gateway.settled()
 
         device.connect()
         publish(30)  # all events together are fewer than the audit reads again after a rollback

@@ -13,7 +13,7 @@ from confluent_kafka import Consumer as KafkaConsumer
 from confluent_kafka import Producer, TopicPartition
 
 from tests.admin.observe.looking import gateway_alerts, is_healthy, see, watching
-from tests.support.gateway import DEFAULT_STREAM, Gateway, Wiring
+from tests.support.gateway import DEFAULT_STREAM, Gateway
 from tests.support.ports import free_port
 from tidegate.errors import ConfigError, TidegateError, UnknownStreamError
 from tidegate_admin.observe.state.feed import TailFrom
@@ -26,7 +26,7 @@ RATE_HZ = 25.0
 
 @pytest.fixture
 def gateway(tmp_path: Path) -> Iterator[Gateway]:
-    with Gateway(tmp_path, Wiring(options={"edge": ["--presence-interval-s", "1"]})) as parts:
+    with Gateway(tmp_path, options={"edge": ["--presence-interval-s", "1"]}) as parts:
         parts.start("core", "bridge", "edge")
         yield parts
 
@@ -167,7 +167,7 @@ async def test_a_groups_lag_is_shown_and_reset_but_only_while_it_has_no_members(
     core = gateway.address("core")
     fleet = gateway.start_fleet(devices=DEVICES, rate_hz=RATE_HZ, seconds=1)
     await asyncio.to_thread(fleet.wait, 30)
-    await asyncio.to_thread(gateway.wait_drained, 30)
+    await asyncio.to_thread(gateway.settled)
     published = gateway.published()
     settings = {"group.id": "dashboards", "group.protocol": protocol, "enable.auto.commit": False}
     consumer = KafkaConsumer({"bootstrap.servers": core} | settings)
@@ -242,7 +242,7 @@ async def test_an_event_is_traced_from_its_device_to_the_groups(gateway: Gateway
     core = gateway.address("core")
     fleet = gateway.start_fleet(devices=1, rate_hz=20, seconds=2)
     await asyncio.to_thread(fleet.wait, 30)
-    await asyncio.to_thread(gateway.wait_drained, 30)
+    await asyncio.to_thread(gateway.settled)
     events = await asyncio.to_thread(gateway.read, DEFAULT_STREAM)
     early, late = events[2], events[-1]
     consumer = KafkaConsumer({"bootstrap.servers": core, "group.id": "dashboards"})

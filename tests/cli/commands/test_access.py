@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from tests.support.gateway import Gateway, Wiring
+from tests.support.gateway import Gateway
 from tests.support.markdown import manual
 from tests.support.ports import free_port
 from tidegate_cli.commands import make_app
@@ -30,7 +30,7 @@ def run(tmp_path_factory, office):
         words = shlex.split(line.replace(":9092", f":{gateway.ports['core']}").replace(":9097", f":{office}"))
         return CliRunner().invoke(make_app(called=words), words, input=typed, catch_exceptions=False)
 
-    with Gateway(tmp_path_factory.mktemp("core"), Wiring(options={"core": options})) as gateway:
+    with Gateway(tmp_path_factory.mktemp("core"), options={"core": options}) as gateway:
         gateway.start("core")
         yield invoke
 
@@ -110,7 +110,7 @@ def test_stream_and_group_commands_name_the_right_that_a_user_lacks(run, monkeyp
 def test_a_bridge_waits_for_its_user_and_the_roles_are_enough(run, office, tmp_path, monkeypatch):
     monkeypatch.setenv("TIDEGATE_SASL_PASSWORD", "the same")
     login = "--security-protocol SASL_PLAINTEXT --sasl-username"
-    with Gateway(tmp_path, Wiring(options={"bridge": [*login.split(), "bridge"]})) as gateway:
+    with Gateway(tmp_path, options={"bridge": [*login.split(), "bridge"]}) as gateway:
         gateway.ports["core"] = office
         gateway.start("bridge", "edge")
         gateway.part("bridge").wait_for_log("core_login_refused", 60)
@@ -118,7 +118,7 @@ def test_a_bridge_waits_for_its_user_and_the_roles_are_enough(run, office, tmp_p
             assert run(f"acl add {name} --role {name}").exit_code == 0
             assert run(f"user add {name}", "the same\n").exit_code == 0
         assert gateway.start_fleet(devices=2, rate_hz=20, seconds=0.5).wait(60) == 0
-        gateway.wait_drained(60)
+        gateway.site.wait_drained()
 
         ping = f"command send edge-1 - hello --topic ping --core 127.0.0.1:9097 {login} carl"
         assert run("user add carl", "the same\n").exit_code == 0

@@ -13,7 +13,7 @@ import pytest
 
 from tests.cli.commands.tidegate import in_process
 from tests.sdk.streams import Core
-from tests.support.gateway import Gateway, Wiring
+from tests.support.gateway import Gateway
 from tests.support.markdown import manual, programs_of
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
@@ -57,7 +57,7 @@ class Office:
 def running(tmp_path_factory):
     port = free_port()
     options = ["--listeners", f"office=sasl_plaintext://127.0.0.1:{port}", "--superusers", "admin"]
-    with Gateway(tmp_path_factory.mktemp("core"), Wiring(options={"core": options})) as gateway:
+    with Gateway(tmp_path_factory.mktemp("core"), options={"core": options}) as gateway:
         gateway.start("core")
         office = Office(gateway, port)
         office.run("stream create events --partitions 1")

@@ -104,7 +104,7 @@ def test_a_stream_that_has_stored_an_ignored_value_keeps_working(tmp_path):
         gateway.start("core", "bridge", "edge")
         device.connect()
         device.publish_acknowledged([b"21.5"])
-        gateway.wait_drained(60)
+        gateway.settled()
         for name in ("kept", "events"):
             settings = operator.json(f"stream describe {name}")["settings"]
             assert (settings["retention.ms"], settings["segment.jitter.ms"]) == ("-1", "0")
