@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final, Self
 
 from tidegate_admin.components import COMPONENTS
+from tidegate_runtime.hints import as_root
 from tidegate_wire.errors import ConfigError
 
 INSTANCE: Final = re.compile(r"[a-z0-9][a-z0-9_]{0,23}")
@@ -55,7 +56,7 @@ class ServiceName:
     def install_command(self) -> str:
         """The command that installs the service, or changes its settings."""
         option = f" --name {self.instance}" if self.instance else ""
-        return f"sudo tidegate {self.component.replace('-', ' ')} install{option}"
+        return as_root(f"tidegate {self.component.replace('-', ' ')} install{option}")
 
     @property
     def unit_line(self) -> str:

@@ -17,6 +17,7 @@ from tidegate_alarms.settings import AlarmSettings, zone_named
 from tidegate_alarms.snapshot import decode_snapshot
 from tidegate_alarms.stored_state import TIME_ZONE_KEY, StoredState, snapshot_in
 from tidegate_alarms.wording import listing, printable
+from tidegate_runtime.hints import by_platform
 from tidegate_wire.errors import RefusedError, TidegateError
 from tidegate_wire.uplink.event import EDGES_STREAM
 
@@ -71,7 +72,10 @@ async def open_control(settings: AlarmSettings) -> AsyncIterator[Control]:
         elif (await admin.allowed([ALARMS_STATE_STREAM])).topics.get(ALARMS_STATE_STREAM) == frozenset():
             raise RefusedError(
                 f"this login may not read {ALARMS_STATE_STREAM}, which holds the mutes",
-                hint="run the command with sudo on the server",
+                hint=by_platform(
+                    packages="run the command with sudo on the server",
+                    container="run the command on the server, with the operator's context",
+                ),
             )
         name = None if "time_zone" in settings.model_fields_set else stored.values.get(TIME_ZONE_KEY)
         zone = zone_named(name.decode(errors="replace") if name else settings.time_zone)

@@ -10,7 +10,7 @@ from tidegate import StreamPartition
 from tidegate.alarms import STATUS_RULE, Alarm
 from tidegate.sink_report import SinkReport
 from tidegate_alarms.episodes import alarm_id
-from tidegate_runtime.hints import reworded
+from tidegate_runtime.hints import read_log
 
 EVIDENCE_MS: Final = 30_000
 """How long evidence of work counts. It covers a start, a takeover, and two missed reports of the active instance."""
@@ -21,7 +21,6 @@ _NO_ACTIVE: Final = "no instance is active; the core may be down or overloaded, 
 _STALLED: Final = "the core does not answer, or this machine is overloaded"
 _BEHIND: Final = "it is more than a minute behind the events; the machine may be overloaded"
 _KEY: Final = "alarm service fails"
-_HINT: Final = "Check the core's free disk space, and run `tidegate status` and `journalctl -u tidegate-alarms`."
 _REASON_CHARS_MAX: Final = 800
 _OWN_REPORTS_MAX: Final = 200
 
@@ -106,13 +105,15 @@ class Health:
             return notice and notice.model_copy(update={"state": "cleared", "ended_ms": self._working_since_ms})
         if self.notice or (since_ms := self.failing_since_ms) is None or now_ms - since_ms < self._after_ms:
             return None
+        log = read_log("alarms").removeprefix("run ")
+        hint = f"Check the core's free disk space, and run `tidegate status` and {log}."
         self.notice = Alarm(
             id=alarm_id(STATUS_RULE, _KEY, now_ms),
             state="raised",
             rule=STATUS_RULE,
             field=_KEY,
-            text=reworded(f"The alarm service can't work, so no other alarm is sent ({self.problem}). {_HINT}"),
-            hint=reworded(_HINT),
+            text=f"The alarm service can't work, so no other alarm is sent ({self.problem}). {hint}",
+            hint=hint,
             began_ms=since_ms,
             raised_ms=now_ms,
         )

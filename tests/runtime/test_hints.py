@@ -34,6 +34,8 @@ NEVER_IN_A_CONTAINER = {
 
 def texts_in(node):
     """Yield all strings except docstrings, with a typical value for each field of an f-string."""
+    if isinstance(node, ast.keyword) and node.arg == "packages":
+        return
     if isinstance(node, ast.JoinedStr):
         text = "".join(one.value if isinstance(one, ast.Constant) else "name" for one in node.values)
         yield text.replace("-u name", "-u tidegate-name").replace("apt install name", "apt install postgresql")

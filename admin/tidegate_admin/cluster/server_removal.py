@@ -25,6 +25,7 @@ from tidegate_admin.trust.ca.bridge_addresses import BridgeAddresses
 from tidegate_admin.trust.ca.folder import CaFolder
 from tidegate_admin.trust.contexts.store import ContextFile
 from tidegate_runtime.enrolment.site_list import StoredSiteList
+from tidegate_runtime.hints import as_root
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_wire.errors import ConfigError, RefusedError
 
@@ -141,7 +142,7 @@ class ServerRemoval:
 
     def _last_line(self, name: str) -> str:
         if name in self._hosts:
-            command = f"sudo tidegate {'core' if _NODE.fullmatch(name) else 'bridge'} uninstall"
+            command = as_root(f"tidegate {'core' if _NODE.fullmatch(name) else 'bridge'} uninstall")
             return f"{name} is removed; if you keep {self._hosts[name]}, `{command}` there ends its service"
         remedy = "if it has one, run `tidegate pki revoke NAME` where the CA's folder is"
         self.notices.append(Notice("warning", f"no certificate of {name} was revoked; {remedy}"))

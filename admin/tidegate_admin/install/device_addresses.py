@@ -17,6 +17,7 @@ from tidegate_edge.configuration.desired import DesiredConfiguration
 from tidegate_edge.listener_settings import ListenerSettings
 from tidegate_edge.settings import EdgeSettings
 from tidegate_runtime.address import Address
+from tidegate_runtime.hints import as_root
 
 _SIOCGIFFLAGS: Final = 0x8913
 _SIOCGIFADDR: Final = 0x8915
@@ -33,7 +34,7 @@ def where_devices_connect(installation: Installation) -> list[str]:
     lines = [_where(one, is_container=is_container) for one in reachable]
     if not reachable:
         everywhere = Address("0.0.0.0", Address.parse(settings.listen).port)
-        place, remedy = "on this machine", f"run `sudo tidegate edge install --set listen={everywhere}`"
+        place, remedy = "on this machine", f"run `{as_root('tidegate edge install')} --set listen={everywhere}`"
         if is_container:
             place, remedy = "in this container", f"start it with TIDEGATE_EDGE_LISTEN={everywhere}"
         lines.append(f"only programs {place} can connect, at mqtt://{settings.listen}; to admit devices, {remedy}")

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
+from tidegate_runtime.hints import repeat_as_root
 from tidegate_wire.errors import RefusedError
 
 GROUP: Final = "tidegate"
@@ -67,7 +68,7 @@ def _service_group(root: Path) -> int:
         if (done := subprocess.run(command, capture_output=True, text=True, check=False)).returncode:
             raise RefusedError(
                 f"the group {GROUP} for the service's private files can't be created: {done.stderr.strip()}",
-                hint="run the command with sudo, or give the files a group that may read them",
+                hint=f"{repeat_as_root()}, or give the files a group that may read them",
             )
     return next(int(row[2]) for row in _rows(root / "etc/group") if row[0] == GROUP)
 

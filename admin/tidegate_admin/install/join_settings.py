@@ -13,6 +13,7 @@ from tidegate_admin.notices import Notice
 from tidegate_admin.settings.quantities import in_numbers
 from tidegate_edge.configuration.desired import SITE_ONLY, TODAYS_NAMES
 from tidegate_runtime.enrolment.site_list import settings_fit
+from tidegate_runtime.hints import as_root
 from tidegate_runtime.toml_text import with_values
 from tidegate_wire.errors import TidegateError
 
@@ -78,6 +79,6 @@ def with_inherited(
     for name, reason in reasons.items():
         notify(Notice("warning", f"the old edge's {name} does not work here: {reason}"))
     if missing:
-        remedy = "set what the site still needs with `sudo tidegate edge install --set NAME=VALUE`"
+        remedy = f"set what the site still needs with `{as_root('tidegate edge install --set NAME=VALUE')}`"
         notify(Notice("warning", f"this edge lacks the old edge's {', '.join(sorted(missing))}; {remedy}"))
     return settings_text

@@ -23,6 +23,7 @@ from tidegate_admin.notices import Notice
 from tidegate_admin.recovery.backup.database.programs import ADMINISTRATOR, UNLOGGED, Client, literal, quoted
 from tidegate_admin.recovery.backup.database.targets import DEFAULT_PORT, Target, declared_host, local_ports
 from tidegate_runtime.files import replace_file
+from tidegate_runtime.hints import by_platform
 from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
 
 _OWN_ROLE: Final = "Tidegate created this role, and generated its password."
@@ -86,7 +87,8 @@ def _administrator(target: Target) -> Client:
     try:
         return target.as_administrator()
     except (ConfigError, RefusedError) as error:
-        remedy = "start PostgreSQL" if declared_host() else "install and start it (`sudo apt install postgresql`)"
+        how = by_platform(packages=" (`sudo apt install postgresql`)", container="")
+        remedy = "start PostgreSQL" if declared_host() else f"install and start it{how}"
         raise UnreachableError(
             f"can't log in as {ADMINISTRATOR} to the local PostgreSQL at port {target.parameters['port']}: {error}",
             hint=f"{remedy}; or create the database yourself, as in `tidegate manual data/postgres`",

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from tidegate_runtime.hints import log_hint
 from tidegate_runtime.readiness import EXITED, WAITING, WORKING
 from tidegate_wire.errors import ConfigError, RefusedError
 
@@ -117,7 +118,7 @@ def exited(unit: str, status: str) -> RefusedError:
     """Return the error for a service that has exited with this status."""
     name = unit.removesuffix(".service")
     reason = status if status.startswith(EXITED) else "exited"
-    return RefusedError(f"{name} has {reason}", hint=f"journalctl -u {name} -n 20")
+    return RefusedError(f"{name} has {reason}", hint=log_hint(name.removeprefix("tidegate-"), lines=20))
 
 
 def unit_path(path: Path) -> str:

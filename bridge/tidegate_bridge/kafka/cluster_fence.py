@@ -20,6 +20,7 @@ from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.kafka.internal_streams import StreamReader
 from tidegate_bridge.settings import BridgeSettings
 from tidegate_runtime.cluster_file import CLUSTER_FILE_NAME, RememberedCluster, in_state_directory
+from tidegate_runtime.hints import as_root, restore_command
 from tidegate_runtime.kafka_client.metadata import ClusterInfo
 from tidegate_wire.errors import RefusedError, TidegateError
 from tidegate_wire.kafka.messages import ErrorCode
@@ -103,16 +104,16 @@ class ClusterFence:
         if problem := self._problem(found):
             hint = (
                 "check the bridge's core and client_properties, and that the cluster has its disks; if its data is "
-                "lost, restore it (the built-in core with `sudo tidegate server restore FOLDER`)"
+                f"lost, restore it (the built-in core with `{restore_command()}`)"
             )
             # Without the right to read the moves, this may be a planned one.
             if self._file is None or (self._moves is None and found.cluster_id != self._known.cluster_id):
                 _log.error("cluster_changed", reason=problem, hint=hint)
             else:
                 hint += (
-                    "; to go on with this cluster, run `sudo tidegate server install --new-cluster` (on a bridge that "
-                    f"was installed in another way, delete {self._file}), and the sites resend the events that they "
-                    "still have"
+                    f"; to go on with this cluster, run `{as_root('tidegate server install --new-cluster')}` (on a "
+                    f"bridge that was installed in another way, delete {self._file}), and the sites resend the events "
+                    "that they still have"
                 )
                 await asyncio.to_thread(replace(self._known, refusal=f"{problem}\n{hint}").keep, self._file)
                 self._closed_by = RefusedError(problem, hint=hint)

@@ -14,6 +14,7 @@ from tidegate_core.log.identity import METADATA_TOPIC
 from tidegate_core.partition.data_dir import META_NAME, DataDir, Founders, new_cluster_id, read_meta
 from tidegate_core.settings import CoreSettings
 from tidegate_runtime.cluster_file import CLUSTER_FILE_NAME, RememberedCluster, in_state_directory
+from tidegate_runtime.hints import as_root, restore_command
 from tidegate_wire.errors import IntegrityError
 from tidegate_wire.identifiers import NodeId
 
@@ -56,7 +57,7 @@ class KnownCluster:
         return IntegrityError(
             f"the core's data is gone: node {self._settings.node_id} belongs to {self._name}, but {path} {found}",
             hint="if the data disk is not mounted, mount it and start tidegate-core; if the data is lost, run "
-            f"`sudo tidegate server restore FOLDER`; without a backup, {self._anew}, and the sites resend the events "
+            f"`{restore_command()}`; without a backup, {self._anew}, and the sites resend the events "
             "that they still have",
         )
 
@@ -67,8 +68,8 @@ class KnownCluster:
         return IntegrityError(
             f"the core's data is another cluster's: node {self._settings.node_id} belongs to {self._name}, but "
             f"{self._settings.data_dir} holds cluster {found}",
-            hint="mount this server's own data disk and start tidegate-core, or run `sudo tidegate server restore "
-            f"FOLDER --replace`; to go on with the other cluster, {self._anew}",
+            hint=f"mount this server's own data disk and start tidegate-core, or run `{restore_command()} --replace`; "
+            f"to go on with the other cluster, {self._anew}",
         )
 
     def obstacle(self, voters: Collection[NodeId]) -> IntegrityError | None:
@@ -94,8 +95,8 @@ class KnownCluster:
         if self.cluster_id not in ("", cluster_id):
             raise IntegrityError(
                 f"node {self._settings.node_id} belongs to {self._name}, but the other nodes to cluster {cluster_id}",
-                hint="if they have lost their data, restore their backups with `sudo tidegate server restore FOLDER "
-                f"--replace`; to join their cluster, delete {self.file}",
+                hint=f"if they have lost their data, restore their backups with `{restore_command()} --replace`; "
+                f"to join their cluster, delete {self.file}",
             )
 
     def remember(self, cluster_id: str) -> None:
@@ -106,7 +107,7 @@ class KnownCluster:
     @property
     def _anew(self) -> str:
         otherwise = f"on a node that was installed in another way, delete {self.file}"
-        return f"run `sudo tidegate server install --new-cluster` ({otherwise})"
+        return f"run `{as_root('tidegate server install --new-cluster')}` ({otherwise})"
 
     def _found_id(self) -> str:
         meta = read_meta(self._settings.data_dir, NodeId(self._settings.node_id))

@@ -33,6 +33,7 @@ from tidegate_core.log.checkpoint import load_checkpoint
 from tidegate_core.log.files import DamagedFile, replace_file, seal_twice, unless_full, unseal_either
 from tidegate_core.log.identity import PartitionIdentity, id_of_old_topic, write_identity
 from tidegate_core.log.segment import SEGMENT_SUFFIX
+from tidegate_runtime.hints import by_platform
 from tidegate_runtime.private_files import make_private_directory
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.identifiers import NodeId
@@ -48,10 +49,8 @@ RESTORED_NAME: Final = "restored"
 _CLOCK_KIND: Final = b"TGCLOCK1"
 
 _REMEDIES: Final = {
-    errno.EROFS: (
-        "the kernel makes a disk read-only after errors: check dmesg, run fsck and mount it writable; under "
-        "systemd, list the folder in ReadWritePaths="
-    ),
+    errno.EROFS: "the kernel makes a disk read-only after errors: check dmesg, run fsck and mount it writable; "
+    "{writable}",
     errno.EACCES: "make the user that runs the core the owner of the folder and its contents (chown -R)",
     errno.EPERM: "make the user that runs the core the owner of the folder and its contents (chown -R), and check "
     "lsattr",
@@ -92,9 +91,13 @@ class DataDir:
         except OSError as error:
             if error.errno not in _REMEDIES:
                 raise
+            writable = by_platform(
+                packages="under systemd, list the folder in ReadWritePaths=",
+                container="in a container, put the folder on a writable volume",
+            )
             raise ConfigError(
                 f"--data-dir: {path} can't be written: {error.strerror}",
-                hint=f"{_REMEDIES[error.errno]}; or choose another --data-dir",
+                hint=f"{_REMEDIES[error.errno].format(writable=writable)}; or choose another --data-dir",
             ) from error
 
     @classmethod

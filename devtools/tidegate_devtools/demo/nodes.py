@@ -18,6 +18,7 @@ from tidegate_devtools.local.core_access import CoreAccess
 from tidegate_devtools.local.processes import ComponentProcess, Process, Processes, free_ports
 from tidegate_devtools.local.topology import NODES
 from tidegate_runtime.address import Address
+from tidegate_runtime.hints import by_platform
 from tidegate_wire.errors import ConfigError, UnreachableError
 
 JAVA_VERSION_MIN: Final = 17
@@ -109,7 +110,8 @@ def require_apache_kafka(jars: Path) -> None:
             f"--apache-kafka: {jars} is not a folder with Apache Kafka's jars",
             hint="give the folder `libs` of Apache Kafka 4, or run `make demo-kafka`, which downloads the jars",
         )
-    how = "and put it first in PATH; on Debian, `apt install default-jre-headless`"
+    how = "and put it first in PATH"
+    how += by_platform(packages="; on Debian, `apt install default-jre-headless`", container="")
     needs = f"Apache Kafka needs Java {JAVA_VERSION_MIN} or later"
     if (java := shutil.which("java")) is None:
         raise ConfigError(f"{needs}, and there is no `java` in PATH", hint=f"install Java {how}")

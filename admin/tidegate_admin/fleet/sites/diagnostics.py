@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import Final
 
 from tidegate_admin.fleet.rollout.engine import Cluster, Event, Pace, Rollout, SiteRequest
 from tidegate_admin.fleet.rollout.outcomes import SiteOutcome, Status
@@ -14,12 +13,11 @@ from tidegate_admin.fleet.sites.selection import SiteSelection
 from tidegate_admin.trust.ca.inventory import Inventory
 from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_admin.trust.contexts.lookup import check_same_gateway
+from tidegate_runtime.hints import read_log, run_site_doctor
 from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
 from tidegate_wire.uplink.diagnostics import DOCTOR_HANDLER, Diagnostics
 from tidegate_wire.uplink.json_fields import UplinkMessageError
 from tidegate_wire.uplink.upgrade import RESTART_HANDLER
-
-_AT_THE_SITE: Final = "at the site, run `sudo tidegate doctor edge` and `journalctl -u tidegate-edge`"
 
 
 async def ask_site(cluster: Cluster, site: str, handler: str, payload: bytes, wait_s: float) -> Diagnostics:
@@ -67,15 +65,15 @@ def answer_in(outcome: SiteOutcome) -> Diagnostics:
     """Return a site's answer. Raises as `ask_site` does."""
     site = outcome.site
     if outcome.status is Status.OFFLINE:
-        raise UnreachableError(f"{site} can't be asked: {outcome.reason}", hint=_AT_THE_SITE)
+        raise UnreachableError(f"{site} can't be asked: {outcome.reason}", hint=_at_the_site())
     if outcome.status is Status.NO_ANSWER:
         raise UnreachableError(f"{site}: {outcome.reason}", hint="try a longer --wait")
     if outcome.status is not Status.ANSWERED:
-        raise RefusedError(f"{site}: {outcome.reason}", hint=_AT_THE_SITE)
+        raise RefusedError(f"{site}: {outcome.reason}", hint=_at_the_site())
     try:
         return Diagnostics.decode(outcome.answers[0])
     except UplinkMessageError as error:
-        raise RefusedError(f"the answer of {site} can't be read: {error}", hint=_AT_THE_SITE) from error
+        raise RefusedError(f"the answer of {site} can't be read: {error}", hint=_at_the_site()) from error
 
 
 async def uplink_states(core: str | None, login: LoginOptions, directory: Path) -> dict[str, str]:
@@ -89,3 +87,7 @@ async def uplink_states(core: str | None, login: LoginOptions, directory: Path) 
     check_same_gateway(directory, login)
     async with Cluster(core, login).fleet() as fleet:
         return {name: fleet.site(name).state.value for name in Inventory(directory).sites(fleet.sites)}
+
+
+def _at_the_site() -> str:
+    return f"at the site, {run_site_doctor()} and {read_log('edge').removeprefix('run ')}"

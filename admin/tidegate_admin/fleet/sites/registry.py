@@ -31,14 +31,11 @@ from tidegate_runtime.enrolment.signing import Statement, fingerprint, host_name
 from tidegate_runtime.enrolment.site_list import SiteRecord, StoredSiteList
 from tidegate_runtime.enrolment.tokens import GATEWAY_NAME, REPLACES, REQUIRES_LOGIN, REVOKED_TOKEN, revoking_part
 from tidegate_runtime.files import replace_file
+from tidegate_runtime.hints import as_root
 from tidegate_runtime.tls.certificates import Revocations
 from tidegate_runtime.tls.identity import TlsTrust, read_certificate
 from tidegate_wire.errors import ConfigError, TidegateError, UnreachableError
 
-UNLISTED_HINT: Final = (
-    "for each that you have added, run `sudo tidegate site sync --keep SITE`, and for any other "
-    "`sudo tidegate site revoke SITE --force`"
-)
 REJECTED_HINT: Final = "if such a machine is yours, give it a new token from `tidegate site token`"
 _AGAIN: Final = (
     "that is revoked once an edge with the new token has been the only one online for a minute; "
@@ -401,7 +398,7 @@ class SiteRegistry:
     def warn_of_unlisted(self, sites: Collection[str]) -> None:
         """Add a warning if there are any such sites."""
         if sites:
-            self._warn(f"a restore has lost the join of {some_names(set(sites))}; {UNLISTED_HINT}")
+            self._warn(f"a restore has lost the join of {some_names(set(sites))}; {unlisted_hint()}")
 
     def note_rejected(self, sites: Collection[str]) -> None:
         """Add a note if there are any machines whose token was revoked while they waited."""
@@ -487,3 +484,9 @@ class SiteRegistry:
         authorities = self._folder.ca.certificate
         client = BridgeClient(bridges, TlsTrust(authorities).client_context(), self._pauses_s)
         return SiteListSync(remembered, self._signer, read_pem(authorities), client)
+
+
+def unlisted_hint() -> str:
+    """Return what to do about sites that have a certificate, but are not in the site list."""
+    keep, revoke = as_root("tidegate site sync --keep SITE"), as_root("tidegate site revoke SITE --force")
+    return f"for each that you have added, run `{keep}`, and for any other `{revoke}`"

@@ -34,6 +34,7 @@ from tidegate_runtime.address import Address
 from tidegate_runtime.enrolment.signing import host_name, read_pem
 from tidegate_runtime.enrolment.site_list import SERVERS
 from tidegate_runtime.files import replace_file
+from tidegate_runtime.hints import as_root
 from tidegate_runtime.tls.identity import unverified_context
 from tidegate_wire.errors import ConfigError, TidegateError
 
@@ -146,7 +147,7 @@ class HostChange:
             notes.append(f"the certificates now also have {', '.join(added)}; no site has to join again")
         if not self.moves:
             if other := next((host for host in (*given[:1], *added) if host != new and "*" not in host), None):
-                how = f"run `sudo tidegate server install --host {other} --switch-host`"
+                how = f"run `{as_root('tidegate server install')} --host {other} --switch-host`"
                 how = f"put {other} first in TIDEGATE_HOST" if self.after.outer_ports else how
                 notes.append(f"new sites and readers still get {new}; to change that, {how}")
             return [Notice("note", text) for text in notes]

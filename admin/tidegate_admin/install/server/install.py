@@ -56,6 +56,7 @@ from tidegate_runtime.address import Address
 from tidegate_runtime.enrolment import LOST_ROTATION, SYNC_HINT
 from tidegate_runtime.enrolment.site_list import StoredSiteList
 from tidegate_runtime.files import replace_file
+from tidegate_runtime.hints import as_root, log_hint
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.tls.identity import TlsIdentity, TlsTrust
 from tidegate_wire.errors import ConfigError, RefusedError, TidegateError, UnreachableError
@@ -184,7 +185,7 @@ def _start(services: Mapping[str, Installation], rollback: Rollback, on_progress
 
 
 def _not_admitting(layout: ServerLayout, obstacle: str) -> TidegateError:
-    hint = "journalctl -u tidegate-bridge -u tidegate-core -n 40"
+    hint = log_hint("bridge", "core", lines=40)
     return bridge_refusal(layout) or UnreachableError(f"the bridge admits no edge: {obstacle}", hint=hint)
 
 
@@ -195,7 +196,7 @@ def _record(layout: ServerLayout, hosts: list[str], client_properties: Path | No
         if not hosts:
             raise ConfigError(
                 "--host is missing: give the DNS name or IP address at which sites reach this server",
-                hint="for example `sudo tidegate server install --host gw.example.com`",
+                hint=f"for example `{as_root('tidegate server install --host gw.example.com')}`",
             )
         return ServerRecord(hosts, uses_kafka=client_properties is not None)
     return ServerRecord.read(layout.record)
@@ -399,7 +400,7 @@ def _with_site_list(layout: ServerLayout, join: Address, notices: list[Notice], 
         return obstacle_to_edges(layout, join)
     if not folder.ca.key.exists():
         text = "without the CA's key, the site list can't be synced; if a site has joined since the backup, the bridge "
-        text += f"admits no site until you put the key at {folder.ca.key} and run `sudo tidegate site sync`"
+        text += f"admits no site until you put the key at {folder.ca.key} and run `{as_root('tidegate site sync')}`"
         notices.append(Notice("warning", text))
         return obstacle_to_edges(layout, join)
 

@@ -34,6 +34,7 @@ from tidegate_runtime.address import Address
 from tidegate_runtime.enrolment import NEW_SERVER_TOKEN
 from tidegate_runtime.enrolment.signing import fingerprint, new_key, pem, read_trusted
 from tidegate_runtime.files import replace_file
+from tidegate_runtime.hints import log_hint
 from tidegate_runtime.tls.identity import TlsIdentity, read_certificate
 from tidegate_runtime.tls.rotations import Step, read_steps, steps_file
 from tidegate_wire.errors import ConfigError, RefusedError, TidegateError, UnreachableError
@@ -82,7 +83,7 @@ class Joining:
             return
         join = public_address(self._host, dict(self.service.settings())["join_listen"], "join_listen")
         if obstacle := obstacle_to_edges(self._layout, join):
-            raise UnreachableError(f"the bridge admits no edge: {obstacle}", hint="journalctl -u tidegate-bridge -n 40")
+            raise UnreachableError(f"the bridge admits no edge: {obstacle}", hint=log_hint("bridge", lines=40))
 
     def _has_joined(self) -> bool:
         certificate = Path(self._layout.tls_settings(self._name)["tls_certificate"])

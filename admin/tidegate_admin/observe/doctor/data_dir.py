@@ -16,6 +16,7 @@ from typing import Final
 from tidegate_admin.observe.doctor.findings import Finding, failed, ok, warning
 from tidegate_admin.units import size
 from tidegate_runtime.causes import VOLATILE_STORAGE, is_disk_nearly_full
+from tidegate_runtime.hints import by_platform
 from tidegate_runtime.volatile_storage import why_writes_vanish
 from tidegate_wire.kafka.disk_state import FULL_DISK_REMEDY
 
@@ -125,7 +126,11 @@ def _free_or_move(found: DataDir) -> str:
 def judge_data_dir(found: DataDir, *, is_of_core: bool = False) -> Finding:
     """Report whether the directory can be written."""
     if found.problem:
-        remedy = f"sudo install -d -o $USER {_quoted(found)}, or choose another directory with --data-dir"
+        remedy = by_platform(
+            packages=f"sudo install -d -o $USER {_quoted(found)}",
+            container=f"mount a volume at {_quoted(found)} that the container's user owns",
+        )
+        remedy += ", or choose another directory with --data-dir"
         if found.error == errno.ENOSPC:
             remedy = _space_remedy(found, _free_or_move(found), is_of_core=is_of_core)
         elif found.error == errno.EROFS:

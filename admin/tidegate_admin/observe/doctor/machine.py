@@ -18,6 +18,7 @@ from typing import Final
 
 from tidegate_admin.observe.doctor.findings import EXIT_SETTINGS, Finding, failed, ok, skipped, warning
 from tidegate_admin.units import size
+from tidegate_runtime.hints import by_platform, set_clock
 from tidegate_runtime.kernel_clock import read_kernel_clock
 from tidegate_wire.extras import install_command
 
@@ -134,9 +135,10 @@ def measure_clock() -> ClockState | None:
 
 def judge_clock(state: ClockState | None) -> Finding:
     """Report whether the clock is synchronized."""
-    remedy = "sudo timedatectl set-ntp true, or install chrony"
+    remedy = set_clock(packages="sudo timedatectl set-ntp true, or install chrony")
     if state is None:
-        return skipped("clock", f"the kernel does not report its state ({os.uname().sysname})", "timedatectl status")
+        remedy = by_platform(packages="timedatectl status", container="check the clock of the container's host")
+        return skipped("clock", f"the kernel does not report its state ({os.uname().sysname})", remedy)
     if state.now < state.installed - _INSTALLED_MARGIN:
         found = (
             f"it shows {state.now:%Y-%m-%d %H:%M} UTC, but this software was installed on {state.installed:%Y-%m-%d}"
@@ -191,7 +193,11 @@ def judge_open_files(limits: Limits, *, needed: int) -> Finding:
     words = f"{limits.open_files:,} may be open, and up to {needed:,} are needed"
     if limits.open_files >= needed:
         return ok("open files", words)
-    return warning("open files", words, f"LimitNOFILE={needed} in the systemd unit, or ulimit -n {needed} as root")
+    remedy = by_platform(
+        packages=f"LimitNOFILE={needed} in the systemd unit, or ulimit -n {needed} as root",
+        container=f"raise the container's ulimit nofile to {needed}",
+    )
+    return warning("open files", words, remedy)
 
 
 def judge_memory(limits: Limits, *, needed_bytes: int) -> Finding:

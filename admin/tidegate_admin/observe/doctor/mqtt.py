@@ -13,7 +13,7 @@ from typing import Final
 
 from tidegate_admin.fleet.sites.inspection import check_not_inspected
 from tidegate_admin.observe.doctor.findings import EXIT_REFUSED, EXIT_UNREACHABLE, Finding, failed, ok
-from tidegate_admin.observe.doctor.tls import TLS_REMEDIES
+from tidegate_admin.observe.doctor.tls import tls_remedy
 from tidegate_runtime.address import MqttUrl
 from tidegate_runtime.proxy import CONNECT_TIMEOUT_S, TUNNEL_TIMEOUT_S, ProxyError, ProxyUrl, open_stream
 from tidegate_runtime.tls.identity import (
@@ -194,7 +194,7 @@ def judge_mqtt(reach: MqttReach, *, name: str) -> Finding:
             return failed(check, f"refuses: {reach.reason}", "see the log of the bridge or broker there", EXIT_REFUSED)
         case MqttAnswer.NO_TLS:
             other = f"{'mqtt' if reach.url.is_tls else 'mqtts'}://{reach.url.address}"
-            remedy = f'{name} = "{other}"' if reach.fault is TlsFault.ONE_SIDED else TLS_REMEDIES.get(reach.fault)
+            remedy = f'{name} = "{other}"' if reach.fault is TlsFault.ONE_SIDED else tls_remedy(reach.fault)
             return failed(check, reach.reason, remedy or "see its log", EXIT_REFUSED)
         case MqttAnswer.STRANGE | MqttAnswer.CLOSED:
             return failed(check, f"does not speak MQTT: {reach.reason}", f"check the port in {name}", EXIT_REFUSED)

@@ -15,6 +15,7 @@ from tidegate_admin.observe.doctor.service import installed_root, running_servic
 from tidegate_admin.service_names import ServiceName
 from tidegate_runtime.address import Address
 from tidegate_runtime.container import VARIABLE
+from tidegate_runtime.hints import log_hint, start, the_log
 from tidegate_runtime.readiness import EXITED
 
 
@@ -41,13 +42,13 @@ class OtherContainer:
             yield failed(check, "a command has stopped it", self.name.install_command, EXIT_UNREACHABLE)
         elif not files.is_running():
             found = f"it has {status}" if (status := files.report().status).startswith(EXITED) else "it is not running"
-            remedy = f"see `journalctl -u tidegate-{self.name} -n 20`, then run `systemctl start tidegate-{self.name}`"
+            remedy = f"see {the_log(str(self.name), lines=20)}, then {start(str(self.name))}"
             yield failed(check, found, remedy, EXIT_UNREACHABLE)
         elif metrics_listen and (running := measure_running(self.address_of(metrics_listen))):
             yield from judge_running(running, component=str(self.name), uplink_answers=uplink_answers)
         elif metrics_listen and metrics_listen.host == "0.0.0.0":
             found = f"its process exists, but does not answer at {self.address_of(metrics_listen)}"
-            yield failed(check, found, f"journalctl -u tidegate-{self.name} -n 20", EXIT_UNREACHABLE)
+            yield failed(check, found, log_hint(str(self.name), lines=20), EXIT_UNREACHABLE)
         else:
             remedy = f"{self.name.install_command} --set metrics_listen=0.0.0.0:PORT"
             yield skipped(check, "its process exists, but has no metrics that this container can reach", remedy)

@@ -15,6 +15,7 @@ from tidegate_admin.observe.doctor.findings import EXIT_SETTINGS, Finding, faile
 from tidegate_admin.observe.doctor.service import Service
 from tidegate_runtime.address import Address
 from tidegate_runtime.container import is_container
+from tidegate_runtime.hints import by_platform
 
 _LISTEN: Final = "0A"
 """The LISTEN state in /proc/net/tcp."""
@@ -108,7 +109,8 @@ def judge_port(state: PortState, *, component: str, service: Service | None = No
         pids = {int(holder.split()[0]) for holder in state.holders}
         if service is not None and (pids == {service.pid} if pids else state.users == {service.user}):
             return ok(check, f"{service.unit} listens on it")
-        who = ", ".join(state.holders) or "a process that only root can see (sudo ss -ltnp)"
+        how = by_platform(packages="(sudo ss -ltnp)", container="on the host")
+        who = ", ".join(state.holders) or f"a process that only root can see {how}"
         if any(re.search(rf"\btidegate {component.replace('-', ' ')}", holder) for holder in state.holders):
             if is_container():  # only its own processes are visible
                 return ok(check, f"this container's {component} listens on it")

@@ -18,6 +18,7 @@ from tidegate_admin.observe.doctor.mqtt import TIMEOUT_S, MqttAnswer, measure_mq
 from tidegate_admin.service_names import ServiceName
 from tidegate_runtime import causes
 from tidegate_runtime.address import Address, MqttUrl
+from tidegate_runtime.hints import log_hint, set_clock, the_log
 from tidegate_wire.errors import UnreachableError
 from tidegate_wire.uplink.card_life import card_life_years
 
@@ -62,7 +63,7 @@ def judge_running(
     `log` is the command that shows the component's log, if that is not journalctl. `checked` has the causes that
     another check has covered in more detail.
     """
-    check, details, log = f"running {component}", running.details, log or f"journalctl -u tidegate-{component} -n 20"
+    check, details, log = f"running {component}", running.details, log or log_hint(component, lines=20)
     if not running.missing:
         yield ok(check, "is ready")
     elif uplink_answers or component == "edge":
@@ -81,7 +82,8 @@ def judge_running(
     if causes.is_clock_off(offset_ms := abs(details.get("clock_offset_ms") or 0)):
         offset = f"{offset_ms / 60_000:,.0f} minutes" if offset_ms >= 120_000 else f"{offset_ms / 1000:.0f} seconds"
         found = f"the clock is {offset} off the bridge's, and so are the event times"
-        yield warning("clock offset", found, "run `sudo timedatectl set-ntp true` here, or on the bridge's machine")
+        remedy = set_clock(packages="run `sudo timedatectl set-ntp true` here")
+        yield warning("clock offset", found, f"{remedy}, or on the bridge's machine")
     for cause in causes.CAUSES:
         if cause.summary and cause.kind in details.get("problems", ()) and cause not in checked:
             report = failed if cause.severity is causes.Severity.CRITICAL else warning
@@ -146,7 +148,7 @@ def send_first_event(settings: Mapping[str, Any], *, is_stored: bool = False) ->
                 may_publish = answer is not MqttAnswer.REFUSED  # central accounts may have arrived already
         time.sleep(0.2)
     raise UnreachableError(
-        f"no event has arrived yet: {trouble}", hint="the edge keeps trying; see journalctl -u tidegate-edge"
+        f"no event has arrived yet: {trouble}", hint=f"the edge keeps trying; see {the_log('edge').strip('`')}"
     )
 
 

@@ -9,6 +9,7 @@ from typing import Final
 from tidegate_admin.observe.doctor.findings import EXIT_SETTINGS, Finding, failed, ok, warning
 from tidegate_runtime.address import Address
 from tidegate_runtime.causes import CA_WARNING_MS, CERTIFICATE_WARNING_MS
+from tidegate_runtime.hints import set_clock
 from tidegate_runtime.tls.identity import TlsFault, TlsIdentity, expiring_ca
 from tidegate_wire.errors import ConfigError
 
@@ -17,14 +18,18 @@ _ROTATE: Final = (
 )
 _RENEW: Final = "run `tidegate pki issue NAME --dir DIR --renew` on the machine with the CA, and copy the files here"
 _RENEWS_ITSELF: Final = "a running edge renews it as soon as it can reach the address in its `join` setting"
-TLS_REMEDIES: Final[dict[TlsFault | None, str]] = {
+_REMEDIES: Final[dict[TlsFault | None, str]] = {
     TlsFault.UNKNOWN_CA: "put the authority.crt that signed its certificate into tls_authorities",
     TlsFault.OUR_CA_UNKNOWN: "it needs our CA in its tls_authorities, or as its site_authority",
     TlsFault.WRONG_HOST: "use a name that its certificate has, or `tidegate pki issue NAME --renew --host HOST` for it",
     TlsFault.OURS_EXPIRED: "renew this machine's certificate, unless the server's clock is wrong",
     TlsFault.EXPIRED: "renew its certificate, unless the clock here is wrong",
-    TlsFault.NOT_YET_VALID: "set the clock here: sudo timedatectl set-ntp true",
 }
+
+
+def tls_remedy(fault: TlsFault | None) -> str | None:
+    """Return the remedy for a failed handshake, if one is known."""
+    return f"set the clock here: {set_clock()}" if fault is TlsFault.NOT_YET_VALID else _REMEDIES.get(fault)
 
 
 def judge_identity(identity: TlsIdentity, *, renews_itself: bool = False) -> Finding:

@@ -10,10 +10,10 @@ from tidegate_admin.observe.state.finding import Finding
 from tidegate_admin.observe.state.model import Freshness, GroupView, Health, LinkState, Snapshot, Source
 from tidegate_admin.units import age
 from tidegate_runtime import causes
+from tidegate_runtime.hints import as_root, read_log, settings_folder, where_services_are_managed, where_tidegate_runs
 
 SERVICE_STUCK: Final = "alarm service stuck"
 _SUBJECT: Final = f"group:{ALARMS_GROUP}"
-_JOURNAL: Final = "On its machine, run `journalctl -u tidegate-alarms`."
 
 
 def alarm_service(snapshot: Snapshot) -> Iterator[Finding]:
@@ -23,7 +23,8 @@ def alarm_service(snapshot: Snapshot) -> Iterator[Finding]:
     elif group:
         for notice in group.sink_reports[0].notices:
             text = f"The alarm service can't notify {notice.kind}, and keeps trying. {notice.detail}"
-            hint = "On its machine, run `sudo tidegate alarms test --config /etc/tidegate/alarms.toml`."
+            command = as_root(f"tidegate alarms test --config {settings_folder()}/alarms.toml")
+            hint = f"{where_tidegate_runs()}, run `{command}`."
             yield Finding(causes.SINK_STUCK, _SUBJECT, text, hint, word=f"{notice.kind} fails")
 
 
@@ -66,7 +67,7 @@ def _failure(group: GroupView, now_ms: int) -> Finding | None:
         text = "The alarm service is stopped, or can't start, so no alarm is raised or sent."
         if report.problem:  # a service that fails leaves its group between attempts
             text += f" Its last problem: {report.problem.removesuffix('.')}."
-        hint = f"{_JOURNAL} If it is no longer needed, run `tidegate group delete {ALARMS_GROUP}`."
+        hint = f"{_read_its_log()} If it is no longer needed, run `tidegate group delete {ALARMS_GROUP}`."
         return Finding(causes.SINK_STOPPED, _SUBJECT, text, hint, word="alarm service stopped")
     if report.stuck_since_ms:
         text = f"The alarm service is stuck: {report.problem.removesuffix('.')}."
@@ -74,4 +75,8 @@ def _failure(group: GroupView, now_ms: int) -> Finding | None:
         text = f"The alarm service is stuck: it has not reported for {age(report.time_ms, now_ms)}."
     else:
         return None
-    return Finding(causes.SINK_STUCK, _SUBJECT, text, _JOURNAL, report.stuck_since_ms, SERVICE_STUCK)
+    return Finding(causes.SINK_STUCK, _SUBJECT, text, _read_its_log(), report.stuck_since_ms, SERVICE_STUCK)
+
+
+def _read_its_log() -> str:
+    return f"{where_services_are_managed()}, {read_log('alarms')}."

@@ -30,6 +30,17 @@ from tidegate_admin.trust.ca.revocations import REVOCATION_MS
 from tidegate_admin.units import age, count, number_of, size, span, when
 from tidegate_runtime import causes
 from tidegate_runtime.enrolment import NEEDS_SYNC, RECOVER_HINT
+from tidegate_runtime.hints import (
+    as_root,
+    check_running,
+    read_log,
+    run_site_doctor,
+    settings_folder,
+    start,
+    the_log,
+    where_services_are_managed,
+    where_tidegate_runs,
+)
 from tidegate_wire.uplink.certificate_expiry import CertificateExpiry
 from tidegate_wire.uplink.event import BRIDGES_STREAM, EDGES_STREAM, LOSS_STREAM
 from tidegate_wire.uplink.upgrade import UpgradeState
@@ -46,9 +57,6 @@ NEEDED: Final = {
 _YEAR_MS: Final = 365 * 86_400_000
 _GRANT: Final = "`tidegate acl add NAME --role monitor` grants the rights."
 _RESTARTS_THE_EDGE: Final = (UpgradeState.INSTALLING, UpgradeState.ON_TRIAL, UpgradeState.ROLLING_BACK)
-_AT_SITE: Final = "At the site, run `sudo tidegate doctor edge`."
-_START_BRIDGE: Final = "On its machine, run `systemctl start tidegate-bridge`."
-_AT_BRIDGE: Final = "On its machine, run `sudo tidegate doctor bridge`."
 
 
 def unreadable_sources(snapshot: Snapshot) -> Iterator[Finding]:
@@ -89,18 +97,18 @@ def of_edge(edge: EdgeView, now_ms: int, revoked_ms: int | None = None) -> Itera
     if edge.offline:
         reason = edge.reason and f": {edge.reason}"
         text = f"has been offline since {when(since_ms, now_ms)}{reason}.{_outlook(edge, now_ms)}"
-        hint = f"{_AT_SITE} If the site is gone for good, run `tidegate site remove {edge.name}`."
+        hint = f"{_at_site()} If the site is gone for good, run `tidegate site remove {edge.name}`."
         if (upgrade := edge.upgrade) and upgrade.state in _RESTARTS_THE_EDGE:
             text += f" It was upgrading to {upgrade.version}."
-            hint = f"If that version fails, the site rolls back by itself, by default after 10 minutes. {_AT_SITE}"
+            hint = f"If that version fails, the site rolls back by itself, by default after 10 minutes. {_at_site()}"
         if revoked_ms is not None and (edge.last_online_ms or since_ms) <= revoked_ms + REVOCATION_MS:
             text = f"is revoked, and {text}"
             hint = f"Run `tidegate site remove {edge.name}`, or `tidegate site replace {edge.name}` for a new edge."
         yield Finding(causes.OFFLINE, subject, f"Edge {edge.name} {text}", hint, since_ms)
     elif edge.silent:
         text = f"Edge {edge.name} is silent: {edge.reason}.{_outlook(edge, now_ms)}"
-        yield Finding(causes.SILENT, subject, text, _AT_SITE, None if edge.quiet else since_ms)
-    ask = f"Run `tidegate site doctor {edge.name}`." if edge.online else _AT_SITE
+        yield Finding(causes.SILENT, subject, text, _at_site(), None if edge.quiet else since_ms)
+    ask = f"Run `tidegate site doctor {edge.name}`." if edge.online else _at_site()
     for trouble in edge.troubles:
         yield Finding(
             trouble.cause, subject, f"Edge {edge.name}: {trouble.text}", trouble.hint or ask, word=trouble.word
@@ -122,7 +130,7 @@ def unreported_sites(snapshot: Snapshot) -> Iterator[Finding]:
     """Report the sites that have joined, and whose edge has never reported."""
     if names := snapshot.unreported_sites:
         text = f"These sites have joined, and have never reported: {some(names)}."
-        hint = f"{_AT_SITE} If a site is not needed, run `tidegate site remove {names[0]}`."
+        hint = f"{_at_site()} If a site is not needed, run `tidegate site remove {names[0]}`."
         yield Finding(causes.NEVER_REPORTED, "edge:", text, hint)
 
 
@@ -177,15 +185,17 @@ def gone_bridges(snapshot: Snapshot) -> Iterator[Finding]:
         return
     if has_no_bridge(snapshot) and not snapshot.bridges:
         text = "No bridge has reported yet, so no site can deliver events."
-        yield Finding(causes.NO_BRIDGE, "bridge:", text, "On the server, run `sudo tidegate doctor bridge`.")
+        yield Finding(causes.NO_BRIDGE, "bridge:", text, f"On the server, run `{as_root('tidegate doctor bridge')}`.")
     elif has_no_bridge(snapshot) and (unheard := sum(edge.silent for edge in snapshot.edges)):  # one cause, one line
         since_ms = min(bridge.reported_at_ms for bridge in snapshot.bridges)
         text = f"No bridge is running, so {number_of(unheard, 'edges')} can't deliver events. Start a bridge."
-        yield Finding(causes.NO_BRIDGE, "bridge:", text, _START_BRIDGE, since_ms)
+        yield Finding(
+            causes.NO_BRIDGE, "bridge:", text, f"{where_services_are_managed()}, {start('bridge')}.", since_ms
+        )
     for bridge in snapshot.bridges:
         if bridge.health is Health.DOWN:
             text = f"Bridge {bridge.name} has been offline for {age(bridge.reported_at_ms, snapshot.now_ms)}."
-            hint = f"{_AT_BRIDGE} If it is gone for good, run `tidegate server remove {quote(bridge.name)}`."
+            hint = f"{_at_bridge()} If it is gone for good, run `tidegate server remove {quote(bridge.name)}`."
             yield Finding(causes.BRIDGE_GONE, f"bridge:{bridge.name}", text, hint, bridge.reported_at_ms)
 
 
@@ -201,21 +211,21 @@ def refusing_bridges(snapshot: Snapshot) -> Iterator[Finding]:
             yield Finding(causes.BRIDGE_CLOSED, subject, text, f"{RECOVER_HINT[0].upper()}{RECOVER_HINT[1:]}.")
         elif bridge.closed_because:
             text = f"Bridge {bridge.name} refuses every site: {bridge.closed_because}."
-            yield Finding(causes.BRIDGE_CLOSED, subject, text, "" if "`" in bridge.closed_because else _AT_BRIDGE)
+            yield Finding(causes.BRIDGE_CLOSED, subject, text, "" if "`" in bridge.closed_because else _at_bridge())
         elif bridge.is_admission_unknown and not bridge.edges_online and not snapshot.edges:
             text = f"No site is online at bridge {bridge.name}, which is too old to report whether it refuses them."
-            yield Finding(causes.UNKNOWN, subject, text, _AT_BRIDGE)
+            yield Finding(causes.UNKNOWN, subject, text, _at_bridge())
         if refused := bridge.refusals:
             more = f" and {count(bridge.refused_edges - 1)} more" if bridge.refused_edges > 1 else ""
             text = f"Bridge {bridge.name} refuses edge {refused[0].edge}{more}: {refused[0].reason}."
-            hint = "On its machine, `journalctl -u tidegate-bridge` has each refusal."
+            hint = f"{where_services_are_managed()}, {the_log('bridge')} has each refusal."
             yield Finding(causes.EDGE_REFUSED, subject, text, hint)
 
 
 def bridge_warnings(snapshot: Snapshot) -> Iterator[Finding]:
     """Report the warnings of bridges, which usually all have the same."""
     for text, name in {text: bridge.name for bridge in snapshot.bridges for text in bridge.warnings}.items():
-        hint = "" if "`" in text else _AT_BRIDGE
+        hint = "" if "`" in text else _at_bridge()
         yield Finding(causes.BRIDGE_WARNING, f"bridge:{name}", f"Bridge {name}: {text}.", hint)
 
 
@@ -226,7 +236,7 @@ def differing_keys(snapshot: Snapshot) -> Iterator[Finding]:
     for bridge in running:
         if missing := ", ".join(sorted(patterns.difference(bridge.site_key_streams))):
             text = f"Bridge {bridge.name} lacks {missing} in site_key_streams, so a device's key depends on its bridge."
-            hint = "Give all bridges the same site_key_streams in /etc/tidegate/bridge.toml, and restart them."
+            hint = f"Give all bridges the same site_key_streams in {settings_folder()}/bridge.toml, and restart them."
             yield Finding(causes.KEYS_DIFFER, f"bridge:{bridge.name}", text, hint)
 
 
@@ -273,7 +283,7 @@ def nodes(snapshot: Snapshot) -> Iterator[Finding]:
             )
         if node.health is Health.DOWN and not node.reachable:
             text = f"Node {node.node_id}{node.address and f' at {node.address}'} can't be reached."
-            hint = "On its machine, run `systemctl status tidegate-core`, or check the Kafka broker."
+            hint = f"{where_services_are_managed()}, {check_running('core')}, or check the Kafka broker."
             yield Finding(causes.UNREACHABLE, subject, text, hint)
         elif (
             (total := node.disk_total_bytes)
@@ -312,7 +322,7 @@ def unfinished_retirement(snapshot: Snapshot) -> Iterator[Finding]:
     """Report that the CA's folder has retired the old CA, and the services may not have followed."""
     if snapshot.ca_folder.is_retiring:
         text = "The retirement of the old CA has not finished, so the gateway may still trust that CA."
-        hint = "If it was interrupted, run `sudo tidegate pki rotate --retire` again."
+        hint = f"If it was interrupted, run `{as_root('tidegate pki rotate --retire')}` again."
         yield Finding(causes.RETIREMENT_UNFINISHED, "status:ca", text, hint)
 
 
@@ -345,10 +355,12 @@ def sinks(snapshot: Snapshot) -> Iterator[Finding]:
         if not reports:
             if _lags_far(group) and any(m.client_id == sink_report.CLIENT_ID for m in group.members):
                 text = f"The sink of group {group.name} lags by {_lag(group)}, and does not report whether it is stuck."
-                yield Finding(causes.UNKNOWN, subject, text, "On its machine, run `tidegate doctor sink-KIND`.")
+                yield Finding(
+                    causes.UNKNOWN, subject, text, f"{where_tidegate_runs()}, run `tidegate doctor sink-KIND`."
+                )
             continue
         sink = f"The {reports[0].sink} sink of group {group.name}"
-        hint = f"On its machine, run `journalctl -u {quote(f'tidegate-{sink_service(group)}')}`."
+        hint = f"{where_services_are_managed()}, {read_log(str(sink_service(group)))}."
         if _is_stopped_sink(group):
             text = f"{sink} is stopped, or can't start. It lags by {_lag(group)}."
             yield Finding(causes.SINK_STOPPED, subject, text, f"{hint} {_if_unused(group)}")
@@ -423,3 +435,11 @@ FINDERS: Final[tuple[Callable[[Snapshot], Iterator[Finding]], ...]] = (
     groups,
 )
 """The functions to call while the core answers. `alerts.py` adds `integrity`, and `of_edge` for the worst edges."""
+
+
+def _at_site() -> str:
+    return f"At the site, {run_site_doctor()}."
+
+
+def _at_bridge() -> str:
+    return f"{where_tidegate_runs()}, run `{as_root('tidegate doctor bridge')}`."

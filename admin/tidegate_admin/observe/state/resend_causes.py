@@ -13,6 +13,7 @@ from tidegate_admin.observe.state.model import RepairView, Snapshot
 from tidegate_admin.observe.state.resends import missing_text, period_text
 from tidegate_admin.units import count, number_of, when
 from tidegate_runtime import causes
+from tidegate_runtime.hints import as_root, where_tidegate_runs
 from tidegate_wire.uplink.receipts import Check
 
 _REASONS_MAX: Final = 3
@@ -97,7 +98,8 @@ def open_checks(snapshot: Snapshot) -> Iterator[Finding]:
             f"It is not known whether the core still has the events that it acknowledged to {some(names)}, "
             f"so no later time is called complete{trouble and f': {trouble}'}."
         )
-        hint = "" if "`" in trouble else "On the bridge's machine, run `sudo tidegate doctor bridge`."
+        where = where_tidegate_runs("the bridge's machine")
+        hint = "" if "`" in trouble else f"{where}, run `{as_root('tidegate doctor bridge')}`."
         word = f"{causes.CHECK_UNKNOWN.kind} {index + 1}" if index else ""
         yield Finding(causes.CHECK_UNKNOWN, _subject(names), text, hint, word=word)
     if slow:

@@ -15,13 +15,13 @@ from tidegate_admin.observe.state.model import GroupView, Health, Snapshot
 from tidegate_admin.service_names import INSTANCE, ServiceName
 from tidegate_admin.units import number_of
 from tidegate_runtime import causes
+from tidegate_runtime.hints import as_root, settings_folder, where_tidegate_runs
 from tidegate_wire.internal_streams import OWN_PREFIXES
 
 _KINDS: Final = ("postgres", "parquet", "mqtt")
 """The kinds of sink, in the order in which they are proposed for a stream."""
 _KIND_IN_GROUP: Final = re.compile(rf"{sink_report.CLIENT_ID}-({'|'.join(_KINDS)})")
 
-_REMAP: Final = "`sudo tidegate sink postgres remap --config /etc/tidegate/{service}.toml`"
 _HEADLINES: Final = {
     "series": "has reached a limit on series",
     "client_ids": "can't tell whether client ids are one sensor",
@@ -36,10 +36,10 @@ _HEADLINES: Final = {
 """By the kind of notice. Any other kind is a problem with a payload."""
 _NEXT_STEPS: Final = {
     "series": "Run {command} to see the fields, and map the topic to keep fewer ({page}). Or raise the sink's limit, "
-    f"and run {_REMAP}.",
+    "and run {remap}.",
     "client_ids": "Run {command}, and map the topic so that it names the device ({page}).",
-    "mixed": f"Run {_REMAP} (`tidegate manual data/postgres`).",
-    "unfinished": f"Run {_REMAP}, with the same --topic and --site as before.",
+    "mixed": "Run {remap} (`tidegate manual data/postgres`).",
+    "unfinished": "Run {remap}, with the same --topic and --site as before.",
     "upgrade": "",
     "replication": "",
     sink_report.MAPPINGS_UNREAD: "",
@@ -96,7 +96,8 @@ def left_out_streams(snapshot: Snapshot) -> Iterator[Finding]:
     wanted = sorted({*copied, *names} if has_sibling and not _copies_all(group) else {"*", *(copied - of_users)})
     streams = f"the streams {some(names)}" if len(names) > 1 else f"the stream {some(names)}"
     text = f"The {kind} sink of group {group.name} leaves out {streams}, whose events no other group reads."
-    hint = f"On its machine, run `{sink_service(group).install_command} --set {quote('stream=' + ','.join(wanted))}`."
+    command = f"{sink_service(group).install_command} --set {quote('stream=' + ','.join(wanted))}"
+    hint = f"{where_tidegate_runs()}, run `{command}`."
     if _copies_all(group):
         hint += " That extends the rights of a service's own reader. Any other login needs Read on the streams."
     else:
@@ -177,6 +178,7 @@ def _next_step(notice: SinkNotice, service: ServiceName) -> str:
     is_typable = notice.topic and notice.topic.isprintable() and "`" not in notice.topic
     option = f"--topic{'=' if notice.topic.startswith('-') else ' '}{quote(notice.topic)}"
     command = f"`tidegate mapping try {option if is_typable else '--topic TOPIC'}`"
+    remap = as_root(f"tidegate sink postgres remap --config {settings_folder()}/{service}.toml")
     return _NEXT_STEPS.get(notice.kind, "Run {command}, and map the topic ({page}).").format(
-        command=command, service=service, page="`tidegate manual data/mappings`"
+        command=command, remap=f"`{remap}`", page="`tidegate manual data/mappings`"
     )

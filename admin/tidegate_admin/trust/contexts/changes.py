@@ -15,6 +15,7 @@ from tidegate_admin.trust.contexts import export, store
 from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_admin.trust.contexts.option_names import FILE_OPTIONS
 from tidegate_admin.trust.contexts.store import Context, ContextFile
+from tidegate_runtime.hints import by_platform
 from tidegate_wire.errors import ConfigError
 
 
@@ -72,7 +73,8 @@ def remove(name: str, *, system: bool) -> None:
     elif file.read().current == name and (name == store.DEV or name not in store.visible().contexts):
         file.use(None)
     else:
-        other_file = "leave out --system" if system else "run it with sudo and --system"
+        with_system = by_platform(packages="run it with sudo and --system", container="run it with --system")
+        other_file = "leave out --system" if system else with_system
         hint = other_file if required(name).source else "stop it with `tidegate dev stop`"
         raise ConfigError(f"the context {name} is not in {file.path}", hint=hint)
 

@@ -24,6 +24,7 @@ from tidegate_admin.trust.contexts.running_dev import running_core
 from tidegate_runtime.address import Address, AddressError
 from tidegate_runtime.container import is_container
 from tidegate_runtime.files import locked_folder, read_text, replace_file
+from tidegate_runtime.hints import as_root, repeat_as_root
 from tidegate_runtime.kafka_client.login import PASSWORD_VARIABLE
 from tidegate_wire.errors import ConfigError, UnreachableError
 
@@ -80,9 +81,10 @@ class Context:
                 else:
                     os.close(os.open(path, os.O_RDONLY | os.O_NONBLOCK))
             except PermissionError as error:
-                hint = "run the command with sudo"
+                hint = repeat_as_root()
                 if path != self.ca_dir:
-                    hint += f", or get a copy with `sudo tidegate context export {self.name} | tidegate context import`"
+                    export = as_root(f"tidegate context export {self.name}")
+                    hint += f", or get a copy with `{export} | tidegate context import`"
                 raise ConfigError(f"context {self.name} needs {path}, which you may not read", hint=hint) from error
             except OSError as error:
                 raise ConfigError(
@@ -199,7 +201,7 @@ class ContextFile:
                 if is_new:
                     self.path.chmod(self.mode)  # whatever the umask is
         except OSError as error:
-            hint = "run the command with sudo" if isinstance(error, PermissionError) and os.name != "nt" else ""
+            hint = repeat_as_root() if isinstance(error, PermissionError) and os.name != "nt" else ""
             raise ConfigError(f"{self.path} can't be written: {error.strerror}", hint=hint) from error
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final, Literal, NamedTuple
 
 from tidegate_admin.fleet.sites.bridge_client import PAUSES_S
-from tidegate_admin.fleet.sites.registry import UNLISTED_HINT, SiteRegistry
+from tidegate_admin.fleet.sites.registry import SiteRegistry, unlisted_hint
 from tidegate_admin.fleet.sites.sync import some_names, starts_now_s
 from tidegate_admin.install.server.layout import ServerLayout
 from tidegate_admin.notices import Notice
@@ -24,6 +24,7 @@ from tidegate_runtime.enrolment.signing import Statement, read_pem, to_der
 from tidegate_runtime.enrolment.site_list import JOINS, SERVERS, SiteRecord, StoredSiteList
 from tidegate_runtime.enrolment.tokens import REVOKED_TOKEN, token_id
 from tidegate_runtime.files import replace_file
+from tidegate_runtime.hints import by_platform, no_service_manager
 from tidegate_runtime.tls.certificates import Certificate, pem_block, pem_blocks
 from tidegate_runtime.tls.identity import read_certificate
 from tidegate_runtime.tls.rotations import STUCK, is_abandoned
@@ -184,7 +185,7 @@ class Rotation:
             except TidegateError as error:
                 self._warn(f"everybody is listed, and recent joins may be missing, because of this: {error}")
         if unlisted:
-            self._warn(f"{_locks_out(unlisted)}; {UNLISTED_HINT}")
+            self._warn(f"{_locks_out(unlisted)}; {unlisted_hint()}")
         if problem := self._problem_with_new_key():
             self._warn(f"{problem}; {problem.hint}")
         if stuck := self._at_steps(followed, lambda one: one == STUCK):
@@ -242,7 +243,7 @@ class Rotation:
                     self._warn(f"a site whose join this folder has not recorded needs a new token, because: {error}")
             else:
                 if unlisted and not is_stolen:
-                    raise RefusedError(f"{_locks_out(unlisted)}; nothing was retired", hint=UNLISTED_HINT)
+                    raise RefusedError(f"{_locks_out(unlisted)}; nothing was retired", hint=unlisted_hint())
                 if not is_stolen and (stuck := self._at_steps(followed, lambda one: one == STUCK)):
                     raise RefusedError(f"{_are_stuck(stuck)}; nothing was retired", hint=_STUCK_HINT)
         for value in records:
@@ -315,7 +316,8 @@ class Rotation:
                         raise
                     self._warn(f"tidegate-{component} has not started again: {error}")
         if not bridge.is_managed:
-            self._on_instruction("systemd is not running, so restart this machine's Tidegate services now")
+            reason = by_platform(packages="systemd is not running", container=no_service_manager())
+            self._on_instruction(f"{reason}, so restart this machine's Tidegate services now")
         replace_file(done, mark, mode=0o644)
         return True
 

@@ -20,6 +20,7 @@ from tidegate_runtime.causes import DISK_FORECAST_MS
 from tidegate_runtime.disks.rates import DAY_MS, WINDOWS
 from tidegate_runtime.disks.room import headroom_bytes
 from tidegate_runtime.disks.usage import Disk, NodeUsage, SinkUsage, StreamUsage
+from tidegate_runtime.hints import as_root
 from tidegate_wire.internal_streams import OWN_PREFIXES
 
 POSTGRES: Final = "PostgreSQL"
@@ -224,7 +225,7 @@ class _Load:
     def _backups(self, view: BackupsView, source: NodeUsage) -> Backups:
         options = "--daily" if view.usage.with_ca_key else "--daily --without-ca-key"
         return Backups(
-            command=f"sudo tidegate server backup {quote(view.folder)} {options}",
+            command=as_root(f"tidegate server backup {quote(view.folder)} {options}"),
             keep=view.usage.keep,
             sizes_bytes=view.usage.sizes_bytes,
             next_in_days=1 - (self._snapshot.now_ms - view.time_ms) / DAY_MS % 1,
