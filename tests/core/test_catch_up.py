@@ -1,7 +1,7 @@
 """A restored node keeps the operators' later records, and serves no client, until the cluster has committed them."""
 
 import asyncio
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 
@@ -40,3 +40,32 @@ async def test_the_records_are_appended_again_if_the_leader_changes_before_their
     node = leader(tmp_path, AsyncMock(side_effect=[NotLeader("another node leads"), None]))
     await later.apply(node)
     assert (node.partition(STREAM, 0).append_as_leader.call_count, later.are_waiting) == (2, False)
+
+
+async def test_clients_wait_only_so_long_for_a_leader_and_the_records_wait_until_there_is_one(
+    later, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(catch_up, "RECORDS_WAIT_S", -1)
+    monkeypatch.setattr(catch_up, "_SLOW_RETRY_S", 0)
+    node = leader(tmp_path, AsyncMock())
+    leaders, node.leaders = node.leaders, {}
+    applying = asyncio.create_task(later.apply(node))
+    await asyncio.wait_for(later.caught_up(), 30)
+    assert (later.are_waiting, applying.done()) == (True, False)
+    node.leaders = leaders
+    await asyncio.wait_for(applying, 30)
+    assert node.partition(STREAM, 0).append_as_leader.call_count == 1
+
+
+async def test_the_records_of_a_missing_stream_are_not_given_up_at_once(later, tmp_path, monkeypatch):
+    monkeypatch.setattr(catch_up, "_RETRY_S", 0)
+    node = leader(tmp_path, AsyncMock())
+    node.image.topics = MagicMock(get=Mock(side_effect=[None, Mock()]))  # the stream appears at the second attempt
+    await later.apply(node)
+    assert node.partition(STREAM, 0).append_as_leader.call_count == 1
+
+
+async def test_the_records_of_a_stream_that_stays_missing_are_given_up(later, tmp_path, monkeypatch):
+    monkeypatch.setattr(catch_up, "RECORDS_WAIT_S", -1)
+    await asyncio.wait_for(later.apply(Mock(image=Mock(topics={}))), 30)
+    assert not later.are_waiting

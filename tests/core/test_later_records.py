@@ -42,3 +42,16 @@ def test_an_outdated_copy_undoes_nothing_even_after_compaction_has_removed_a_tom
     save_state(log(tmp_path, (3, 6000, b"a", b"new")), CompactionState(tombstones_removed_to=2))
     assert lacking(STREAM, copy, tmp_path) == []
     assert values(updated(STREAM, copy, tmp_path, {})) == {b"a": b"new", b"b": None}
+
+
+def test_a_key_that_is_not_among_the_logs_news_does_not_count_as_deleted(tmp_path):
+    marks = {}
+    save_state(log(tmp_path, OLD, REMOVED), CompactionState(tombstones_removed_to=2))
+    copy = updated(STREAM, [], tmp_path, marks)
+    assert updated(STREAM, copy, tmp_path, marks) == copy
+
+
+def test_only_the_operators_records_are_copied(tmp_path):
+    log(tmp_path, (0, 5000, b"mute/a", b"1"), (1, 5000, b"position", b"1"), (2, 5000, None, b"1"))
+    assert values(updated("tidegate.alarms.state", [], tmp_path, {})) == {b"mute/a": b"1"}
+    assert updated("tidegate.edges", [], tmp_path, {}) == []

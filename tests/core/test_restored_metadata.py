@@ -1,10 +1,23 @@
 """What a restored cluster takes from a later image of its metadata."""
 
+from dataclasses import replace
+
+import pytest
+
 from tests.core.metadata_images import image_of, topic, user
 from tidegate_core.cluster.metadata.image import acl_added, topic_deleted
 from tidegate_core.cluster.metadata.metadata_log import encode_snapshot
-from tidegate_core.cluster.metadata.restored import access_changes, decode_image, later_topics
+from tidegate_core.cluster.metadata.restored import (
+    access_changes,
+    decode_image,
+    later_topics,
+    read_image,
+    settings_keeping_data,
+)
+from tidegate_core.log.segment import segment_path
+from tidegate_core.log.snapshots import write_app_state
 from tidegate_wire.kafka.acls import Acl
+from tidegate_wire.records import RecordBatchBuilder
 
 
 def right(name):
@@ -42,3 +55,65 @@ def test_topics_are_added_and_changed_but_no_restored_event_is_given_up():
         "shorter": (11, 1, {"retention.ms": "86400000"}),
         "new": (21, 2, {"retention.ms": "86400000"}),
     }
+
+
+def test_a_new_topic_is_placed_afresh_and_a_return_to_a_shorter_default_is_left_out():
+    later = image_of(topic("new", 21, 2), topic("default", 10))
+    later.topics["new"] = replace(later.topics["new"], reassigning={0: (2,)}, leaving={0: (1,)})
+    image = image_of(topic("default", 10, retention_ms="9000"))
+    new, unchanged = (changed for changed, _ in later_topics(image, later, {"retention.ms": "5000"}))
+    assert (new.replicas, new.reassigning, new.leaving, unchanged) == ((), {}, {}, image.topics["default"])
+
+
+@pytest.mark.parametrize("name", ["retention.ms", "retention.bytes"])
+@pytest.mark.parametrize(
+    ("own", "wanted", "expected"),
+    [
+        (5, 6, 6),
+        (6, 5, 6),
+        (5, -1, -1),
+        (-1, 5, -1),
+        (5, 0, 5),
+        (0, 5, 5),
+        (None, 6, 6),
+        (None, 4, None),
+        (4, None, None),
+    ],
+)
+def test_a_limit_is_raised_and_never_lowered(name, own, wanted, expected):
+    own, wanted, expected = ({} if limit is None else {name: str(limit)} for limit in (own, wanted, expected))
+    assert settings_keeping_data(own, wanted, {name: "5"}) == expected
+
+
+def test_a_limit_that_equals_the_default_is_taken_over():
+    assert settings_keeping_data({}, {"retention.ms": "5"}, {"retention.ms": "5"}) == {"retention.ms": "5"}
+
+
+def write_log(directory, *records, tail=b""):
+    with segment_path(directory, 0).open("wb") as file:
+        for offset, (key, value) in enumerate(records):
+            (batch := RecordBatchBuilder()).append(5_000, key, value)
+            file.write(offset.to_bytes(8) + batch.build()[8:])
+        file.write(tail)
+
+
+def test_an_image_is_read_from_its_snapshot_and_the_complete_batches_after_it(tmp_path):
+    (torn := RecordBatchBuilder()).append(5_000, *user("torn", b"a"))
+    write_log(tmp_path, user("removed", b"a"), user("new", b"a"), tail=(2).to_bytes(8) + torn.build()[8:-1] + b"\x01")
+    image = read_image(tmp_path, 1)
+    assert (list(image.users), image.access_changed_ms) == (["removed", "new"], 5_001)
+    write_app_state(tmp_path, 1, encode_snapshot(image_of(user("old", b"a"))))
+    assert list(read_image(tmp_path, 1).users) == ["old", "new"]
+
+
+def test_a_topic_in_the_old_format_lies_on_the_node_that_has_the_log(tmp_path):
+    write_log(tmp_path, user("a", b"a"), (topic("old", 1)[0], b'{"partitions": 1, "settings": {}}'))
+    assert read_image(tmp_path, 7).topics["old"].replicas == ((7,),)
+    write_app_state(tmp_path, 1, encode_snapshot(image_of()))
+    assert read_image(tmp_path, 7).topics["old"].replicas == ((7,),)
+
+
+def test_control_records_are_no_metadata(tmp_path):
+    (batch := RecordBatchBuilder(is_control=True)).append(5_000, *user("control", b"a"))
+    write_log(tmp_path, tail=batch.build())
+    assert read_image(tmp_path, 1).users == {}

@@ -71,7 +71,10 @@ def access_changes(image: MetadataImage, later: MetadataImage) -> list[MetadataR
 def later_topics(
     image: MetadataImage, later: MetadataImage, defaults: Mapping[str, str]
 ) -> Iterator[tuple[Topic, int]]:
-    """Yield each topic that `later` may add or change, with its new settings, and the partition count that it needs."""
+    """Yield each topic that `later` may add or change, with its new settings, and the partition count that it needs.
+
+    A topic that was deleted and created again has another id. The restored topic of that name stays as it is.
+    """
     for wanted in later.topics.values():
         if (topic := image.topics.get(wanted.name)) is None:
             if not image.is_deleted(wanted.topic_id):
@@ -86,12 +89,16 @@ def later_topics(
 def settings_keeping_data(
     own: Mapping[str, str], wanted: Mapping[str, str], defaults: Mapping[str, str]
 ) -> dict[str, str]:
-    """Return the wanted settings of a topic, without the changes that would delete records."""
+    """Return the wanted settings of a topic, without the changes that would delete records.
+
+    The limits in force are compared, so removing a setting counts as shortening it if the default is shorter. A limit
+    of -1 means none. The cleanup policy never changes, because each policy deletes records that the other one keeps.
+    """
     before, after = config_of(own, defaults), config_of(wanted, defaults)
     limits = {
         "retention.ms": (before.retention_ms, after.retention_ms),
         "retention.bytes": (before.retention_bytes, after.retention_bytes),
     }
-    kept = {"cleanup.policy", *(name for name, (old, new) in limits.items() if new >= 0 and not 0 <= old <= new)}
-    settings = {name: value for name, value in wanted.items() if name not in kept}
-    return settings | {name: value for name, value in own.items() if name in kept}
+    unchanged = {"cleanup.policy", *(name for name, (old, new) in limits.items() if new >= 0 and not 0 <= old <= new)}
+    settings = {name: value for name, value in wanted.items() if name not in unchanged}
+    return settings | {name: value for name, value in own.items() if name in unchanged}
