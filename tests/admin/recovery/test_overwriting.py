@@ -82,7 +82,8 @@ def test_a_restore_deletes_all_files_but_the_keys_of_the_same_ca(own_ca, restore
     ],
 )
 def test_a_recovery_deletes_removed_accounts_and_a_rotations_key_only_once_it_is_the_cas(changed, expected):
-    assert deleted_by_recovery([KEY, NEXT_KEY, ACCOUNTS, LABELS], [LABELS], changed, KEY, NEXT_KEY) == expected
+    files = {path: "/volume" / path for path in (KEY, NEXT_KEY, ACCOUNTS, LABELS)}
+    assert deleted_by_recovery(files, [LABELS], changed, KEY, files[NEXT_KEY]) == expected
 
 
 @pytest.mark.parametrize(

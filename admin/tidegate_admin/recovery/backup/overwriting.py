@@ -63,16 +63,17 @@ def deleted_by_restore(
 
 
 def deleted_by_recovery(
-    files: Iterable[Path], recovered: Collection[Path], changed: Mapping[Path, Entry], key: Path, next_key: Path
+    files: Mapping[Path, Path], recovered: Collection[Path], changed: Mapping[Path, Entry], key: Path, next_key: Path
 ) -> list[Path]:
     """Return the files of a rolled-back CA's folder that had been deleted before the rollback.
 
-    `recovered` are all files that the server should have, and `changed` those that get another content. A change set
-    may lack the CA's keys, so they stay. The key of a rotation goes only if it has become the CA's key.
+    `files` maps each file to its path without links, as `next_key` has it. `recovered` are all files that the server
+    should have, and `changed` those that get another content. A change set may lack the CA's keys, so they stay. The
+    key of a rotation goes only if it has become the CA's key.
     """
     has_new_key = key in changed and changed[key].content
-    keys = (key,) if has_new_key else (key, next_key)
-    return [path for path in files if path not in recovered and path not in keys]
+    removed = (path for path in files if path not in recovered and path != key)
+    return [path for path in removed if has_new_key or files[path] != next_key]
 
 
 def outdated_services(

@@ -80,7 +80,8 @@ def _take_files(layout: ServerLayout, lost: Forgotten, backup: Path, notices: li
     outdated = [layout.installation(name) for name in outdated_services(layout, combined.services, installed, changed)]
     with Rollback() as rollback:
         aside = unpacking.copy_settings(layout, rollback)
-        unpacking.delete(deleted_by_recovery(ca.all_files(), recovered, changed, ca.ca.key, ca.next_ca), rollback)
+        files = {path: path.resolve() for path in ca.all_files()}
+        unpacking.delete(deleted_by_recovery(files, recovered, changed, ca.ca.key, ca.next_ca), rollback)
         unpacking.unpack(layout.root, changed.values(), rollback)
         unpacking.add_records(layout, records, with_bridges=False)
         notices += install_newest(outdated, combined.earlier_settings, rollback.install, rollback)
