@@ -163,7 +163,8 @@ class Command(TyperCommand):
 
     def invoke(self, ctx: Any) -> Any:
         """Run the command, keep its changes with the server's backup, and report its errors."""
-        with _reported(ctx), changes_kept(_words(ctx) or [""], ctx):
+        words = ctx.command_path.split()[1:]  # a command that is built when it is called has no parent contexts
+        with _reported(ctx), changes_kept(words or [""], ctx):
             return super().invoke(ctx)
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
