@@ -28,6 +28,7 @@ from tidegate.site_state import LastReports, SiteStatus
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.kafka_client.rights import Right, grant_hint, principal
 from tidegate_runtime.tls.identity import TlsIdentity
+from tidegate_runtime.writes import Write, note_write
 from tidegate_wire.errors import RefusedError
 from tidegate_wire.uplink.commands import (
     ALL,
@@ -451,6 +452,7 @@ class Gateway:
 
         async with self._turns:
             self._check_open()
+            note_write(Write.RECORDS)
             try:
                 self._producer.produce(self._stream, command.encode(), command.edge.encode(), on_delivery=report)
                 error = await reports.get()

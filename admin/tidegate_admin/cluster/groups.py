@@ -16,6 +16,7 @@ from tidegate.kafka_admin.jumps import read_spans
 from tidegate.kafka_admin.streams import find_stream
 from tidegate_admin.units import parse_time
 from tidegate_runtime.kafka_client.login import Login
+from tidegate_runtime.writes import Write, note_write
 from tidegate_wire.errors import ConfigError, UnreachableError
 from tidegate_wire.kafka.offset_jumps import OffsetJump, count_offsets
 
@@ -85,7 +86,14 @@ async def find_resettable(admin: KafkaAdmin, name: str, *, may_be_new: bool, onl
 async def reset(admin: KafkaAdmin, name: str, moves: Sequence[Move]) -> None:
     """Commit the offsets that `plan` has worked out."""
     offsets = {StreamPartition(one.stream, one.partition): one.new_offset for one in moves}
+    note_write(Write.NOT_REPEATED)
     await groups.commit_offsets(admin, name, offsets)
+
+
+async def delete(admin: KafkaAdmin, name: str) -> None:
+    """Delete a group at an operator's request. A restore brings it back, and prints the command."""
+    note_write(Write.NOT_REPEATED)
+    await groups.delete_group(admin, name)
 
 
 def parse_target(text: str, now: datetime) -> Target:

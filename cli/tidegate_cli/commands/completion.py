@@ -8,6 +8,8 @@ from typing import Annotated, Final
 
 import typer
 
+from tidegate_cli.commands.kept_changes import Keeping
+
 HELP = """\b
 Examples:
   tidegate completion bash > ~/.local/share/bash-completion/completions/tidegate
@@ -35,6 +37,7 @@ class Shell(Enum):
     FISH = "fish"
 
 
+@Keeping(afterwards=False)  # a shell that starts must not wait for the backup's share
 def completion(*, shell: Annotated[Shell, typer.Argument(help="The shell.", show_default=False)]) -> None:
     """Print a shell completion script."""
     # Typer has no public import path for this function, and only this command needs it.

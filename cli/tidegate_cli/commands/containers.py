@@ -13,6 +13,7 @@ import typer
 from tidegate_admin.components import COMPONENTS, Component
 from tidegate_admin.service_names import ServiceName
 from tidegate_cli.commands.failures import say
+from tidegate_cli.commands.kept_changes import Keeping
 from tidegate_cli.commands.machine import SYSTEM, Root, parse_settings, prepare_root
 from tidegate_cli.commands.notices import show_notices
 from tidegate_runtime.container import is_container
@@ -46,6 +47,7 @@ _READY_FILE: Final = Path("/dev/shm/ready.json")
 _COMPONENTS: Final = {str(one.name): one for one in COMPONENTS if one.name not in ("edge", "sim")}
 
 
+@Keeping(afterwards=False)
 def service(
     name: Annotated[str, typer.Argument(help="admin, core, bridge, alarms, or a sink such as sink-postgres.")],
     *,

@@ -16,6 +16,7 @@ import typer
 from tidegate_admin.components import ComponentName, component_named
 from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_cli.commands.failures import say
+from tidegate_cli.commands.kept_changes import Keeping, probe_backups
 from tidegate_cli.commands.notices import show_notices
 from tidegate_cli.commands.terminal import is_live, printable, styled
 from tidegate_cli.commands.tls_options import find_cluster, with_login
@@ -50,6 +51,7 @@ The exit code is that of the first check that failed:
 _COLORS: Final = {"ok": "green", "warning": "yellow", "failed": "red", "skipped": "blue"}
 
 
+@Keeping(afterwards=False)
 @with_login
 def doctor(
     *,
@@ -81,6 +83,7 @@ def doctor(
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,
 ) -> None:
     """Check the machine, settings and connections, and print how to fix each problem."""
+    show_notices(probe_backups(with_records=False))
     if sink_name is not None and (component is None or config is not None):
         raise ConfigError(
             "--name needs a kind of sink, and no --config", hint="tidegate doctor sink-postgres --name NAME"

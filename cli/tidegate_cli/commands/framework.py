@@ -163,8 +163,7 @@ class Command(TyperCommand):
 
     def invoke(self, ctx: Any) -> Any:
         """Run the command, keep its changes with the server's backup, and report its errors."""
-        words = ctx.command_path.split()[1:]  # a command that is built when it is called has no parent contexts
-        with _reported(ctx), changes_kept(words or [""], ctx):
+        with _reported(ctx), changes_kept(ctx):
             return super().invoke(ctx)
 
     def format_options(self, ctx: Any, formatter: Any) -> None:

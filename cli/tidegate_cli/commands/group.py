@@ -19,6 +19,7 @@ from tidegate_cli.commands.cluster import ANSWER_S
 from tidegate_cli.commands.confirmation import Yes, cluster_name, confirm
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.framework import command_group
+from tidegate_cli.commands.kept_changes import Keeping
 from tidegate_cli.commands.terminal import number, printable, table
 from tidegate_cli.commands.tls_options import Core, ask_core, with_login
 
@@ -114,6 +115,7 @@ def _describe(name: Name, *, core: Core, as_json: Json = False, login: LoginOpti
         say(f"warning: {number_of(expired, 'events')} expired before the group read them")
 
 
+@Keeping(noted_options=("--to", "--stream", "--partition", "--core", "--context"))
 @with_login
 def _reset(
     name: Name,
@@ -164,6 +166,7 @@ def _reset(
         typer.echo(json.dumps({"name": name, "changed": not plan, "partitions": listed}))
 
 
+@Keeping(noted_options=("--core", "--context"))
 @with_login
 def _delete(
     names: Annotated[list[str], typer.Argument(metavar="NAME...", help="The groups' names.", show_default=False)],
@@ -173,7 +176,6 @@ def _delete(
     as_json: Json = False,
     login: LoginOptions,
 ) -> None:
-    from tidegate.kafka_admin.groups import delete_group
     from tidegate_admin.cluster import groups
 
     groups.check_names(*names)
@@ -181,7 +183,7 @@ def _delete(
     facts = [f"Group {one.name} will lose its position in {', '.join(one.streams) or 'no stream'}." for one in found]
     confirm(facts, f"Delete {', '.join(one.name for one in found)} on {cluster_name(core, login)}?", yes=yes)
     for group in found:
-        ask_core(core, login, partial(delete_group, name=group.name))
+        ask_core(core, login, partial(groups.delete, name=group.name))
         say(f"group {printable(group.name)} is deleted")
     if as_json:
         typer.echo(json.dumps({"deleted": [one.name for one in found]}))

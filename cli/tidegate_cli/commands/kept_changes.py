@@ -1,109 +1,131 @@
-"""Keeps what any command has changed on a server with that server's last backup."""
+"""Keeps what any command has changed on a server with that server's last backup.
+
+`changes_kept` wraps every command, and knows none by name. A changed file is found by comparison. Any other change is
+stated by the code that writes it, through `tidegate_runtime.writes`. So a new command needs no entry anywhere.
+"""
 
 # ruff: noqa: PLC0415 # on any other machine, a command loads nothing for this
 from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from tidegate_runtime.container import is_container
+from tidegate_runtime.writes import Write, writes_noted
 
-_PROBES: Final = ("status", "doctor")
-WRITE_RECORDS: Final = ("mapping", "alarms", "config", "site", "device", "command", "bridge", "server", "status")
-"""The internal streams are read after these commands. `status` writes nothing, but catches up on missed changes."""
-NOT_REPEATED: Final = (
-    "group reset",
-    "group delete",
-    "sink postgres remap",
-    "sink postgres reload",
-    "sink postgres retention",
-    "sink postgres retry",
-)
-"""A restore prints these commands instead of repeating them."""
-_NOTED_OPTIONS: Final = (
-    "--to",
-    "--stream",
-    "--partition",
-    "--topic",
-    "--site",
-    "--table",
-    "--config",
-    "--accept-loss",
-    "--context",
-    "--core",
-)
-"""Other options may hold a password."""
-_CHANGE_THE_CORE: Final = ("reader", "user", "acl", "stream", "sink", "alarms", "mapping", "config")
-_LEFT_OUT: Final = (["server", "restore"], ["server", "backup-changes"], ["completion"], ["service"])
+if TYPE_CHECKING:
+    from tidegate_admin.notices import Notice
+
+_ATTRIBUTE: Final = "keeping"
+
+Function = TypeVar("Function", bound=Callable[..., None])
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Keeping:
+    """A decorator with which a command states how it differs from the others."""
+
+    afterwards: bool = True
+    """Whether changes are kept when the command has finished."""
+    catches_up: bool = False
+    """Whether the internal streams are then read in any case, for the records that other machines have written."""
+    noted_options: Collection[str] = ()
+    """The options that a restore prints with the command, if it can't repeat it. Any other may hold a password."""
+
+    def __call__(self, function: Function) -> Function:
+        """Attach this to a command's function."""
+        setattr(function, _ATTRIBUTE, self)
+        return function
 
 
 @contextmanager
-def changes_kept(words: Sequence[str], context: Any) -> Iterator[None]:
-    """Wrap the command with these words and this Click context. One that fails may have changed something too."""
-    root = Path(context.params.get("root") or os.environ.get("TIDEGATE_ROOT") or "/").absolute()
-    has_backup = os.access(root / "etc/tidegate/last-backup.json", os.F_OK)
-    if words[0] in _PROBES:
-        _keep(words, root)
-    elif list(words) == ["site", "sync"] and has_backup and not context.params["recover"]:
+def changes_kept(context: Any) -> Iterator[None]:
+    """Wrap the command of this Click context. One that fails or is interrupted may have changed something too."""
+    keeping: Keeping = getattr(context.command.callback, _ATTRIBUTE, Keeping())
+    root = _root(context.params.get("root"))
+    with writes_noted() as written:
+        try:
+            yield
+            if Write.NOT_REPEATED in written and _has_backup(root):
+                _note(context, keeping.noted_options, root)
+        finally:
+            if keeping.afterwards:
+                _keep(root, written, catches_up=keeping.catches_up)
+
+
+def probe_backups(*, with_records: bool) -> list[Notice]:
+    """Give this server's backups the changes that they lack, if it has any. Return the warnings."""
+    if not (_has_backup(root := _root()) and _can_keep(root)):
+        return []
+    from tidegate_admin.install.server.layout import ServerLayout
+    from tidegate_admin.recovery.backup.changes import keep_changes
+
+    return keep_changes(ServerLayout(root), probe=True, with_records=with_records)
+
+
+def refuse_if_rolled_back() -> None:
+    """Raise `RefusedError` if this is a server whose backup has changes that it has forgotten."""
+    if _has_backup(root := _root()):
         from tidegate_admin.install.server.layout import ServerLayout
         from tidegate_admin.recovery.backup.changes import check_not_rolled_back
 
         check_not_rolled_back(ServerLayout(root))
-    try:
-        yield
-        if has_backup and " ".join(words) in NOT_REPEATED:
-            _note(words, context, root)
-    finally:
-        if words[0] not in _PROBES and list(words) not in _LEFT_OUT:
-            _keep(words, root)
 
 
-def _note(words: Sequence[str], context: Any, root: Path) -> None:
+def _root(given: Path | None = None) -> Path:
+    return Path(given or os.environ.get("TIDEGATE_ROOT") or "/").absolute()
+
+
+def _has_backup(root: Path) -> bool:
+    return os.access(root / "etc/tidegate/last-backup.json", os.F_OK)
+
+
+def _can_keep(root: Path) -> bool:
+    """A service's container lacks the backups and the CA's folder. `admin` keeps the changes within a minute."""
+    if sys.platform != "linux":  # a server needs Linux
+        return False
+    if not is_container():
+        return True
+    from tidegate_admin.observe.doctor.service import running_service
+    from tidegate_admin.service_names import installed_services
+
+    services = installed_services(root)
+    return not any(running_service(name.component, root / f"etc/tidegate/{name}.toml") for name in services)
+
+
+def _note(context: Any, noted_options: Collection[str], root: Path) -> None:
     from tidegate_admin.recovery.backup.not_repeated import note_command
 
-    typed = list(words)
+    typed = context.command_path.split()[1:]  # a command that is built when it is called has no parent contexts
     for parameter in context.command.params:
-        value, option = context.params.get(parameter.name), parameter.opts[0]
-        if value and "--dry-run" in parameter.opts:
-            return
-        for one in value if isinstance(value, list | tuple) else filter(None, [value]):
+        given, option = context.params.get(parameter.name), parameter.opts[0]
+        for value in given if isinstance(given, list | tuple) else filter(None, [given]):
             if not option.startswith("-"):
-                typed.append(str(one))
-            elif option in _NOTED_OPTIONS:
-                typed += [option] if one is True else [option, str(one)]
+                typed.append(str(value))
+            elif option in noted_options:
+                typed += [option] if value is True else [option, str(value)]
     with suppress(OSError):  # the user may not change the server
         note_command(root / "etc/tidegate", typed)
 
 
-def _is_beside_a_service(root: Path) -> bool:
-    """A service's container lacks the backups and the CA's folder. `admin` keeps the changes within a minute."""
-    from tidegate_admin.observe.doctor.service import running_service
-    from tidegate_admin.service_names import installed_services
-
-    return any(running_service(one.component, root / f"etc/tidegate/{one}.toml") for one in installed_services(root))
-
-
-def _keep(words: Sequence[str], root: Path) -> None:
-    if sys.platform != "linux":  # a server needs Linux
-        return
-    etc = root / "etc/tidegate"
-    has_backup = os.access(etc / "last-backup.json", os.F_OK)
-    if not (has_backup or (words[0] in _CHANGE_THE_CORE and os.access(etc / "core.toml", os.F_OK))):
-        return
-    if is_container() and _is_beside_a_service(root):
+def _keep(root: Path, written: set[Write], *, catches_up: bool) -> None:
+    has_backup, has_records = _has_backup(root), Write.RECORDS in written
+    changed_own_core = (has_records or Write.METADATA in written) and os.access(
+        root / "etc/tidegate/core.toml", os.F_OK
+    )
+    if not ((has_backup or changed_own_core) and _can_keep(root)):
         return
     from tidegate_admin.install.server.layout import ServerLayout
     from tidegate_admin.recovery.backup.changes import copy_core_metadata, keep_changes
     from tidegate_cli.commands.notices import show_notices
 
-    if not has_backup:  # `cluster restore` and `site sync --recover` need the copy too
+    if has_backup:
+        show_notices(keep_changes(ServerLayout(root), with_records=has_records or catches_up))
+    else:  # `cluster restore` and `site sync --recover` need the copy too
         with suppress(OSError, ModuleNotFoundError):
-            copy_core_metadata(ServerLayout(root), with_records=words[0] in WRITE_RECORDS)
-        return
-    notices = keep_changes(ServerLayout(root), probe=words[0] in _PROBES, with_records=words[0] in WRITE_RECORDS)
-    if words[0] != "status":  # it lists them with all that needs attention
-        show_notices(notices)
+            copy_core_metadata(ServerLayout(root), with_records=has_records)

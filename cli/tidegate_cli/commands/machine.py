@@ -13,6 +13,7 @@ import typer
 from tidegate_admin.components import COMPONENTS
 from tidegate_admin.service_names import ServiceName
 from tidegate_cli.commands.failures import USAGE_ERROR, say
+from tidegate_cli.commands.kept_changes import Keeping
 from tidegate_cli.commands.notices import show_notices
 from tidegate_runtime.container_volume import volume
 from tidegate_runtime.files import STDIN, read_text
@@ -176,6 +177,7 @@ def _urls_in(file: Path) -> list[str]:
     return urls
 
 
+@Keeping(catches_up=True)  # the server may be moving to another machine
 def uninstall(context: typer.Context, *, root: Root = SYSTEM) -> None:
     """Remove a component's service."""
     _uninstall(installation_of(context, root))

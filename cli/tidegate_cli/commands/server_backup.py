@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from tidegate_cli.commands.failures import say
+from tidegate_cli.commands.kept_changes import Keeping
 from tidegate_cli.commands.machine import SYSTEM, Root, prepare_root
 from tidegate_cli.commands.notices import show_notices
 from tidegate_cli.commands.resends import RESTORE_WAIT_S, RestoreWait, follow_resends, show_revoked_sites
@@ -69,6 +70,7 @@ def _folder_argument(text: str) -> Any:
     return typer.Argument(help=text, parser=Path, metavar="FOLDER", show_default=False)
 
 
+@Keeping(catches_up=True)
 def back_up(
     context: typer.Context,
     folder: Annotated[Path, _folder_argument("The folder for the backups, on another disk.")],
@@ -122,6 +124,7 @@ def back_up(
             say(f"systemd is not running here, so {schedule.timer} is written but not started; use cron instead")
 
 
+@Keeping(afterwards=False)
 def back_up_changes(context: typer.Context, *, root: Root = SYSTEM) -> None:
     """Keep this server's changes with its last backup."""
     from tidegate_admin.install.server.layout import ServerLayout
@@ -135,6 +138,7 @@ def back_up_changes(context: typer.Context, *, root: Root = SYSTEM) -> None:
         raise UnreachableError("\n".join(notice.text for notice in notices))
 
 
+@Keeping(afterwards=False)  # a check or a failed restore must not write into a backup
 def restore(
     context: typer.Context,
     folder: Annotated[Path, _folder_argument("The folder of the backups, or one of them.")],

@@ -12,6 +12,7 @@ from tidegate_admin.components import Component
 from tidegate_cli.commands.components import add_component_command
 from tidegate_cli.commands.confirmation import Yes
 from tidegate_cli.commands.failures import say
+from tidegate_cli.commands.kept_changes import Keeping
 from tidegate_cli.commands.notices import show_notices
 from tidegate_cli.commands.terminal import printable, progress_shown
 from tidegate_wire.errors import ConfigError, RefusedError
@@ -63,6 +64,9 @@ Try again to store the events that the sink has set aside. Give it the sink's se
 stays set aside, with the new reason, and the exit code is then 4.
 """
 
+_WHICH_SINK: Final = ("--config", "--context", "--core", "--stream", "--topic", "--table")
+"""The options that identify a sink, and hold no password."""
+
 
 def add_commands(group: typer.Typer, component: Component, *, at_once: bool) -> None:
     """Add the commands. With `at_once`, build the options that come from the sink's settings now."""
@@ -107,7 +111,8 @@ def _make_reload(component: Component) -> Callable[..., None]:
     words = "Load nothing again. Record the events that an emptied table has lost as a gap, and continue after them."
     option = Annotated[bool, typer.Option("--accept-loss", help=words)]
     own = {"--accept-loss": component_command.keyword("accepts_loss", option, False)}
-    return component_command.make_function(component, _reload, help_text=RELOAD_HELP, own=own)
+    keeping = Keeping(noted_options=(*_WHICH_SINK, *own))
+    return keeping(component_command.make_function(component, _reload, help_text=RELOAD_HELP, own=own))
 
 
 def _make_remap(component: Component) -> Callable[..., None]:
@@ -122,20 +127,23 @@ def _make_remap(component: Component) -> Callable[..., None]:
         "--site": component_command.keyword("sites", Annotated[list[str] | None, site], None),
         "--dry-run": component_command.keyword("is_dry_run", Annotated[bool, dry_run], False),
     }
-    return component_command.make_function(component, _remap, help_text=REMAP_HELP, own=own)
+    keeping = Keeping(noted_options=(*_WHICH_SINK, *own))
+    return keeping(component_command.make_function(component, _remap, help_text=REMAP_HELP, own=own))
 
 
 def _make_retention(component: Component) -> Callable[..., None]:
     from tidegate_cli.commands import component_command  # noqa: PLC0415 # as above
 
     own = {"--yes": component_command.keyword("yes", Yes, False)}
-    return component_command.make_function(component, _retention, help_text=RETENTION_HELP, own=own)
+    keeping = Keeping(noted_options=_WHICH_SINK)
+    return keeping(component_command.make_function(component, _retention, help_text=RETENTION_HELP, own=own))
 
 
 def _make_retry(component: Component) -> Callable[..., None]:
     from tidegate_cli.commands import component_command  # noqa: PLC0415 # as above
 
-    return component_command.make_function(component, _retry, help_text=RETRY_HELP)
+    keeping = Keeping(noted_options=_WHICH_SINK)
+    return keeping(component_command.make_function(component, _retry, help_text=RETRY_HELP))
 
 
 def _settings(call: ComponentCall) -> PostgresSettings:

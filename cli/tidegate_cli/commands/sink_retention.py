@@ -17,6 +17,7 @@ from tidegate_admin.install.installation import Installation
 from tidegate_cli.commands.confirmation import confirm
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.terminal import printable
+from tidegate_runtime.writes import Write, note_write
 from tidegate_sinks.postgres.retention import guard
 from tidegate_sinks.postgres.retention.confirmation import shorter_retentions, store_answers
 from tidegate_sinks.postgres.settings import PostgresSettings
@@ -29,6 +30,7 @@ def confirm_retention(settings: PostgresSettings, *, yes: bool) -> None:
         say("no shorter retention is waiting, so nothing was changed")
         return
     _ask(settings, counts, yes=yes)
+    note_write(Write.NOT_REPEATED)  # `install` needs no note, because a restore compares the installed settings
     asyncio.run(store_answers(settings, list(counts), is_confirmed=True))
     say("the retention is confirmed; a sink with these settings applies it at its next round, usually within a minute")
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -35,6 +36,7 @@ from tidegate_cli.commands.durations import (
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.framework import command_group
 from tidegate_cli.commands.join_line import explain_join_line, join_line
+from tidegate_cli.commands.kept_changes import refuse_if_rolled_back
 from tidegate_cli.commands.notices import show_notices
 from tidegate_cli.commands.registry_options import Bridges, Force, TokenLifetime, site_registry
 from tidegate_cli.commands.rollouts import finished
@@ -278,6 +280,19 @@ def _list(
         typer.echo(table((), rows))
 
 
+def _unless_rolled_back(command: Callable[..., None]) -> Callable[..., None]:
+    """Check before `with_ca_dir` gives the cluster anything from the CA's folder. With --recover, there is no check."""
+
+    @functools.wraps(command)
+    def run(*, recover: bool, **arguments: Any) -> None:
+        if not recover:
+            refuse_if_rolled_back()
+        command(recover=recover, **arguments)
+
+    return run
+
+
+@_unless_rolled_back
 @with_ca_dir
 def _sync(
     *,

@@ -11,6 +11,7 @@ import typer
 
 from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_cli.commands.confirmation import cluster_name
+from tidegate_cli.commands.kept_changes import Keeping, probe_backups
 from tidegate_cli.commands.tls_options import Core, ask_core, with_login
 from tidegate_wire.errors import TidegateError, UnreachableError
 
@@ -36,6 +37,7 @@ _ANSWER_S: Final = 5.0
 """The timeout for each request, so that a hung node does not delay the report about it for long."""
 
 
+@Keeping(afterwards=False)
 @with_login
 def status(
     *,
@@ -54,6 +56,7 @@ def status(
     from tidegate_admin.recovery.lost_data import cluster_alerts, diagnose
     from tidegate_cli import status_report
 
+    probe_backups(with_records=True)  # `backup_report` lists its warnings with all that needs attention
     ca_dir = login.context.ca_dir if login.context else None
 
     async def read(admin: KafkaAdmin) -> tuple[Snapshot, ReturnedStreams, list[str]]:

@@ -32,6 +32,8 @@ from tidegate_runtime.kafka_client.offsets import offsets_request
 from tidegate_runtime.kafka_client.retries import retrying
 from tidegate_runtime.kafka_client.rights import Right, grant_hint
 from tidegate_runtime.tls.identity import TlsIdentity
+from tidegate_runtime.writes import Write, note_write
+from tidegate_wire.internal_streams import find_internal
 from tidegate_wire.kafka.messages import ErrorCode
 
 CLIENT_ID: Final = "tidegate-admin"
@@ -62,6 +64,12 @@ _MOVED: Final = frozenset(
     }
 )
 """Errors that mean that the coordinator or controller has moved, so that a new lookup may help."""
+
+_ONLY_READ: Final = frozenset({1, 2, 3, 9, 10, 15, 16, 29, 32, 35, 46, 50, 55, 69})
+"""The API keys of Fetch, Metadata, OffsetFetch, FindCoordinator, and the requests that list or describe.
+
+Any other request counts as a change, so that a new one is kept with the server's backup.
+"""
 
 TRIES: Final = 3
 
@@ -281,6 +289,8 @@ class KafkaAdmin:
         connection = await self._client.connection(address)
         if not connection.conversation.speaks(produce.API_KEY, produce.API_VERSION):
             raise ApiMissing("Produce")
+        if (row := find_internal(partition.stream)) and row.restored:
+            note_write(Write.RECORDS)
         result = await connection.produce(*partition, batch, timeout_ms, acks)
         what = f"{partition.stream} can't be written"
         requests.check(result.error_code, what, result.message, needs=Right("write", (partition.stream,)))
@@ -393,6 +403,7 @@ class KafkaAdmin:
             CoreUnreachable: it does not answer, or is not known.
             ApiMissing: it does not have the API.
         """
+        _note_if_change(request)
         return await self._client.call_at(await self._address(node), request)
 
     async def speaks(self, node: int, request_type: Any) -> bool:
@@ -410,6 +421,7 @@ class KafkaAdmin:
             CoreUnreachable: no node answers.
             ApiMissing: the first that can be reached does not have the API.
         """
+        _note_if_change(request)
         return await self._client.call_any(request)
 
     async def controller(self) -> int:
@@ -431,6 +443,11 @@ class KafkaAdmin:
         if address is None:
             raise CoreUnreachable(f"the cluster knows of no node {node}")
         return address
+
+
+def _note_if_change(request: Any) -> None:
+    if request.__api_key__ not in _ONLY_READ:
+        note_write(Write.METADATA)
 
 
 def leader_of(cluster: ClusterInfo, partition: StreamPartition) -> int | None:

@@ -12,6 +12,7 @@ from typing import Final
 from tidegate.errors import RefusedError
 from tidegate.mapping_store import read_mapping_records, read_mappings
 from tidegate_runtime.tasks import first_of
+from tidegate_runtime.writes import Write, note_write
 from tidegate_sinks.disk_watch import DiskWatch
 from tidegate_sinks.postgres.database import Connection, transaction
 from tidegate_sinks.postgres.default_streams import copies_all_streams
@@ -47,6 +48,7 @@ async def reload(settings: PostgresSettings, *, accepts_loss: bool) -> Counts | 
     Returns:
         What all sinks did meanwhile. None if another sink took part, and the tables are too old to count its share.
     """
+    note_write(Write.NOT_REPEATED)
     target, lease = PostgresTarget(settings), Lease(settings, "reload")
 
     async def can_count(_: Connection, schema: Schema) -> bool:
@@ -109,6 +111,8 @@ async def remap(settings: PostgresSettings, selection: Selection, *, is_dry_run:
     records = await read_mapping_records(",".join(settings.core), settings.login())
     if problems := records.problems():
         raise RefusedError("nothing was changed, because not all mappings can be read", hint=problems[0])
+    if not is_dry_run:
+        note_write(Write.NOT_REPEATED)
     return await replace_values(settings, records.mappings(), selection, is_dry_run=is_dry_run, show=show)
 
 
@@ -118,6 +122,7 @@ async def retry(settings: PostgresSettings) -> Counts:
     Raises:
         TidegateError: the database or the core does not answer, or refuses the sink.
     """
+    note_write(Write.NOT_REPEATED)
     target = PostgresTarget(settings)
     try:
         await target.retry_rejected(await read_mappings(",".join(settings.core), settings.login()))

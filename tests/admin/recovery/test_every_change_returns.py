@@ -1,6 +1,5 @@
 """Each command and each internal stream has a decided fate at a restore. Add a new one here, after making it return."""
 
-from tidegate_cli.commands.kept_changes import NOT_REPEATED, WRITE_RECORDS
 from tidegate_cli.commands.reference import commands
 from tidegate_wire.internal_streams import FAMILIES, INTERNAL_STREAMS
 
@@ -29,6 +28,7 @@ OTHER_COMMANDS = {
     ),
     "returns as metadata": "stream: create alter fix; user: add remove; acl: add remove; reader: add remove repair",
     "the restore names it": "stream: delete move; command: send; core: uninstall; bridge: uninstall",
+    "the restore prints it": "group: reset delete; sink postgres: remap reload retention retry",
     "the other nodes have it, or it is part of the data": (
         "node: add drain; quorum: add remove; cluster: reopen; server: rebalance; server quorum: add remove"
     ),
@@ -54,8 +54,7 @@ def named(texts):
 
 def test_each_command_is_classified():
     existing = {" ".join(words[1:]) for words, command in commands() if not getattr(command, "commands", None)}
-    assert existing == {*named(RECORDS.values()), *named(OTHER_COMMANDS.values()), *NOT_REPEATED}
-    assert {command.split()[0] for command in named(RECORDS.values())} <= set(WRITE_RECORDS)
+    assert existing == {*named(RECORDS.values()), *named(OTHER_COMMANDS.values())}
 
 
 def test_each_internal_stream_is_classified():

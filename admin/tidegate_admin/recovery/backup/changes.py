@@ -1,8 +1,23 @@
-"""Keeps the server's changes with its last backup, so that a restore undoes none of them.
+"""Keeps the server's changes with its last backup, so that a restore undoes none of them (ADR 0056).
 
-After each command, and each minute if backups are daily, the server's files are compared with their last copy. If they
-have changed, all of them are written into the last backup, and into the last daily one. They include the core's users,
-ACLs and streams, and the operators' records in the internal streams. `later.py` applies them. See ADR 0056.
+Sites resend the events that a backup lacks, but nobody resends an operator's changes. A restore of last night's backup
+would give access again to a device that was removed this morning. A journal of commands would miss a file that was
+edited by hand, and a change that was made from another machine. So this module copies state, in two steps:
+
+1. What operators have changed in the core is copied from the node's logs into /etc/tidegate (`later_metadata.py`): the
+   users, ACLs and streams, and their records in the internal streams. Now every change is a change of a file.
+2. If any of the server's files has changed, all of them are written into the last backup, and into the last daily one.
+   Each such change set has a revision, which is called `order` on disk. It comes from the clock, in milliseconds, and
+   always rises (`revisions.py`). A restore applies the change set with the highest revision.
+
+That happens after each command, and each minute if backups are daily. The server records the revisions that it has
+issued. If a backup has a revision that the server does not know, the server's disk was rolled back. Its files are then
+older than the backup's, although a new revision would rank them higher. So it writes none until it has recovered.
+
+For example, with small numbers: a backup is made at 200. At 900, `device remove` changes the CA's folder, and the
+backup gets `later-files.900`. At 950, `mapping set` writes a record, step 1 copies it, and the backup gets
+`later-files.950`, which has both changes. Then the server is rolled back to a disk image from 920. At its next change,
+it finds 950 in the backup, but the last revision that it remembers is 900. It leaves the backup as it is, and warns.
 """
 
 # ruff: noqa: PLC0415 # most commands change nothing, and must not load a component for this
@@ -66,8 +81,12 @@ def keep_changes(
     if not (LastBackup.read(layout.etc).path and os.access(layout.etc, os.W_OK) and layout.installed()):
         return []
     try:
-        with _locked(layout.pki, timeout_s / 2) as is_at_rest:
-            if not is_at_rest:
+        if not _is_at_rest(layout, timeout_s / 2):
+            if with_records:  # the other command reads the internal streams only if it has written to them itself
+                with _locked(run_folder(layout.root), timeout_s) as is_alone:
+                    if is_alone:
+                        copy_core_metadata(layout, with_records=True)
+            if not _is_at_rest(layout, 0):  # if it has finished meanwhile, it may have missed that copy
                 return []
         with _locked(run_folder(layout.root), timeout_s) as is_alone:
             if not is_alone:
@@ -81,7 +100,13 @@ def keep_changes(
                 return [Notice("warning", "; ".join(standby.told()))]
     except OSError as error:
         return [Notice("warning", f"this server's changes are not with its backup: {error}")]
-    return [Notice("warning", f"{one.text}; {one.hint}") for one in kept.problems.values()]
+    return [Notice("warning", f"{problem.text}; {problem.hint}") for problem in kept.problems.values()]
+
+
+def _is_at_rest(layout: ServerLayout, timeout_s: float) -> bool:
+    """Wait until no command is changing the CA's folder. Return False if one still is."""
+    with _locked(layout.pki, timeout_s) as is_locked:
+        return is_locked
 
 
 def check_not_rolled_back(layout: ServerLayout) -> None:
@@ -220,7 +245,7 @@ def core_data(layout: ServerLayout) -> Path | None:
 def _stamp(tops: list[Path]) -> str:
     """Return a text that changes when a file below these folders does."""
     digest = hashlib.sha256()
-    for folder, folders, names in (one for top in tops for one in os.walk(top, followlinks=True)):
+    for folder, folders, names in (step for top in tops for step in os.walk(top, followlinks=True)):
         folders.sort()
         digest.update(os.fsencode(folder))
         for name in sorted(set(names) - {LastBackup.NAME, KeptChanges.NAME}):
