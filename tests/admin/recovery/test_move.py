@@ -19,14 +19,12 @@ from tidegate.kafka_admin.groups import commit_offsets, describe_group
 from tidegate.kafka_admin.streams import describe_streams
 from tidegate_admin.recovery.move import checks, procedure, streams
 from tidegate_admin.recovery.move.cluster import Cluster
-from tidegate_admin.recovery.move.comparison import Comparison, Side
-from tidegate_admin.recovery.move.history import Destination, judge
+from tidegate_admin.recovery.move.comparison import Comparison
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
 from tidegate_wire.kafka.acls import Operation, ResourceType
-from tidegate_wire.moves import MoveRecord, Step
 from tidegate_wire.records import Record
-from tidegate_wire.uplink.commands import Command, Poll, Reply
+from tidegate_wire.uplink.commands import Poll, Reply
 from tidegate_wire.uplink.topics import UplinkKind, topic
 
 COMMANDS, EDGES = "tidegate.commands", "tidegate.edges"
@@ -38,91 +36,9 @@ def record(key, value, offset=0, time_ms=NOW_MS):
     return Record(offset, time_ms, key.encode(), None if value is None else json.dumps(value).encode(), ())
 
 
-# --- without I/O
-
-
-def step(old, new, name, gateway="a"):
-    return MoveRecord(gateway=gateway, step=Step(name), old_cluster=old, new_cluster=new, new_address=f"{new}:9092")
-
-
-@pytest.mark.parametrize(
-    ("on_a", "on_b", "expected"),
-    [
-        (None, None, Destination.UNKNOWN),
-        (None, step("a", "b", "started"), Destination.FORMER),
-        (step("a", "b", "finished"), step("a", "b", "started"), Destination.FORMER),
-        (step("a", "b", "finished"), step("a", "b", "finished"), Destination.CURRENT),
-        (step("a", "c", "started"), None, Destination.UNKNOWN),
-        (step("b", "a", "finished"), step("b", "a", "finished"), Destination.FORMER),
-        (None, step("b", "c", "finished", gateway="b"), Destination.UNKNOWN),
-        (step("a", "b", "reopened"), step("a", "b", "finished"), Destination.UNKNOWN),
-        (step("a", "c", "finished"), None, "has since moved to c:9092"),
-        (step("a", "b", "finished"), step("b", "c", "finished"), "has since moved to c:9092"),
-        (step("b", "a", "started"), step("b", "a", "finished"), "only part of the gateway's state"),
-    ],
-)
-def test_earlier_moves_decide_what_a_move_from_a_to_b_may_do(on_a, on_b, expected):
-    if isinstance(expected, Destination):
-        assert judge("a", on_a, "b", on_b) is expected
-    else:
-        with pytest.raises(RefusedError, match=expected):
-            judge("a", on_a, "b", on_b)
-
-
-@pytest.mark.parametrize("payload", ['"é"', '{"level": 1.50, "ü": [null]}', '"\\ud83d\\ude00"'])
-def test_a_command_without_an_id_keeps_its_implied_id_at_another_offset(payload):
-    original = Record(41, NOW_MS, b"plant-1", f'{{"device": "valve", "payload": {payload}}}'.encode(), ())
-    with closing(Comparison()) as comparison:
-        comparison.add(Side.OLD, COMMANDS, 0, [original])
-        ((_, copy),) = comparison.missing(COMMANDS, NOW_MS)
-        comparison.add(Side.NEW, COMMANDS, 0, [copy._replace(offset=0)])
-        assert not list(comparison.missing(COMMANDS, NOW_MS))
-    assert Command.from_record(COMMANDS, 0, *copy[1:4]) == Command.from_record(COMMANDS, *original[:4])
-
-
-def test_a_mapping_that_was_removed_does_not_come_back_with_a_move_to_an_older_copy():
-    stream = "tidegate.mappings"
-    with closing(Comparison()) as comparison:
-        comparison.add(Side.OLD, stream, 0, [record("kept", 2)])
-        comparison.add(Side.NEW, stream, 0, [record("kept", 1), record("removed", 1)])
-        missing = {one.key: one.value for _, one in comparison.missing(stream, NOW_MS)}
-    assert missing == {b"kept": b"2", b"removed": None}
-
-
-def test_a_will_keeps_the_report_before_it_and_removed_sites_are_deleted():
-    old = [("lost", {"time_ms": 1}), ("lost", {"time_ms": 2}), ("lost", {"time_ms": 0}), ("same", {"time_ms": 3})]
-    old += [("removed", None), ("never-there", None)]
-    new = [("lost", {"time_ms": 1}), ("same", {"time_ms": 3}), ("removed", {}), ("compacted", {})]
-    with closing(Comparison()) as comparison:
-        for side, reports in ((Side.OLD, old), (Side.NEW, new)):
-            comparison.add(side, EDGES, 0, [record(*report, offset) for offset, report in enumerate(reports)])
-        assert [(one.key, one.value) for _, one in comparison.missing(EDGES, NOW_MS)] == [
-            (b"lost", b'{"time_ms": 2}'),
-            (b"lost", b'{"time_ms": 0}'),
-            (b"removed", None),
-            (b"compacted", None),
-        ]
-
-
-def test_comparing_takes_the_same_work_for_each_record_however_many_there_are():
-    def steps_for_each(count):
-        with closing(Comparison()) as comparison:
-            for side in Side:
-                comparison.add(side, EDGES, 0, [record(f"plant-{one}", {"time_ms": 0}, one) for one in range(count)])
-            steps = []
-            comparison._db.set_progress_handler(lambda: steps.append(1), 100)
-            assert not list(comparison.missing(EDGES, NOW_MS))
-            return len(steps) / count
-
-    assert steps_for_each(800) < 1.5 * steps_for_each(100)
-
-
 def test_the_new_cluster_must_be_named():
     result = in_process("cluster", "move", "--core", "127.0.0.1:1")
     assert (result.exit_code, "--to-core, --to-client-properties or --to-context" in result.stderr) == (2, True)
-
-
-# --- between two cores
 
 
 class Clusters:

@@ -10,9 +10,10 @@ from typing import Final, NamedTuple
 
 from tidegate_admin.fleet.sites.sync import some_names
 from tidegate_admin.recovery.move.cluster import Cluster
-from tidegate_admin.recovery.move.comparison import Comparison, kind_of
+from tidegate_admin.recovery.move.comparison import Comparison
+from tidegate_admin.recovery.move.copy_rules import identifies_gateway, kind_of
 from tidegate_runtime.kafka_client.rights import Right
-from tidegate_wire.internal_streams import FAMILIES, INTERNAL_STREAMS, Kind
+from tidegate_wire.internal_streams import FAMILIES, INTERNAL_STREAMS
 from tidegate_wire.moves import MOVES_STREAM
 from tidegate_wire.records import Record
 from tidegate_wire.uplink.event import BRIDGES_STREAM
@@ -49,7 +50,7 @@ async def missing_right(cluster: Cluster, operation: str, streams: Iterable[str]
 
 
 async def missing_read_rights(cluster: Cluster) -> list[Obstacle]:
-    """A cluster hides the streams that a login may not read, so the move would take them for empty."""
+    """Check that the login may read the copied streams. A cluster hides the others, so they would seem empty."""
     carried = filter(kind_of, [*INTERNAL_STREAMS, *(f"{prefix}*" for prefix in FAMILIES)])
     return await missing_right(cluster, "read", [*carried, BRIDGES_STREAM, MOVES_STREAM])
 
@@ -87,8 +88,7 @@ def foreign_state(comparison: Comparison, streams: Iterable[str]) -> Iterator[Ob
     found = [
         f"{count:,} in {stream}"
         for stream in sorted(streams)
-        if kind_of(stream) in (Kind.SITES, Kind.OUTCOMES, Kind.COMMANDS, Kind.EDGES, Kind.MAPPINGS)
-        and (count := sum(1 for _ in comparison.only_in_new(stream)))
+        if identifies_gateway(kind_of(stream)) and (count := sum(1 for _ in comparison.only_in_new(stream)))
     ]
     if found:
         yield Obstacle(

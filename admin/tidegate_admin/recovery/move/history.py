@@ -1,4 +1,22 @@
-"""Decides from the last record of `tidegate.moves` on each cluster whether a move may run, and how. No I/O."""
+"""Decides from the last record of `tidegate.moves` on each cluster whether a move may run, and how. No I/O.
+
+A move overwrites the new cluster's state with the old cluster's. That is right only if the old cluster has the newest
+state, and the records themselves can't show that: a cluster that the gateway left last year looks complete. So each
+move writes "started" to both clusters before it copies, and "finished" afterwards, first to the old cluster. A cluster
+is *closed* to bridges if the gateway has left it, or if a move to it has started and not finished.
+
+For example, the operator runs the command for a move from A to B:
+
+    last record on A    last record on B    result
+    none                none                UNKNOWN: the move runs if B has no other gateway's state
+    A to B, started     A to B, started     FORMER: the move was interrupted, and continues
+    A to B, finished    A to B, started     FORMER: it was interrupted just before its last write
+    A to B, finished    A to B, finished    CURRENT: B is in use, so only commands that reached A late are copied
+    B to A, finished    B to A, finished    FORMER: this is a move back, and B's older copy is updated
+    A to C, finished    any                 refused, because C has newer state than A
+    A to B, finished    B to C, finished    refused, for the same reason
+    C to A, started     any                 refused, because A has only part of the state
+"""
 
 from __future__ import annotations
 
@@ -25,7 +43,7 @@ def gateway_of(old_id: str, old_last: MoveRecord | None) -> str:
 
 
 def judge(old_id: str, old_last: MoveRecord | None, new_id: str, new_last: MoveRecord | None) -> Destination:
-    """Classify the new cluster.
+    """Classify the new cluster, given the id and the last record of each cluster.
 
     Raises:
         RefusedError: the old cluster does not have the gateway's newest state.

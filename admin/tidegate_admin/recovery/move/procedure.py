@@ -20,7 +20,8 @@ from tidegate_admin.fleet.sites.sync import some_names
 from tidegate_admin.recovery.move import checks, consumers, streams
 from tidegate_admin.recovery.move.checks import Obstacle
 from tidegate_admin.recovery.move.cluster import Cluster
-from tidegate_admin.recovery.move.comparison import Comparison, Side, kind_of
+from tidegate_admin.recovery.move.comparison import Comparison
+from tidegate_admin.recovery.move.copy_rules import Side, kind_of
 from tidegate_admin.recovery.move.history import Destination, gateway_of, judge
 from tidegate_admin.trust.readers.grants import share_mappings
 from tidegate_runtime.enrolment.site_list import SiteList
