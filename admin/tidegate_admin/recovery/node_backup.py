@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from tidegate_admin.recovery.later_metadata import hand_over, newest_image
-from tidegate_admin.recovery.next_offset import choose_next_offset
+from tidegate_admin.recovery.next_offset import choose_next_offset, describe, remember
 from tidegate_admin.settings.loading import read_toml
 from tidegate_admin.trust.contexts.store import ContextFile
 from tidegate_core.cluster import backup
@@ -95,10 +95,10 @@ class Backup:
         chosen = choose_next_offset(self._folder, copy, others=self._others, data_dir=directory, etc=etc, now_ms=now_ms)
         backup.restore(self._folder, copy, directory, replace=replace, plan=chosen.plan)
         if os.path.exists(config):  # noqa: PTH110 # `Path.exists` raises if access is denied
-            chosen.remember(etc, copy.cluster_id)
+            remember(chosen, etc, copy.cluster_id)
         counts = Counter(name.rpartition("-")[0] for name in copy.placement)
         counts |= Counter({one.name: one.partition_count for one in (later.topics.values() if later else ())})
-        self.offset_lines = chosen.describe(counts)
+        self.offset_lines = describe(chosen, counts)
         if later is not None and newer is not None:
             hand_over(later, directory)
         return fitting[0].node_id, directory

@@ -9,8 +9,10 @@ import pytest
 
 from tests.faults.cluster_commands import produce, typed
 from tests.support.cluster import Cluster
-from tidegate_admin.recovery.next_offset import NextOffset
+from tidegate_admin.recovery.next_offset import FOLDER_NAME, describe, remember
 from tidegate_admin.recovery.node_backup import Backup
+from tidegate_admin.recovery.offset_evidence import NextOffset
+from tidegate_core.cluster.offset_marks import read_mark
 from tidegate_core.log.leaps import CLOCK_OFFSET_MIN, Mark
 
 
@@ -57,7 +59,17 @@ def test_the_node_continues_where_the_restore_says_and_missing_evidence_makes_th
     assert CLOCK_OFFSET_MIN < large < restore_on_an_empty_disk([]), "the folder of the settings shows that jump"
 
 
+def test_a_restore_leaves_the_highest_mark_so_far_and_replaces_a_damaged_one(tmp_path):
+    file = tmp_path / FOLDER_NAME / "ours"
+    for offset, highest in ((5, 5), (9, 9), (7, 9)):
+        remember(NextOffset(Mark(offset, 0)), tmp_path, "ours")
+        assert read_mark(file) == Mark(highest, 0)
+    file.write_text("damaged")
+    remember(NextOffset(Mark(3, 0)), tmp_path, "ours")
+    assert read_mark(file) == Mark(3, 0)
+
+
 def test_many_streams_and_partitions_get_a_few_lines():
-    lines = NextOffset(Mark(10**9, 0)).describe({"a": 5000, "tidegate.edges": 1} | {f"s{n}": 4 for n in range(900)})
+    lines = describe(NextOffset(Mark(10**9, 0)), {"a": 5000, "tidegate.edges": 1} | {f"s{n}": 4 for n in range(900)})
     assert len(lines) == 7
     assert max(map(len, lines)) < 120
