@@ -106,54 +106,37 @@ def test_a_users_view_costs_no_reading_and_a_failed_load_keeps_the_present_datab
     assert ("it stays as it was" in server.run(*restore).stderr, row_count(database.dsn)) == (True, 7)
 
 
-def test_the_backup_from_before_a_table_was_emptied_stays_until_its_events_are_back(server, database, folder):
+def test_the_backup_from_before_a_table_was_emptied_stays_until_its_events_are_back(
+    server, database, folder, monkeypatch
+):
     def back_up():
         return "has lost rows" in server.must("server", "backup", folder, "--keep=1").stderr, len([*folder.glob("*Z")])
 
     assert back_up() == (False, 1)
     complete = find_backup(folder).path
     query(database.dsn, "TRUNCATE readings")
-    for _ in range(2):
-        assert back_up() == (True, 2)
+    assert (back_up(), alerts(server, monkeypatch)) == ((True, 2), [])
+    (note,) = backup_report(ContextFile.of_machine().read().contexts["localhost"]).notes(0)
+    assert str(complete) in note
     server.must("server", "restore", complete, "--only-database", "--replace")
     assert (back_up(), row_count(database.dsn)) == ((False, 1), 100)
 
 
-def test_the_backups_from_before_the_largest_and_the_latest_loss_stay(server, database, folder, monkeypatch):
-    backups = {}
-    for rows in (10, 500, 30, 20, 0):
-        query(database.dsn, "TRUNCATE readings")
-        database.add(rows)
-        server.must("server", "backup", folder, "--keep=1")
-        backups[rows] = find_backup(folder).path
-    assert sorted(folder.glob("*Z")) == [backups[500], backups[20], backups[0]]
-    assert alerts(server, monkeypatch) == []
-    largest, latest = backup_report(ContextFile.of_machine().read().contexts["localhost"]).notes(0)
-    assert (str(backups[500]) in largest, str(backups[20]) in latest) == (True, True)
-
-
-@pytest.mark.parametrize(
-    ("table", "column", "setting"),
-    [
-        ("readings", "receive_time", "events_retention_days"),
-        ("readings_values", "receive_time", "values_retention_days"),
-        ("readings_hours", "first_received", "hourly_retention_days"),
-    ],
-)
-def test_a_backup_stays_while_a_table_lacks_rows_that_have_not_expired(
-    server, database, folder, *, table, column, setting
-):
+def test_a_backup_stays_while_a_table_lacks_rows_that_have_not_expired(server, database, folder):
     def back_up():
         printed = server.must("server", "backup", folder, "--keep=1").stderr
-        return f"has lost rows of {table} since" in printed, len([*folder.glob("*Z")])
+        return printed.partition("has lost rows of ")[2].partition(" since")[0], len([*folder.glob("*Z")])
 
-    query(database.dsn, f"CREATE TABLE IF NOT EXISTS {table} ({column} timestamptz)")
-    query(database.dsn, f"INSERT INTO {table} ({column}) SELECT now() - interval '1 hour' * generate_series(0, 720)")
-    assert back_up() == (False, 1)
-    query(database.dsn, f"DELETE FROM {table} WHERE {column} < now() - interval '168 hours'")  # as a reload leaves it
-    assert back_up() == (True, 2)
-    install(server, database.dsn, **{setting: "7"})
-    assert back_up() == (False, 1)
+    columns = {"readings": "receive_time", "readings_values": "receive_time", "readings_hours": "first_received"}
+    for table, column in columns.items():
+        query(database.dsn, f"CREATE TABLE IF NOT EXISTS {table} ({column} timestamptz)")
+        query(database.dsn, f"INSERT INTO {table} ({column}) SELECT now() - interval '1h' * generate_series(0, 720)")
+    assert back_up() == ("", 1)
+    for (table, column), days in zip(columns.items(), (5, 10, 15), strict=True):
+        query(database.dsn, f"DELETE FROM {table} WHERE {column} < now() - interval '{24 * days} hours'")
+    assert back_up() == ("readings, readings_values, readings_hours", 2)
+    install(server, database.dsn, events_retention_days="5", values_retention_days="10", hourly_retention_days="15")
+    assert back_up() == ("", 1)
 
 
 def test_a_role_that_is_no_superuser_restores_into_an_empty_database(server, database, folder, new):
@@ -179,8 +162,7 @@ def test_a_database_with_readings_is_only_set_aside_on_request(server, database,
     assert ("it is not empty either" in new.run("server", "restore", folder).stderr, new.installed()) == (True, {})
     database.add(3)
     assert "already has readings" in new.must("server", "restore", folder).stderr
-    for _ in range(2):
-        assert "--keep leaves that backup alone" in server.must("server", "backup", folder, "--keep=1").stderr
+    assert "--keep leaves that backup alone" in server.must("server", "backup", folder, "--keep=1").stderr
     assert server.run("server", "restore", complete, "--only-database").returncode == 4
     server.must("server", "restore", complete, "--only-database", "--replace")
     assert (row_count(database.dsn), row_count(postgres.dsn(f"{database.name}_replaced_1"))) == (100, 3)

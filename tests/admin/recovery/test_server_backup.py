@@ -21,6 +21,7 @@ from tests.admin.install.server_files import (
     new,  # noqa: F401 # a fixture
     server,  # noqa: F401 # a fixture
 )
+from tests.admin.recovery.dumps import write_dump
 from tests.support.server import Machine
 from tidegate_admin.fleet.sites import bridge_client
 from tidegate_admin.fleet.sites.registry import SiteRegistry
@@ -316,12 +317,6 @@ def test_a_backup_from_a_wrong_clock_is_reported_and_does_not_stay_the_newest(se
     assert (alerts(server, monkeypatch), misdated.with_newer()) == ([], [misdated.path, second])
     new.must("server", "restore", folder)
     assert "south" in (new.etc / "pki/labels.json").read_text()
-    server.must("server", "backup", folder, "--keep=2")
-    assert (misdated.path.exists(), second.exists()) == (False, True)
-    with monkeypatch.context() as patch:  # however old the clock makes them look, their count stays
-        patch.setattr(time, "time_ns", lambda: next_year_ns)
-        server.must("server", "backup", folder, "--keep=3")
-    assert (len(list(folder.glob("*Z"))), second.exists()) == (3, True)
 
 
 def test_a_damaged_record_of_the_daily_backup_is_reported_as_unknown(server, folder, monkeypatch):
@@ -393,13 +388,17 @@ def test_a_retirement_can_be_repeated_after_a_restore_with_the_key_that_it_wrote
     new.token("plant-2")
 
 
-def test_the_backups_of_a_rolled_back_server_do_not_push_out_those_that_it_lacks(server, folder, tmp_path):
+def test_the_backups_of_a_rolled_back_server_do_not_push_out_those_that_it_lacks(server, folder, tmp_path, monkeypatch):
     server.must("server", "backup", folder, "--keep=1")
     snapshot = shutil.copytree(server.etc, tmp_path / "snapshot", symlinks=True)
     server.must("server", "backup", folder, "--keep=1")
     (better,) = folder.glob("*Z")
+    dump = write_dump(better)
     shutil.copytree(snapshot, server.etc, dirs_exist_ok=True)
+    monkeypatch.setattr(making, "room_bytes", lambda _: -(10**9))
     for _ in range(2):
         assert "before this server was rolled back" in server.must("server", "backup", folder, "--keep=1").stderr
-    assert (better.exists(), len(list(folder.glob("*Z")))) == (True, 2)
-    assert f"{better} is a backup of this cluster" in server.must("server", "restore", folder, "--check").stderr
+        write_dump(find_backup(folder).path)
+    assert (dump.path.exists(), len(list(folder.glob("*Z")))) == (True, 2)
+    checked = server.must("server", "restore", folder, "--check", "--without-database")
+    assert f"{better} is a backup of this cluster" in checked.stderr

@@ -20,6 +20,7 @@ from dataclasses import asdict, dataclass, fields
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, Final, NamedTuple, Self
 
+from tidegate_admin.recovery.backup.selection import Place, newest_of_each_server, restore_candidates
 from tidegate_admin.units import size, utc
 from tidegate_runtime.files import replace_file
 from tidegate_wire.errors import ConfigError, IntegrityError
@@ -63,7 +64,7 @@ class Manifest:
     """The `order` of the server's newest backup in the same folder when this one was made."""
     history: str = ""
     number: int = 0
-    """These two say which earlier backups this one continues (see `history.py`)."""
+    """These two say which earlier backups this one continues (see `selection.py`)."""
     forgotten_order: int = 0
     forgotten_folder: str = ""
     """If the server was rolled back, these two name the newer changes that its files lack (see `last.Forgotten`)."""
@@ -71,6 +72,11 @@ class Manifest:
     """The sinks whose database was dumped into this backup."""
     failed_sinks: Sequence[str] = ()
     """Those whose database is on the server, and could not be dumped."""
+
+    @property
+    def place(self) -> Place:
+        """The backup's place in its history."""
+        return Place(self.history, self.number)
 
     @property
     def files_order(self) -> int:
@@ -111,7 +117,7 @@ class ServerBackup:
                     hint=f"install Tidegate {values.get('software')} or later",
                 )
             if values.pop("sha256") == digest_of(values):
-                known = {one.name for one in fields(Manifest)} & values.keys()
+                known = {field.name for field in fields(Manifest)} & values.keys()
                 return cls(path, Manifest(**{name: values[name] for name in known}))
         except (ValueError, KeyError, TypeError, FileNotFoundError):
             pass
@@ -146,7 +152,7 @@ class ServerBackup:
     def with_newer(self) -> list[Path]:
         """Return the folder of this backup, and those of the server's newer ones."""
         others = backups_of(self.path.parent, self.manifest.host)
-        return [self.path, *(one.path for one in others if one.manifest.order > self.manifest.order)]
+        return [self.path, *(other.path for other in others if other.manifest.order > self.manifest.order)]
 
     def check(self) -> None:
         """Verify every file."""
@@ -195,7 +201,7 @@ def pack_entries(entries: Iterable[Entry]) -> bytes:
 
 
 def write_manifest(path: Path, manifest: Manifest) -> None:
-    """Complete a new backup."""
+    """Write the manifest of a new backup, with a checksum. All other files must have been written."""
     values = {"format_version": FORMAT_VERSION, **asdict(manifest)}
     replace_file(path / MANIFEST_NAME, json.dumps(values | {"sha256": digest_of(values)}).encode(), mode=0o600)
 
@@ -217,7 +223,8 @@ def backups_of(folder: Path, host: str) -> list[ServerBackup]:
     for path in finished_backups(folder):
         with suppress(ConfigError, IntegrityError):
             found.append(ServerBackup.open(path))
-    return sorted((one for one in found if one.manifest.host == host), key=lambda one: one.manifest.order)
+    own = [backup for backup in found if backup.manifest.host == host]
+    return sorted(own, key=lambda backup: backup.manifest.order)
 
 
 def find_backup(path: Path, cluster_id: str = "") -> ServerBackup:
@@ -234,28 +241,26 @@ def find_backup(path: Path, cluster_id: str = "") -> ServerBackup:
     if path.suffix != PARTIAL_SUFFIX and ((path / MANIFEST_NAME).exists() or (path / _FILES_NAME).exists()):
         return ServerBackup.open(path)
     complete = finished_backups(path)
-    newest = {one.name.rpartition("-")[0]: one for one in complete}
+    newest = newest_of_each_server(complete)
     if not newest:
         is_of_nodes = any(path.glob("node-*/backup.json")) and path.suffix != PARTIAL_SUFFIX
         hint = "this is for `tidegate cluster restore`" if is_of_nodes else "is the backup's disk mounted?"
         raise ConfigError(f"{path} holds no finished backup of a server", hint=hint)
     if len(newest) > 1:
-        choices = " or ".join(map(str, newest.values()))
+        choices = " or ".join(map(str, newest))
         raise ConfigError(f"{path} holds the backups of {len(newest)} servers", hint=f"give {choices}")
-    backups = backups_of(path, ServerBackup.open(*newest.values()).manifest.host)
-    last, by_cluster = backups[-1], {cluster: one for one in backups if (cluster := one.cluster_id)}
-    if len(by_cluster) > 1:
-        if cluster_id not in by_cluster:
-            choices = " or ".join(map(_with_size, by_cluster.values()))
-            raise ConfigError(
-                f"{path} holds the backups of {len(by_cluster)} clusters, because the server has started anew at some "
-                "time; the newest backup may lack the events that you want",
-                hint=f"give {choices}",
-            )
-        last = by_cluster[cluster_id]
-    for later in complete[complete.index(last.path) + 1 :]:  # a damaged one among these may be the newest
+    backups = {backup.path: backup for backup in backups_of(path, ServerBackup.open(newest[0]).manifest.host)}
+    candidates = restore_candidates({backup.path: backup.cluster_id for backup in backups.values()}, cluster_id)
+    if len(candidates) > 1:
+        choices = " or ".join(_with_size(backups[candidate]) for candidate in candidates)
+        raise ConfigError(
+            f"{path} holds the backups of {len(candidates)} clusters, because the server has started anew at some "
+            "time; the newest backup may lack the events that you want",
+            hint=f"give {choices}",
+        )
+    for later in complete[complete.index(candidates[0]) + 1 :]:  # a damaged one among these may be the newest
         ServerBackup.open(later).node_copy()
-    return last
+    return backups[candidates[0]]
 
 
 def _with_size(backup: ServerBackup) -> str:

@@ -1,4 +1,8 @@
-"""Implements `tidegate server backup`. A backup gets its name only once it is complete and has been read back."""
+"""Implements `tidegate server backup`.
+
+A backup is written into the folder HOST.partial, and gets its name only once it is complete and has been read back.
+Older backups are deleted only after that. `selection.py` decides which, and `database/room.py` decides on their dumps.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +20,7 @@ from typing import Any
 from tidegate_admin.install.server.layout import ServerLayout
 from tidegate_admin.install.server.record import ServerRecord
 from tidegate_admin.notices import Notice
+from tidegate_admin.recovery.backup import selection
 from tidegate_admin.recovery.backup.changes import find_forgotten, give_up_forgotten
 from tidegate_admin.recovery.backup.collecting import collect
 from tidegate_admin.recovery.backup.database.dumps import ARCHIVE_NAME, FOLDER_PREFIX, Dump, dumps_in
@@ -29,10 +34,9 @@ from tidegate_admin.recovery.backup.folder import (
     write_files,
     write_manifest,
 )
-from tidegate_admin.recovery.backup.history import is_predecessor, last_place, notices_about, take_place
+from tidegate_admin.recovery.backup.history import last_place, notices_about, summarize, take_place
 from tidegate_admin.recovery.backup.last import LastBackup, ca_digest
 from tidegate_admin.recovery.backup.schedule import Schedule
-from tidegate_admin.recovery.backup.share import orders_in
 from tidegate_admin.recovery.backup.takeover import check_may_write, settle
 from tidegate_admin.recovery.lost_data import bridge_refusal, known_cluster
 from tidegate_admin.trust.ca.folder import CaFolder
@@ -123,7 +127,10 @@ def back_up_server(
 
 
 def _check_mounted(mount: str, folder: Path) -> None:
-    """A unit waits only for a disk that is in /etc/fstab. Without its disk, a backup would go to the disk below."""
+    """Refuse a daily backup whose disk is not mounted, because it would go to the disk below the mount point.
+
+    The systemd unit waits only for a disk that is in /etc/fstab.
+    """
     if mount and not Path(mount).is_mount():
         raise RefusedError(
             f"no backup was made, because the disk of the daily backups is not mounted at {mount}",
@@ -158,15 +165,15 @@ def _back_up(
         _check_has_cluster(layout, has_own_bridge=not settings.get("bridge", {}).get("client_properties"))
     staging = _make_staging(layout, folder / f"{host.replace(':', '_')}{PARTIAL_SUFFIX}", data_dir, cleanup)
     older = backups_of(folder, host)
-    history = last_place(data_dir or layout.etc, older).history
-    own = [one.path for one in older if history and one.manifest.history == history]
+    places = {backup.path: backup.manifest.place for backup in older}
+    own = selection.in_history(last_place(data_dir or layout.etc, older), places)
     dumps, shares_disk = FolderDumps(own), (data_dir or layout.etc).stat().st_dev == folder.stat().st_dev
     dumps.make_room((needed_bytes := _size_of(data_dir) if data_dir else 0) - room_bytes(folder))
     _check_room(folder, needed_bytes, shares_disk=shares_disk)
 
     forgotten = find_forgotten(layout, folder)
     lacks = None if use_own_accounts else forgotten
-    if any(one.manifest.time_ms // 1000 == int(time.time()) for one in older):
+    if any(backup.manifest.time_ms // 1000 == int(time.time()) for backup in older):
         time.sleep(1)  # the name has whole seconds
     place = take_place(data_dir or layout.etc, older)
     time_ms, ca_sha256 = time.time_ns() // 1_000_000, ca_digest(layout.etc)
@@ -202,23 +209,19 @@ def _back_up(
         give_up_forgotten(layout)
         notices.append(Notice("note", f"this server's accounts now replace the newer ones in {forgotten.folder}"))
 
-    continued = [one for one in older if is_predecessor(one, made)]
-    others = [one for one in older if one not in continued]
-    notices += notices_about(others, made)
-    is_doubtful = any(one.cluster_id not in ("", made.cluster_id) for one in others) and (
-        not continued or not _has_events(made)
-    )
+    *earlier, new = summarize([*older, made])
+    notices += notices_about(earlier, new)
     needed = dumps.added(made.path)
     replace(LastBackup.read(layout.etc), losses=dumps.losses).write(layout.etc)
-    deleted = [one.path for one in continued if one.path not in needed][: max(0, len(continued) - keep + 1)]
-    deleted = [path for path in deleted if not (lacks and lacks.order in orders_in(path))]
+    deleted = selection.surplus(earlier, new, keep=keep, needed=needed, forgotten_order=lacks.order if lacks else None)
     for path in deleted:  # a half-deleted backup must not look like a complete one
         shutil.rmtree(path.rename(staging))
     dumps.trim_to_budget()
     own_dumps = list(dumps_in(made.path))
-    dumps_bytes = sum(one.record.size_bytes for one in own_dumps)
+    dumps_bytes = sum(dump.record.size_bytes for dump in own_dumps)
     if is_daily and (disk := disk_of(folder)):
-        sizes = tuple(_size_of(one.path) for one in (*continued, made) if one.path not in deleted)
+        continued = [backup.path for backup in earlier if selection.is_predecessor(backup, new)]
+        sizes = tuple(_size_of(path) for path in (*continued, made.path) if path not in deleted)
         usage = BackupUsage(made.cluster_id, disk, shares_disk, keep, with_ca_key, sizes)
         replace(LastBackup.read(layout.etc), daily_usage=usage, daily_dumps_bytes=dumps_bytes).write(layout.etc)
     if shares_disk:
@@ -228,7 +231,7 @@ def _back_up(
         size_bytes=_size_of(made.path) + dumps_bytes,
         deleted=deleted,
         notices=notices + dumps.notices,
-        is_doubtful=is_doubtful,
+        is_doubtful=selection.is_doubtful(earlier, new, has_events=_has_events(made)),
         dumps=own_dumps,
     )
 
@@ -273,7 +276,7 @@ def _has_events(backup: ServerBackup) -> bool:
 
 
 def _host(layout: ServerLayout, settings: Mapping[str, Mapping[str, Any]]) -> str:
-    """The name at which other machines reach this server, or did before its main name changed."""
+    """Return the name at which other machines reach this server, or did before its main name changed."""
     if record := ServerRecord.of_renamed(layout.record):
         return record.backup_host
     own = settings.get("bridge") or settings["core"]

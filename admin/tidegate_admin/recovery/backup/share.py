@@ -15,6 +15,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -90,17 +91,17 @@ def orders_in(backup: Path) -> list[int]:
 def with_siblings(backup: Path) -> list[Path]:
     """Return the folders of a backup and of its server's other ones, by their names alone."""
     host = backup.name.rpartition("-")[0]
-    return sorted({backup, *(one for one in backup.parent.iterdir() if one.name.rpartition("-")[0] == host)})
+    return sorted({backup, *(path for path in backup.parent.iterdir() if path.name.rpartition("-")[0] == host)})
 
 
 def _touch(folder: Path) -> None:
-    """A read may come from a cache, and works on a frozen file system. A change of the time does neither."""
+    """Make the disk answer, by changing the folder's time. A read may come from a cache, even if the disk is frozen."""
     with suppress(OSError):
         os.utime(folder if folder.exists() else folder.parent)
 
 
 def _look(backup: Path) -> tuple[bool, int, int]:
-    orders = [order for one in with_siblings(backup) if one.name >= backup.name for order in orders_in(one)]
+    orders = [order for path in with_siblings(backup) if path.name >= backup.name for order in orders_in(path)]
     if orders and not backup.exists():  # a server that was rolled back by a week remembers a backup that is deleted
         return False, 0, max(orders)
     manifest = json.loads((backup / "server-backup.json").read_bytes())
@@ -109,7 +110,10 @@ def _look(backup: Path) -> tuple[bool, int, int]:
 
 
 def _write(backup: Path, order: int) -> None:
-    """Each order has its own name, so a write that was stuck for a long time replaces no newer one."""
+    """Store the standard input as the backup's later files, and delete the older ones.
+
+    Each order has its own name, so a write that was stuck for a long time replaces no newer one.
+    """
     descriptor, partial = tempfile.mkstemp(prefix=f"{LATER_FILES}{order}.", dir=backup)
     try:
         with open(descriptor, "wb") as file:  # noqa: PTH123 # a descriptor
@@ -121,9 +125,13 @@ def _write(backup: Path, order: int) -> None:
         Path(partial).unlink(missing_ok=True)
     os.fsync(os.open(backup, os.O_RDONLY))
     newest = orders_in(backup)[0]
-    for other in backup.glob(f"{LATER_FILES}*"):
-        if (number := other.name.split(".")[1]).isdecimal() and int(number) < newest:
-            other.unlink(missing_ok=True)
+    for name in superseded((file.name for file in backup.glob(f"{LATER_FILES}*")), newest):
+        (backup / name).unlink(missing_ok=True)
+
+
+def superseded(names: Iterable[str], newest_order: int) -> list[str]:
+    """Return those names of later files, complete or partial, that are older than the newest complete one."""
+    return [name for name in names if (order := name.split(".")[1]).isdecimal() and int(order) < newest_order]
 
 
 def _take_slot(slots: Path) -> bool:

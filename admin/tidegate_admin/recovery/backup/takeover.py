@@ -1,6 +1,6 @@
 """Keeps a restored server from writing to the old server's backups until it has taken that server's place.
 
-Until then the restore may be a rehearsal, and the real server may still be using them. See ADR 0078.
+This module reads and writes the files. `standby.py` explains the standby, and makes the decisions.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from pathlib import Path
 
 from tidegate_admin.install import systemd
 from tidegate_admin.install.server.layout import ServerLayout
+from tidegate_admin.recovery.backup import standby
 from tidegate_admin.recovery.backup.last import LastBackup, Standby
 from tidegate_admin.trust.ca.inventory import Inventory
 from tidegate_runtime.awaited_sites import ARRIVED_NAME, AWAITED_NAME
@@ -20,19 +21,25 @@ from tidegate_wire.errors import RefusedError, TidegateError
 
 
 def marker_files(layout: ServerLayout, *names: str) -> list[Path]:
-    """Return the places of the bridge's two files. They depend on whether systemd starts the bridge."""
+    """Return the paths at which the bridge may have its list of awaited sites, and its marker that one has arrived.
+
+    The bridge's state directory depends on whether systemd starts it, so each name has two paths.
+    """
     folders = (layout.root / "var/lib/tidegate" / name for name in ("bridge", "bridge-tls"))
     return [folder / name for folder in folders for name in names or (AWAITED_NAME, ARRIVED_NAME)]
 
 
 def is_own_backup(layout: ServerLayout, backup: Path) -> bool:
     """Return whether this machine is the server that has been making this backup and those beside it."""
-    own = () if settle(layout) else LastBackup.read(layout.etc).paths
-    return any(one.rpartition("-")[0] == str(backup).rpartition("-")[0] for one in own)
+    is_on_standby = settle(layout) is not None
+    return standby.is_own_backup(backup, LastBackup.read(layout.etc).paths, is_on_standby=is_on_standby)
 
 
 def await_sites(layout: ServerLayout) -> None:
-    """Have the bridge record the first of the present sites that connects. Raises `OSError`."""
+    """Have the bridge record the first of the present sites that connects from now on. Raises `OSError`.
+
+    A marker from an earlier restore is deleted, because it would end the new standby at once.
+    """
     names: list[str] = []
     with suppress(TidegateError):
         names = sorted(Inventory(layout.pki).sites()) if layout.pki.is_dir() else []
@@ -49,7 +56,12 @@ def settle(layout: ServerLayout, *, is_declared: bool = False) -> Standby | None
         OSError: the server's own files can't be changed.
     """
     last = LastBackup.read(layout.etc)
-    if last.standby is None or not (is_declared or _serves_sites(layout, last.standby)):
+    if last.standby is None or not standby.has_taken_over(
+        is_declared=is_declared,
+        has_site_connected=any(map(Path.exists, marker_files(layout, ARRIVED_NAME))),
+        rejoins_cluster=last.standby.rejoins_cluster,
+        is_core_working=_is_core_working(layout),
+    ):
         return last.standby
     replace(last, standby=None).write(layout.etc)
     for file in marker_files(layout):
@@ -57,22 +69,20 @@ def settle(layout: ServerLayout, *, is_declared: bool = False) -> Standby | None
     return None
 
 
-def _serves_sites(layout: ServerLayout, standby: Standby) -> bool:
-    """A node of a larger cluster works only once the other nodes have accepted it. Sites may use another bridge."""
-    if any(map(Path.exists, marker_files(layout, ARRIVED_NAME))):
-        return True
+def _is_core_working(layout: ServerLayout) -> bool:
     with suppress(RefusedError):
-        if standby.rejoins_cluster and systemd.is_booted(layout.root):
-            return systemd.service_state("tidegate-core.service").status == WORKING
+        return systemd.is_booted(layout.root) and systemd.service_state("tidegate-core.service").status == WORKING
     return False
 
 
 def check_may_write(layout: ServerLayout, folder: Path) -> None:
     """Raise `RefusedError` if a server on standby is about to add a backup to those of the old server."""
-    standby = settle(layout)
-    if standby is None or any(Path(own).parent == folder for own in LastBackup.read(layout.etc).paths):
-        return
-    if folder == Path(standby.backup).parent or any(folder.glob("*/server-backup.json")):
+    if (state := settle(layout)) and not standby.may_write_to(
+        folder,
+        has_backups=any(folder.glob("*/server-backup.json")),
+        restored_from=state.backup,
+        last_backups=LastBackup.read(layout.etc).paths,
+    ):
         raise RefusedError(
             f"no backup was made, because no site has connected since this server was restored, and the backups in "
             f"{folder} may belong to a server that still runs",

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final, Self
 
 from tidegate_admin.recovery.backup.database.row_counts import RowCounts
+from tidegate_admin.recovery.backup.database.selection import Contents, Sibling, search_order, substitutes
 from tidegate_admin.recovery.backup.folder import ServerBackup, backups_of, digest_of
 from tidegate_admin.units import utc
 from tidegate_runtime.files import replace_file
@@ -58,6 +59,11 @@ class Record:
         return f"{self.name} at port {self.port}"
 
     @property
+    def contents(self) -> Contents:
+        """The database and its sinks."""
+        return Contents(self.key, self.sinks)
+
+    @property
     def moment(self) -> str:
         """`time_ms` as readable text."""
         return utc(self.time_ms, "%Y-%m-%d %H:%M:%S UTC")
@@ -76,7 +82,7 @@ class Dump:
         with suppress(ValueError, KeyError, TypeError, AttributeError, FileNotFoundError):
             values = json.loads((path / _RECORD_NAME).read_bytes())
             if values.pop("sha256") == digest_of(values):
-                return cls(path, Record(**{one.name: values[one.name] for one in fields(Record)}))
+                return cls(path, Record(**{field.name: values[field.name] for field in fields(Record)}))
         raise IntegrityError(f"{path / _RECORD_NAME} is missing or damaged", hint=_REMEDY)
 
     def complete(self) -> None:
@@ -103,20 +109,18 @@ def dumps_in(backup: Path) -> Iterator[Dump]:
 def dumps_for(backup: ServerBackup) -> list[Dump]:
     """Return the dumps to restore with a backup: its own, or else those of the next newer or older backup.
 
-    A sink finds its place in the stream from a dump of any age.
-
     Raises:
         IntegrityError, OSError: a dump that the backup had is gone, and no other backup has that database.
     """
-    siblings = backups_of(backup.path.parent, backup.manifest.host)
-    siblings = [one for one in siblings if one.cluster_id == backup.cluster_id]
-    newer = [one for one in siblings if one.manifest.order > backup.manifest.order]
-    older = [one for one in reversed(siblings) if one.manifest.order < backup.manifest.order]
+    restored, *siblings = (
+        Sibling(sibling.path, sibling.manifest.order, sibling.cluster_id)
+        for sibling in (backup, *backups_of(backup.path.parent, backup.manifest.host))
+    )
     found = list(map(Dump.open, sorted(backup.path.glob(f"{FOLDER_PREFIX}*"))))
-    for dump in (dump for one in (*newer, *older) for dump in dumps_in(one.path)):
-        if all(one.record.key != dump.record.key and not {*one.record.sinks} & {*dump.record.sinks} for one in found):
-            found.append(dump)
-    if lacking := {*backup.manifest.dumped_sinks}.difference(*(one.record.sinks for one in found)):
+    others = {dump.path: dump for path in search_order(restored, siblings) for dump in dumps_in(path)}
+    offered = {path: dump.record.contents for path, dump in others.items()}
+    found += [others[path] for path in substitutes([dump.record.contents for dump in found], offered)]
+    if lacking := {*backup.manifest.dumped_sinks}.difference(*(dump.record.sinks for dump in found)):
         raise IntegrityError(
             f"{backup.path} no longer has the database of {min(lacking)}, and no backup beside it has",
             hint="restore from the folder with all the backups, or add --without-database",

@@ -1,17 +1,16 @@
-"""Adds the databases to a new backup, within the room that the folder's disk can spare."""
+"""Adds the database dumps to a new backup, and deletes and protects older dumps as `room.py` decides."""
 
 from __future__ import annotations
 
 import shutil
 from collections.abc import Iterable, Sequence
-from heapq import nlargest
 from pathlib import Path
 
 from tidegate_admin.install.server.layout import ServerLayout
 from tidegate_admin.notices import Notice
 from tidegate_admin.recovery.backup.database import room
 from tidegate_admin.recovery.backup.database.coverage import sinks_to_cover
-from tidegate_admin.recovery.backup.database.dumps import PROTECTED_NAME, Dump, Record, dumps_in
+from tidegate_admin.recovery.backup.database.dumps import PROTECTED_NAME, Dump, dumps_in
 from tidegate_admin.recovery.backup.database.row_counts import lost_rows
 from tidegate_admin.recovery.backup.folder import PARTIAL_SUFFIX
 from tidegate_admin.recovery.backup.last import Coverage
@@ -20,7 +19,10 @@ from tidegate_runtime.files import replace_file
 
 
 class FolderDumps:
-    """The dumps in one server's backups. Its methods raise `OSError`."""
+    """The dumps in one server's backups, while a new backup is made.
+
+    Call `make_room`, `write`, `added` and `trim_to_budget`, in that order. They raise `OSError`.
+    """
 
     def __init__(self, backups: Iterable[Path]) -> None:
         """The backups are those that a new one may replace, oldest first."""
@@ -34,11 +36,11 @@ class FolderDumps:
     @property
     def failed_sinks(self) -> list[str]:
         """The sinks whose database is on this machine, and could not be dumped."""
-        return [sink for sink, one in self.coverage.items() if one.is_failure]
+        return [sink for sink, coverage in self.coverage.items() if coverage.is_failure]
 
     def make_room(self, lacking_bytes: int) -> None:
-        """Delete older dumps, so that the copy of the core fits."""
-        self._trim(sum(one.record.size_bytes for one in self._dumps) - lacking_bytes)
+        """Delete older dumps to free this many bytes for the copy of the core. Zero or less deletes none."""
+        self._trim(room.total_bytes(self._dumps) - lacking_bytes)
 
     def write(self, layout: ServerLayout, staging: Path, copies_bytes: Sequence[int], keep: int) -> list[str]:
         """Dump the databases into a backup that has everything else. Return the sinks whose database it then has."""
@@ -50,15 +52,15 @@ class FolderDumps:
             )
             self._trim(self._budget_bytes)
             self.coverage = dump_databases(layout, sinks, staging, self._budget_bytes)
-            self.notices += [Notice("warning", "; ".join(one.told(sink))) for sink, one in self._left_out().items()]
+            self.notices += [Notice("warning", "; ".join(why.told(sink))) for sink, why in self._left_out().items()]
         return [sink for sink in sinks if sink not in self._left_out()]
 
     def added(self, backup: Path) -> set[Path]:
-        """Take note of the finished backup. Return the earlier ones that must stay, because of a dump in them."""
+        """Compare the finished backup's dumps with the earlier ones. Return the backups that must stay for a dump."""
         for dump in dumps_in(backup):
-            self._update_protection(dump.record)
+            self._update_protection(dump)
             self._dumps.append(dump)
-        lost, newest = self._protected(), {one.record.key: one.record for one in self._dumps}
+        lost, newest = self._protected(), {dump.record.key: dump.record for dump in self._dumps}
         for dump in lost:
             tables = ", ".join(lost_rows(newest[dump.record.key].tables, dump.record.tables)) or "its tables"
             self.losses.append(
@@ -67,32 +69,27 @@ class FolderDumps:
                 "or else restore it with --only-database --replace"
             )
         self.notices += [Notice("warning", text) for text in self.losses]
-        last = [one for one in room.newest(self._dumps) if set(self.failed_sinks).intersection(one.record.sinks)]
-        return {one.path.parent for one in (*lost, *last)}
+        return room.needed_backups(self._dumps, lost, self.failed_sinks)
 
     def trim_to_budget(self) -> None:
-        """Delete the oldest dumps that are too many, once the oldest backups are gone."""
-        self._dumps = [one for one in self._dumps if one.path.exists()]
+        """Delete the oldest dumps beyond the budget. Call this after `--keep` has deleted the oldest backups."""
+        self._dumps = [dump for dump in self._dumps if dump.path.exists()]
         if self._budget_bytes is not None:
             self._trim(self._budget_bytes)
 
     def _protected(self) -> list[Dump]:
-        return [one for one in self._dumps if (one.path / PROTECTED_NAME).exists()]
+        return [dump for dump in self._dumps if (dump.path / PROTECTED_NAME).exists()]
 
-    def _update_protection(self, new: Record) -> None:
-        """Protect the dumps from before the largest and the latest loss, so that daily losses don't fill the disk."""
-        earlier = [one for one in self._dumps if one.record.key == new.key]
-        candidates = [*(one for one in self._protected() if one in earlier), *earlier[-1:]]
-        rows = {one.path: sum(lost_rows(new.tables, one.record.tables).values()) for one in candidates}
-        lacking = [path for path in rows if rows[path]]
-        protected = {*lacking[-1:], *nlargest(1, lacking[:-1], key=rows.__getitem__)}
-        for path in protected:
+    def _update_protection(self, new: Dump) -> None:
+        """Write the new markers before the old ones are deleted, so that a crash in between unprotects nothing."""
+        protection = room.protection_after(new, self._dumps, self._protected())
+        for path in (path for path, is_protected in protection.items() if is_protected):
             replace_file(path / PROTECTED_NAME, b"", mode=0o600)
-        for path in rows.keys() - protected:
+        for path in (path for path, is_protected in protection.items() if not is_protected):
             (path / PROTECTED_NAME).unlink(missing_ok=True)
 
     def _left_out(self) -> dict[str, Coverage]:
-        return {sink: one for sink, one in self.coverage.items() if one.reason}
+        return {sink: coverage for sink, coverage in self.coverage.items() if coverage.reason}
 
     def _trim(self, limit_bytes: int) -> None:
         for dump in room.surplus(self._dumps, limit_bytes, self._protected()):

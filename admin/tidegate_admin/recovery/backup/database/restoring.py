@@ -12,6 +12,7 @@ from tidegate_admin.install.service_manager import manager_of
 from tidegate_admin.notices import Notice
 from tidegate_admin.recovery.backup.database.coverage import postgres_sinks, sinks_to_cover
 from tidegate_admin.recovery.backup.database.dumps import dumps_for
+from tidegate_admin.recovery.backup.database.selection import sinks_to_load
 from tidegate_admin.recovery.backup.folder import ServerBackup, finished_backups
 from tidegate_admin.units import size
 from tidegate_wire.errors import RefusedError, TidegateError
@@ -39,9 +40,9 @@ class Databases:
 
         for dump in dumps_for(backup):
             is_older = dump.path.parent not in backup.with_newer()
-            if not (sinks := [one for one in dump.record.sinks if one in (covered if is_older else installed)]):
+            if not (sinks := sinks_to_load(dump.record.sinks, is_older=is_older, waiting=installed, covered=covered)):
                 continue
-            installed = [one for one in installed if one not in sinks]
+            installed = [sink for sink in installed if sink not in sinks]
             if isinstance(load := plan_load(layout, dump, sinks, replace=replace), Notice):
                 plan.notices.append(load)
                 continue

@@ -1,4 +1,18 @@
-"""Compares the rows of two dumps by the day on which they were received, to find a loss. It does no I/O."""
+"""Compares the rows of two dumps by the day on which they were received, to find a loss. It does no I/O.
+
+Comparing the totals would not work. New rows hide a loss: a table that was emptied can be larger than before by the
+next night. And retention deletes rows every day, which is no loss. But the number of rows that were received on a past
+day does not fall unless they expire or are lost. So each dump records that number for every day, with the day's first
+receive time. A day whose first row has become later and whose count has not fallen was emptied and filled again.
+
+For example, the retention is 3 days, and Monday's rows have expired:
+
+    day          Mon   Tue   Wed   Thu   Fri
+    older dump   100   100   100    40
+    newer dump           0   100   100   900
+
+The total has grown, but 100 of the 240 rows that should still be there are missing. More than a tenth counts as a loss.
+"""
 
 from __future__ import annotations
 
@@ -21,9 +35,10 @@ class RowCounts(TypedDict):
 
 
 def retention_start_ms(days: Sequence[Sequence[int]], retention_days: float | None, now_ms: int) -> int:
-    """Return `kept_from_ms`. As in the sink, a retention counts from the newest rows if the clock is ahead of them.
+    """Return the receive time before which the sink's retention may have deleted rows, or 0 without a retention.
 
-    A fast clock would otherwise explain any loss, and so end the protection of the backup that still has the rows.
+    As in the sink, the retention counts from the newest rows if the clock is ahead of them. A fast clock would
+    otherwise explain any loss, and so end the protection of the backup that still has the rows.
     """
     ends_ms = [(first_ms // DAY_MS + 1) * DAY_MS for first_ms, _ in days if first_ms <= now_ms]
     return round(min(now_ms, max(ends_ms, default=0)) - retention_days * DAY_MS) if retention_days else 0
