@@ -31,7 +31,7 @@ TIMEOUT_S = 90
 EDGE = "plant-7"
 
 
-class Site:
+class InProcessRig:
     """A core, and what the tests do around it."""
 
     def __init__(self, stage, logs):
@@ -107,7 +107,7 @@ async def site(stage, monkeypatch):
     monkeypatch.setattr("tidegate_edge.uplink.in_flight.OUT_OF_ORDER_MS", 300)
     monkeypatch.setattr(reports, "LOOK_INTERVAL_S", 0.2)
     with capture_logs() as logs:
-        site = Site(stage, logs)
+        site = InProcessRig(stage, logs)
         await site.start_core()
         yield site
 

@@ -11,7 +11,7 @@ from paho.mqtt.enums import CallbackAPIVersion
 from structlog.testing import capture_logs
 
 from tests.bridge.conftest import stop
-from tests.bridge.real_site import EDGE, TIMEOUT_S, Site, mosquitto
+from tests.bridge.real_site import EDGE, TIMEOUT_S, InProcessRig, mosquitto
 from tests.support.tmpfs import small_disk
 from tests.support.waiting import until
 from tidegate import Gateway
@@ -30,7 +30,7 @@ async def site(stage, monkeypatch):
     monkeypatch.setattr("tidegate_edge.commands.downlink.TICK_S", 0.1)
     monkeypatch.setattr("tidegate_edge.commands.downlink.ASK_FIRST_S", TIMEOUT_S)
     with capture_logs() as logs:
-        site = Site(stage, logs)
+        site = InProcessRig(stage, logs)
         await site.start_core()
         yield site
 

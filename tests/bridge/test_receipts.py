@@ -36,7 +36,7 @@ ALL = slice(None)
 ROLLED_BACK = Shortfall.ROLLED_BACK
 
 
-class Gateway:
+class RollbackRig:
     """One core that can be rolled back like a virtual machine, and a bridge that keeps running."""
 
     def __init__(self, stage, stack):
@@ -83,7 +83,7 @@ class Gateway:
 @pytest.fixture
 async def gateway(stage):
     async with AsyncExitStack() as stack:
-        gateway = Gateway(stage, stack)
+        gateway = RollbackRig(stage, stack)
         await gateway.start_core()
         await gateway.start_bridge()
         yield gateway
@@ -170,7 +170,7 @@ async def test_after_a_rollback_no_batch_or_claim_passes_before_the_edges_handsh
 async def test_behind_a_broker_a_new_bridge_trusts_neither_a_retained_report_nor_an_old_handshake(stage, tmp_path):
     with mosquitto_broker(require_peer("mosquitto"), tmp_path) as port:
         async with AsyncExitStack() as stack:
-            gateway = Gateway(stage, stack)
+            gateway = RollbackRig(stage, stack)
             gateway.port, broker = port, f"mqtt://127.0.0.1:{port}"
             await gateway.start_core()
             bridge = await stage.restartable_bridge(gateway.core, broker=broker)
@@ -256,7 +256,7 @@ async def test_invented_receipts_hold_no_other_edge(gateway):
 async def test_a_deleted_stream_is_noticed_for_idle_edges_and_told_from_a_restore(stage, monkeypatch):
     monkeypatch.setattr(rollback_fence, "POLL_S", 0.05)
     async with AsyncExitStack() as stack:
-        gateway = Gateway(stage, stack)
+        gateway = RollbackRig(stage, stack)
         await gateway.start_core()
         await gateway.start_bridge()
         edge, other = await gateway.edge(), await gateway.edge("edge-2", "other")

@@ -34,7 +34,7 @@ class Disk(MemoryHost):
         return sum(len(rows) for table, rows in self.tables().items() if table != "clock")
 
 
-class Site(Bench):
+class DurableBench(Bench):
     def __init__(self, limits=None, disk=None, now_s=1000.0, boot=None):
         self.disk = disk or Disk()
         super().__init__(limits, host=self.disk)

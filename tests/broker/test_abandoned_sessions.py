@@ -6,7 +6,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from tests.broker.bench import V5, Bench
-from tests.broker.durable import Site
+from tests.broker.durable import DurableBench
 from tests.broker.logins import OnlyTele, granted, log_in
 from tests.support.seeds import seeded
 from tidegate_broker import EndpointLimits
@@ -34,7 +34,7 @@ def send(site, topic, count=1, size=1, qos=1):
 
 def crowded(apps, limits=LIMITS):
     """A site with a sleeping valve, whose room for queues is filled by sessions that left after it."""
-    site = Site(limits)
+    site = DurableBench(limits)
     subscriber(site, "valve", "valve").drop()
     for number in range(apps):
         subscriber(site, f"app-{number}", "sensors").drop()
@@ -62,7 +62,7 @@ def test_a_sleeping_device_gets_its_commands_beside_full_queues(apps, total_byte
 @pytest.mark.parametrize("topic_filter", ["sensors", "#"])
 @pytest.mark.parametrize("apps", [12, 60])
 def test_abandoned_sessions_do_not_push_out_what_a_sleeping_device_has_stored(apps, topic_filter, restarts):
-    site = Site(LIMITS)
+    site = DurableBench(LIMITS)
     subscriber(site, "valve", "valve").drop()
     send(site, "valve", 100)  # the largest queue, of the session that has been offline longest
     for wave in range(3):
@@ -77,7 +77,7 @@ def test_abandoned_sessions_do_not_push_out_what_a_sleeping_device_has_stored(ap
 
 
 def test_a_sleeping_device_gets_commands_that_abandoned_sessions_get_too():
-    site = Site(LIMITS)
+    site = DurableBench(LIMITS)
     subscriber(site, "valve", "valve").drop()
     for number in range(100):
         subscriber(site, f"explorer-{number}", "#").drop()
@@ -108,7 +108,7 @@ def test_queues_above_a_lowered_limit_block_nobody_and_lose_only_what_is_needed(
     site = crowded(4)
     site.connect("hub").publish("state", b"on", 1, retain=True)
     site.commit()
-    site = Site(replace(LIMITS, queued_bytes_total_max=50_000), site.disk)
+    site = DurableBench(replace(LIMITS, queued_bytes_total_max=50_000), site.disk)
     lamp = site.connect("lamp")
     assert [packet.payload for packet in lamp.subscribe("state", qos)] == [b"on"]
     lamp.subscribe("valve", 1)
@@ -119,7 +119,7 @@ def test_queues_above_a_lowered_limit_block_nobody_and_lose_only_what_is_needed(
 
 @pytest.mark.parametrize("qos", [1, 2])
 def test_messages_in_flight_to_an_offline_session_make_room(qos):
-    site = Site(LIMITS)
+    site = DurableBench(LIMITS)
     subscriber(site, "valve", "valve").drop()
     app = subscriber(site, "app", "sensors", qos=qos)
     send(site, "sensors", 10, size=19_690, qos=qos)
@@ -167,7 +167,7 @@ def test_whatever_the_others_do_a_short_queue_loses_nothing_and_the_disk_matches
 
 @pytest.mark.parametrize("boot", [None, Boot("second", 5_000, 0)], ids=["kill", "power cut"])
 def test_sessions_are_dropped_in_the_order_of_leaving_after_restarts(boot):
-    chance, site = seeded(), Site(EndpointLimits(sessions_max=12))
+    chance, site = seeded(), DurableBench(EndpointLimits(sessions_max=12))
     expiries = {f"d{n}": Properties(session_expiry_interval_s=chance.randrange(900, 600_000)) for n in range(12)}
     clients = {name: subscriber(site, name, version=V5, properties=expiry) for name, expiry in expiries.items()}
     order = chance.sample(list(clients), 12)
@@ -184,7 +184,7 @@ def test_sessions_are_dropped_in_the_order_of_leaving_after_restarts(boot):
 
 @pytest.mark.parametrize(("apps", "each", "levels"), [(5, 100, 0), (200, 4, 0), (60, 2, 25)])
 def test_abandoned_subscriptions_make_room_for_new_ones_and_for_retained_messages(apps, each, levels):
-    site = Site(EndpointLimits(subscriptions_max=300, retained_messages_max=10, retained_bytes_max=40_000))
+    site = DurableBench(EndpointLimits(subscriptions_max=300, retained_messages_max=10, retained_bytes_max=40_000))
     subscriber(site, "valve", "valve").drop()
     for number in range(apps):
         subscriber(site, f"app-{number}", *("+/" * levels + str(n) for n in range(each))).drop()
@@ -197,7 +197,7 @@ def test_abandoned_subscriptions_make_room_for_new_ones_and_for_retained_message
 
 
 def test_a_scripts_empty_sessions_do_not_end_a_sleeping_devices_session():
-    site = Site(EndpointLimits(sessions_max=12))
+    site = DurableBench(EndpointLimits(sessions_max=12))
     subscriber(site, "valve", "valve").drop()
     send(site, "valve")
     for number in range(30):
@@ -232,7 +232,7 @@ def test_the_delayed_will_of_a_dropped_session_is_published():
 
 
 def test_abandoned_qos2_exchanges_make_room():
-    site = Site(EndpointLimits(qos2_total_max=16))
+    site = DurableBench(EndpointLimits(qos2_total_max=16))
     for number in range(10):
         app = subscriber(site, f"app-{number}")
         for packet_id in range(1, 7):

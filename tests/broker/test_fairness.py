@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from structlog.testing import capture_logs
 
 from tests.broker.bench import V5, V311, Bench
-from tests.broker.durable import Site
+from tests.broker.durable import DurableBench
 from tests.broker.logins import OnlyTele, granted, log_in, subscribe_packet
 from tidegate_broker import EndpointLimits
 from tidegate_broker.budget import memory_plan
@@ -64,7 +64,7 @@ def test_by_default_devices_of_one_account_are_separate_and_a_greedy_one_leaves_
 
 @pytest.mark.parametrize("has_room", [True, False], ids=["slow disk", "full backlog"])
 def test_clients_that_flood_the_intake_wait_and_a_sensor_does_not(has_room):
-    site = Site(EndpointLimits(held_bytes_max=1_000_000))
+    site = DurableBench(EndpointLimits(held_bytes_max=1_000_000))
     site.disk.has_room = has_room
 
     def flood(client_id):
@@ -145,7 +145,7 @@ def test_bytes_that_sockets_do_not_take_are_bounded():
 
 
 def test_retained_messages_are_not_copied_for_a_session_and_all_arrive_across_a_restart():
-    site = Site()
+    site = DurableBench()
     plant = site.connect("plant")
     for number in range(500):
         plant.publish(f"local/{number}", b"x", 1, retain=True)
@@ -197,7 +197,7 @@ def test_a_search_in_steps_finds_exactly_the_matching_topics(names, levels, last
 
 @pytest.mark.parametrize("qos", [1, 2])
 def test_a_forbidden_message_of_an_mqtt_3_client_is_recorded_as_lost_at_the_second_try(qos):
-    site = Site()
+    site = DurableBench()
     site.server.rules[""] = OnlyTele()
     plug = log_in(site, "plug", None)
     plug.publish("discovery", b"{}", qos)
@@ -213,7 +213,7 @@ def test_a_forbidden_message_of_an_mqtt_3_client_is_recorded_as_lost_at_the_seco
 
 @pytest.mark.parametrize("fate", ["session ends", "session stays", "edge restarts"])
 def test_the_messages_of_a_dead_member_of_a_shared_subscription_go_to_another(fate):
-    site = Site(EndpointLimits(inflight_max=3))
+    site = DurableBench(EndpointLimits(inflight_max=3))
     hung, source = site.connect("hung", clean_start=fate == "session ends"), site.connect("source")
     hung.subscribe(JOBS, 1)
     for number in range(10):
@@ -245,7 +245,7 @@ def test_a_queue_that_ends_with_its_session_is_logged_and_counted():
 @pytest.mark.parametrize("wall_ms", [-400 * DAY_MS, 400 * DAY_MS])
 @pytest.mark.parametrize(("boot_id", "uptime_ms", "left_s"), [("first", 1_400_000, 600), ("second", 5_000, 700)])
 def test_deadlines_survive_a_restart_whatever_the_wall_clock_says(wall_ms, boot_id, uptime_ms, left_s):
-    site = Site()
+    site = DurableBench()
     kept = {"version": V5, "clean_start": False, "properties": Properties(session_expiry_interval_s=2_000)}
     will = Will(topic="dead", payload=b"will", properties=Properties(will_delay_interval_s=1_000))
     valve = site.connect("valve", will=will, **kept)
@@ -268,7 +268,7 @@ def test_deadlines_survive_a_restart_whatever_the_wall_clock_says(wall_ms, boot_
 
 
 def test_deadlines_that_an_earlier_version_stored_as_unix_times_are_read():
-    site = Site()
+    site = DurableBench()
     site.disk.database.execute("INSERT INTO sessions VALUES (1, 'old', NULL, '', 3600, ?, -1)", (DAY_MS + 60_000,))
     site.restart(boot=Boot("other", 5_000, DAY_MS))
     site.wait(59)
@@ -278,7 +278,7 @@ def test_deadlines_that_an_earlier_version_stored_as_unix_times_are_read():
 
 
 def test_a_session_whose_unix_time_passed_while_an_earlier_version_was_off_gets_its_interval_once_more():
-    site = Site()
+    site = DurableBench()
     site.disk.database.execute("INSERT INTO sessions VALUES (1, 'old', NULL, '', 60, ?, -1)", (DAY_MS,))
     site.restart(boot=Boot("other", 5_000, 9 * DAY_MS))
     site.commit()
@@ -293,7 +293,7 @@ def test_a_session_whose_unix_time_passed_while_an_earlier_version_was_off_gets_
 @pytest.mark.parametrize("seed", range(10))
 def test_arbitrary_and_oversized_input_leaks_nothing_and_the_next_client_is_served(seed):
     rng = random.Random(seed)
-    site = Site(EndpointLimits(packet_bytes_max=3_000, session_expiry_max_s=5))
+    site = DurableBench(EndpointLimits(packet_bytes_max=3_000, session_expiry_max_s=5))
     for number in range(60):
         version = rng.choice([V311, V5])
         client = site.connect(f"c{number % 7}", version=version, clean_start=rng.random() < 0.5)

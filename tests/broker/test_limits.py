@@ -4,7 +4,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from tests.broker.bench import V5, V311
-from tests.broker.durable import Site
+from tests.broker.durable import DurableBench
 from tidegate_broker import EndpointLimits
 from tidegate_wire.mqtt import encode
 from tidegate_wire.mqtt.errors import ConnectReturnCode, ReasonCode
@@ -26,7 +26,7 @@ def warnings(logs):
 @TOO_MUCH
 @pytest.mark.parametrize("piece_bytes", [7, 65_536, 1_000_000])
 def test_an_mqtt_5_client_is_told_of_a_message_that_is_too_large_and_goes_on(topic, size_bytes, piece_bytes):
-    site = Site(SMALL)
+    site = DurableBench(SMALL)
     camera = site.connect("camera", version=V5)
     messages = [("t", bytes(100)), (topic, b"2" * size_bytes), ("t", b"next")]
     data = b"".join(encode(Publish(topic=t, payload=p, qos=1, packet_id=n), V5) for n, (t, p) in enumerate(messages, 1))
@@ -41,7 +41,7 @@ def test_an_mqtt_5_client_is_told_of_a_message_that_is_too_large_and_goes_on(top
 @TOO_MUCH
 @pytest.mark.parametrize(("qos", "dup"), [(1, True), (1, False), (2, True)])
 def test_the_second_try_of_an_mqtt_3_client_is_acknowledged_once_it_is_written_down(topic, size_bytes, qos, dup):
-    site = Site(SMALL)
+    site = DurableBench(SMALL)
     camera = site.connect("camera")
     camera.publish(topic, bytes(size_bytes), qos)
     site.wait(0.5)
@@ -61,7 +61,7 @@ def test_the_second_try_of_an_mqtt_3_client_is_acknowledged_once_it_is_written_d
 
 
 def test_an_alias_is_set_by_a_message_that_is_refused_and_gets_no_long_topic_in():
-    site = Site(SMALL)
+    site = DurableBench(SMALL)
     camera = site.connect("camera", version=V5)
     for topic, size_bytes in (("t" * 2_000, 1), ("", 1), ("t", 4_000), ("", 1)):
         camera.publish(topic, bytes(size_bytes), 1, properties=Properties(topic_alias=1))
@@ -71,7 +71,7 @@ def test_an_alias_is_set_by_a_message_that_is_refused_and_gets_no_long_topic_in(
 
 
 def test_what_the_uplink_can_not_carry_is_refused_unless_it_stays_local():
-    site = Site()
+    site = DurableBench()
     site.disk.event_bytes_max = 1_000
     device = site.connect("d", version=V5)
     for topic, size_bytes in (("t", 999), ("t", 1_000), ("local/t", 5_000)):
@@ -83,7 +83,7 @@ def test_what_the_uplink_can_not_carry_is_refused_unless_it_stays_local():
 
 
 def test_the_site_works_with_a_full_backlog_and_a_full_intake():
-    site = Site(EndpointLimits(held_bytes_max=50_000))
+    site = DurableBench(EndpointLimits(held_bytes_max=50_000))
     lamp, meter = site.connect("lamp"), site.connect("meter")
     lamp.subscribe("+/lamp")
     switch = site.connect("switch", will=Will(topic="will/lamp", payload=b"gone"))
@@ -115,7 +115,7 @@ def test_the_site_works_with_a_full_backlog_and_a_full_intake():
 
 @pytest.mark.parametrize("clean_start", [True, False])
 def test_a_subscriber_gets_every_retained_message_and_one_that_does_not_fit_is_named(clean_start):
-    site = Site(EndpointLimits(retained_messages_max=500, queued_messages_max=5, queued_bytes_max=2_000))
+    site = DurableBench(EndpointLimits(retained_messages_max=500, queued_messages_max=5, queued_bytes_max=2_000))
     plant = site.connect("plant")
     with capture_logs() as logs:
         for number in range(503):
@@ -131,7 +131,7 @@ def test_a_subscriber_gets_every_retained_message_and_one_that_does_not_fit_is_n
 
 
 def test_without_retain_available_mqtt_5_is_told_and_mqtt_3_goes_on():
-    site = Site(EndpointLimits(retain_available=False))
+    site = DurableBench(EndpointLimits(retain_available=False))
     new, old = site.connect("new", version=V5), site.connect("old")
     assert new.connack.properties.retain_available == 0
     for client in (new, old):
@@ -142,7 +142,7 @@ def test_without_retain_available_mqtt_5_is_told_and_mqtt_3_goes_on():
 
 
 def test_a_full_queue_is_logged_and_the_absent_do_not_starve_those_who_are_there():
-    site = Site(EndpointLimits(queued_bytes_total_max=1_000))
+    site = DurableBench(EndpointLimits(queued_bytes_total_max=1_000))
     absent, there = site.connect("absent", clean_start=False), site.connect("there")
     for client in (absent, there):
         client.subscribe("t", 1)
@@ -157,7 +157,7 @@ def test_a_full_queue_is_logged_and_the_absent_do_not_starve_those_who_are_there
     ("version", "code"), [(V5, ReasonCode.SERVER_BUSY), (V311, ConnectReturnCode.SERVER_UNAVAILABLE)]
 )
 def test_one_client_too_many_hears_that_the_server_is_busy(version, code):
-    site = Site(EndpointLimits(connections_max=1))
+    site = DurableBench(EndpointLimits(connections_max=1))
     site.connect("first")
     with capture_logs() as logs:
         assert site.connect("second", version=version).connack.reason_code is code
@@ -166,7 +166,7 @@ def test_one_client_too_many_hears_that_the_server_is_busy(version, code):
 
 
 def test_two_devices_with_one_id_are_named_once():
-    site = Site()
+    site = DurableBench()
     with capture_logs() as logs:
         for _ in range(10):
             site.connect("ESP8266Client")
@@ -175,7 +175,7 @@ def test_two_devices_with_one_id_are_named_once():
 
 
 def test_where_not_even_memory_has_room_local_commands_go_on_and_a_client_that_is_not_read_has_no_will():
-    site = Site(EndpointLimits(held_bytes_max=50_000))
+    site = DurableBench(EndpointLimits(held_bytes_max=50_000))
     site.disk.has_room = False
     lamp, switch = site.connect("lamp"), site.connect("switch")
     lamp.subscribe("+/lamp")

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from tests.broker.bench import V5
-from tests.broker.durable import Site
+from tests.broker.durable import DurableBench
 from tidegate_broker import EndpointLimits
 from tidegate_wire.mqtt.packets import Connect, Puback, Pubcomp, Publish, Pubrec, Pubrel, Unsubscribe, Will
 from tidegate_wire.mqtt.properties import Properties
@@ -24,7 +24,7 @@ SAID = Properties(
 
 
 def test_a_session_is_present_with_its_subscriptions_and_all_that_waits():
-    site = Site()
+    site = DurableBench()
     reader, writer = site.connect("reader", **AN_HOUR), site.connect("writer", version=V5)
     reader.subscribe("a/#", 1, identifier=7)
     reader.subscribe("b", 1)
@@ -52,7 +52,7 @@ def test_a_session_is_present_with_its_subscriptions_and_all_that_waits():
 
 @pytest.mark.parametrize("end", ["expiry", "clean start", "clock set back"])
 def test_a_session_that_has_ended_leaves_nothing_on_disk(end):
-    site = Site()
+    site = DurableBench()
     reader = site.connect("reader", **AN_HOUR)
     reader.subscribe("#", 2)
     reader.publish("local/a", b"x", 2)
@@ -69,7 +69,7 @@ def test_a_session_that_has_ended_leaves_nothing_on_disk(end):
 
 @pytest.mark.parametrize("is_on", [False, True])
 def test_qos_0_messages_are_queued_in_order_for_an_offline_client_if_the_setting_is_on(is_on):
-    site = Site(EndpointLimits(queue_qos0_messages=is_on, inflight_max=1, queued_messages_max=4))
+    site = DurableBench(EndpointLimits(queue_qos0_messages=is_on, inflight_max=1, queued_messages_max=4))
     reader, writer = site.connect("reader", clean_start=False), site.connect("writer")
     reader.subscribe("a", 1)
     reader.drop()
@@ -88,7 +88,7 @@ def test_qos_0_messages_are_queued_in_order_for_an_offline_client_if_the_setting
 
 
 def test_what_promises_the_disk_waits_for_it_unless_the_disk_is_full():
-    site = Site()
+    site = DurableBench()
     device = site.socket()
     device.send(Connect(client_id="d", clean_start=False))
     assert device.read() == []
@@ -105,7 +105,7 @@ def test_what_promises_the_disk_waits_for_it_unless_the_disk_is_full():
 @pytest.mark.parametrize("is_clean_stop", [False, True])
 @pytest.mark.parametrize(("fate", "stored"), [("died", [b"dead"]), ("came back", []), ("said goodbye", [])])
 def test_after_a_restart_a_dead_device_is_said_to_be_dead_once(fate, stored, is_clean_stop):
-    site = Site()
+    site = DurableBench()
     pump = site.connect("pump", will=WILL, keep_alive_s=20)
     if fate == "said goodbye":
         pump.disconnect()
@@ -126,7 +126,7 @@ def test_after_a_restart_a_dead_device_is_said_to_be_dead_once(fate, stored, is_
 
 
 def test_a_program_that_starts_with_a_new_client_id_is_not_called_dead_by_its_old_will():
-    site = Site()
+    site = DurableBench()
     site.connect("mqttjs_1", will=WILL)
     site.restart()
     site.connect("mqttjs_2", will=WILL).publish(WILL.topic, b"alive", retain=True)
@@ -136,7 +136,7 @@ def test_a_program_that_starts_with_a_new_client_id_is_not_called_dead_by_its_ol
 
 
 def test_devices_that_share_the_topic_of_their_wills_are_each_awaited():
-    site = Site()
+    site = DurableBench()
     for name in "ab":
         site.connect(name, will=WILL)
     site.restart()
@@ -148,7 +148,7 @@ def test_devices_that_share_the_topic_of_their_wills_are_each_awaited():
 
 
 def test_a_will_keeps_its_delay_over_a_restart():
-    site = Site()
+    site = DurableBench()
     site.connect("pump", will=replace(WILL, properties=Properties(will_delay_interval_s=100)), **AN_HOUR).drop()
     site.settle()
     site.restart(after_s=90)
@@ -159,7 +159,7 @@ def test_a_will_keeps_its_delay_over_a_restart():
 
 
 def test_the_last_retained_message_of_a_topic_is_kept_with_all_that_was_said_of_it_until_it_expires():
-    site = Site()
+    site = DurableBench()
     device = site.connect("d", version=V5)
     for topic, payload in (("a", b"dim"), ("a", b"on"), ("b", b"x"), ("b", b"")):
         device.publish(topic, payload, retain=True, properties=SAID)
@@ -172,7 +172,7 @@ def test_the_last_retained_message_of_a_topic_is_kept_with_all_that_was_said_of_
 
 
 def test_a_garbled_note_does_not_keep_the_edge_from_starting_and_runs_nothing(tmp_path):
-    site = Site()
+    site = DurableBench()
     site.disk.notes += [b"zzz", b"cos\nmkdir\n(V%s\ntR." % bytes(tmp_path / "made")]
     site.connect("d").publish("a", b"x", retain=True)
     site.commit()
@@ -182,7 +182,7 @@ def test_a_garbled_note_does_not_keep_the_edge_from_starting_and_runs_nothing(tm
 
 
 def test_other_bytes_under_a_qos_2_id_that_was_never_released_are_a_new_message():
-    site = Site()
+    site = DurableBench()
     for payload in (b"a", b"a", b"b", b"b"):
         site.connect("reboots", clean_start=False).publish("t", payload, 2)
         site.commit()
@@ -228,7 +228,7 @@ class Peer:
 @pytest.mark.parametrize("qos", [1, 2])
 @pytest.mark.parametrize("seed", range(15))
 def test_over_crashes_a_subscriber_misses_nothing_and_at_qos_2_nothing_is_doubled(seed, qos, topic):
-    chance, site = random.Random(seed), Site()
+    chance, site = random.Random(seed), DurableBench()
     reader, writer = Peer(site, "reader"), Peer(site, "writer")
     reader.link.subscribe("#", 2)
     sent = []

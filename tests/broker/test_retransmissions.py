@@ -6,7 +6,7 @@ import zlib
 
 import pytest
 
-from tests.broker.durable import Disk, Site
+from tests.broker.durable import Disk, DurableBench
 from tidegate_broker.connections.retransmissions import FIRST_ID_MAX
 from tidegate_wire.mqtt.packets import Pingreq, Puback, Publish, Pubrel
 
@@ -40,7 +40,7 @@ STORIES = {
 @pytest.mark.parametrize("clean_start", [False, True])
 @pytest.mark.parametrize(("story", "stored"), STORIES.values(), ids=STORIES)
 def test_story(story, stored, clean_start, crashes):
-    site = Site()
+    site = DurableBench()
     device, sent = site.connect("meter", clean_start=clean_start), []
     for word in [*story.split(), "wait", "."]:
         match word:
@@ -64,7 +64,7 @@ def test_story(story, stored, clean_start, crashes):
 
 
 def test_a_repeat_is_not_delivered_again_and_not_acknowledged_before_its_original_is_safe():
-    site = Site()
+    site = DurableBench()
     lamp = site.connect("lamp")
     lamp.subscribe("#")
     site.disk.has_room = False
@@ -81,7 +81,7 @@ def test_a_repeat_is_not_delivered_again_and_not_acknowledged_before_its_origina
 
 
 def test_pubrel_ends_the_memory_of_a_message():
-    site = Site()
+    site = DurableBench()
     for dup in (False, True):
         device = site.connect("meter")
         device.publish("water", b"a", 2, dup=dup)
@@ -91,7 +91,7 @@ def test_pubrel_ends_the_memory_of_a_message():
 
 
 def test_qos_0_behind_a_message_that_is_held_back_does_not_go_with_the_connection():
-    site = Site()
+    site = DurableBench()
     device = site.connect("meter")
     for packet_id in (1, 2):
         device.publish("water", b"a", 1, packet_id=packet_id)
@@ -105,7 +105,7 @@ def test_qos_0_behind_a_message_that_is_held_back_does_not_go_with_the_connectio
 
 
 def test_devices_that_said_goodbye_leave_nothing_behind():
-    site = Site()
+    site = DurableBench()
     for number in range(5):
         device = site.connect(f"random-{number}")
         device.publish("t", b"x", 1)
@@ -122,7 +122,7 @@ def test_the_windows_of_a_log_of_format_1_are_taken_over():
     disk.database.execute(
         "CREATE TABLE repeat_journal AS SELECT 1 number, ? devices, ? entries", ("e\0d", first + second)
     )
-    site = Site(disk=disk)
+    site = DurableBench(disk=disk)
     site.connect("d").send(*(Publish(topic="t", payload=b"x", qos=1, packet_id=n, dup=True) for n in (1, 2, 3)))
     site.commit()
     assert [message.packet_id for message in site.appended] == [3]
@@ -131,7 +131,7 @@ def test_the_windows_of_a_log_of_format_1_are_taken_over():
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(40))
 def test_a_meter_that_says_the_same_at_each_wake_never_loses_a_pulse(seed):
-    chance, site = random.Random(seed), Site()
+    chance, site = random.Random(seed), DurableBench()
     for _ in range(30):
         before = len(site.appended)
         waiting, dup = [1, 2, 3][: chance.randint(1, 3)], False
@@ -149,7 +149,7 @@ def test_a_meter_that_says_the_same_at_each_wake_never_loses_a_pulse(seed):
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(40))
 def test_a_device_that_counts_on_has_each_message_stored_once_over_a_bad_link(seed):
-    chance, site = random.Random(seed), Site()
+    chance, site = random.Random(seed), DurableBench()
     device = site.connect("d", clean_start=False)
     acknowledged = sent = 0
     while acknowledged < 100:

@@ -6,7 +6,7 @@ from dataclasses import asdict
 import pytest
 
 from tests.broker.bench import V5
-from tests.broker.durable import Site
+from tests.broker.durable import DurableBench
 from tidegate_broker.limits import EndpointLimits
 from tidegate_wire.mqtt.encode import encode
 from tidegate_wire.mqtt.packets import Publish
@@ -16,7 +16,9 @@ from tidegate_wire.mqtt.properties import Properties
 def story(seed, cut):
     """All that clients heard, and the server kept and counted, if each PUBLISH is read in the pieces of `cut`."""
     chance = random.Random(seed)
-    site = Site(EndpointLimits(inflight_max=3, queued_messages_max=4, queued_bytes_max=chance.choice([900, 9000])))
+    site = DurableBench(
+        EndpointLimits(inflight_max=3, queued_messages_max=4, queued_bytes_max=chance.choice([900, 9000]))
+    )
     clients = [site.connect("plain"), site.connect("kept", clean_start=False), site.connect("five", version=V5)]
     clients.append(site.connect("small", version=V5, properties=Properties(maximum_packet_size=100)))
     for client in clients:
@@ -48,7 +50,7 @@ def test_whole_or_in_two_pieces_it_comes_to_the_same(seed):
 
 @pytest.mark.parametrize("qos", [0, 1, 2])
 def test_payload_bytes_are_counted_whichever_way_a_message_takes(qos):
-    site = Site()
+    site = DurableBench()
     device, small = site.connect("d"), site.connect("small", version=V5, properties=Properties(maximum_packet_size=50))
     for client in (device, small):
         client.subscribe("t", qos)

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.broker.bench import V5
-from tests.broker.durable import Site
+from tests.broker.durable import DurableBench
 from tidegate_wire.mqtt.packets import Disconnect, Pingreq, Pingresp, Puback, Pubcomp, Pubrec, Pubrel
 
 
@@ -11,7 +11,7 @@ from tidegate_wire.mqtt.packets import Disconnect, Pingreq, Pingresp, Puback, Pu
 @pytest.mark.parametrize(("qos", "ack"), [(1, Puback), (2, Pubrec)])
 @pytest.mark.parametrize("subscribed_qos", [0, 1])
 def test_a_client_whose_acknowledgements_are_pending_gets_messages_and_pings(topic, qos, ack, subscribed_qos):
-    site = Site()
+    site = DurableBench()
     lamp, switch = site.connect("lamp", clean_start=False), site.connect("switch")
     lamp.subscribe("local/set", subscribed_qos)
     lamp.publish(topic, b"on", qos, retain=True)
@@ -25,7 +25,7 @@ def test_a_client_whose_acknowledgements_are_pending_gets_messages_and_pings(top
 
 
 def test_messages_overtake_a_pending_pubcomp_and_pubrel():
-    site = Site()
+    site = DurableBench()
     lamp, switch = site.connect("lamp", clean_start=False), site.connect("switch")
     lamp.subscribe("local/set", 2)
     lamp.publish("state", b"on", 2, packet_id=7)
@@ -40,7 +40,7 @@ def test_messages_overtake_a_pending_pubcomp_and_pubrel():
 
 
 def test_disconnect_stays_the_last_packet():
-    site = Site()
+    site = DurableBench()
     lamp = site.connect("lamp", version=V5)
     lamp.publish("local/state", b"on", 1, retain=True)
     site.connect("lamp")
@@ -50,7 +50,7 @@ def test_disconnect_stays_the_last_packet():
 
 
 def test_pingresp_overtakes_a_qos_2_delivery_that_waits_for_the_disk():
-    site = Site()
+    site = DurableBench()
     lamp, switch = site.connect("lamp", clean_start=False), site.connect("switch")
     lamp.subscribe("local/set", 2)
     switch.publish("local/set", b"on", 2)
@@ -62,7 +62,7 @@ def test_pingresp_overtakes_a_qos_2_delivery_that_waits_for_the_disk():
 
 def test_a_new_message_before_the_retransmissions_does_not_make_duplicates_of_them():
     """paho-mqtt sends what is published while it waits for CONNACK, and retransmits afterwards."""
-    site = Site()
+    site = DurableBench()
     for packet_ids in ([20, 21], [22, 20, 21]):
         meter = site.connect("meter", clean_start=False)
         for number in packet_ids:

@@ -4,14 +4,14 @@ from dataclasses import replace
 
 import pytest
 
-from tests.broker.durable import Site
+from tests.broker.durable import DurableBench
 from tidegate_broker.limits import EndpointLimits
 from tidegate_wire.mqtt.packets import Pingreq, Pingresp, Puback, Publish, Pubrec, Will
 
 
 @pytest.mark.parametrize("retain", [False, True])
 def test_commands_are_acknowledged_ahead_of_events_that_wait(retain):
-    site = Site()
+    site = DurableBench()
     lamp, controller = site.connect("lamp"), site.connect("controller")
     lamp.subscribe("local/lamp")
     site.disk.has_room = False
@@ -30,7 +30,7 @@ def test_commands_are_acknowledged_ahead_of_events_that_wait(retain):
 
 @pytest.mark.parametrize(("count", "retain"), [(1, False), (3, False), (1, True)])
 def test_what_is_for_the_host_waits_for_a_page_and_not_for_room(count, retain):
-    site, taken = Site(), []
+    site, taken = DurableBench(), []
     site.disk.own_topics, site.disk.take_own = ("local/answers/",), taken.append
     valve = site.connect("valve")
     site.disk.has_room = False
@@ -49,7 +49,7 @@ def test_what_is_for_the_host_waits_for_a_page_and_not_for_room(count, retain):
 
 
 def refusing_power(limits=None):
-    site = Site(limits)
+    site = DurableBench(limits)
     site.disk.refuses_some, site.disk.refuses = True, lambda topic: site.disk.refuses_some and topic == "power"
     return site
 

@@ -144,7 +144,7 @@ def test_writing_held_qos_0_events_stays_within_its_budget_and_prefers_quiet_dev
     assert sum(b"door" in data for data in written) == 1
 
 
-class Site:
+class ScreeningModel:
     """A screening, with a model of the event log and the core around it."""
 
     def __init__(self, policy):
@@ -174,7 +174,7 @@ class Site:
 
 def check_last_values(chance):
     rate = {"device_events_per_s_max": 0.3, "device_burst_s": 10} if chance.random() < 0.3 else {}
-    site = Site(stream(deadband={"v": 1}, interval_s_min=chance.choice([0, 3, 20]), **rate).intake_policy)
+    site = ScreeningModel(stream(deadband={"v": 1}, interval_s_min=chance.choice([0, 3, 20]), **rate).intake_policy)
     last, dropped, now_s, sent, complete_ms = {}, {}, 0, 0, 0
     unwatched = set()  # filtered events that the edge has forgotten: only their stored event gets a loss record
     for _ in range(150):
@@ -229,7 +229,7 @@ def test_last_values_order_counts_and_complete_times_hold_through_drops_and_stop
 @pytest.mark.parametrize("levels", [[1], [0], [0, 1]], ids=["QoS 1", "QoS 0", "mixed"])
 def test_after_a_crash_at_any_time_each_last_value_is_stored_or_had_qos_0_and_is_in_a_loss_record(levels):
     chance, policy = seeded(), stream(deadband={"v": 1}, interval_s_min=20).intake_policy
-    site, last, now_s = Site(policy), {}, 0
+    site, last, now_s = ScreeningModel(policy), {}, 0
     for number in range(400):
         now_s += chance.choice([0.001, 0.1, 3])
         device, topic, qos = chance.choice("abc"), chance.choice("xy"), chance.choice(levels)
@@ -238,7 +238,7 @@ def test_after_a_crash_at_any_time_each_last_value_is_stored_or_had_qos_0_and_is
         arrival = message(payload, topic, device, qos=qos, packet_id=qos)
         site.store(Router([], "events").events([arrival], NOW_MS + round(1000 * now_s)), now_s)
 
-        after = Site(policy)
+        after = ScreeningModel(policy)
         after.rows, after.log = dict(site.rows), list(site.log)
         for _ in range(2):  # a second crash repeats neither an event nor a loss record
             after.start()

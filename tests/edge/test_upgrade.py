@@ -22,7 +22,7 @@ from tidegate_wire.uplink.upgrade import UpgradeRequest
 WELL, OUTAGE = EdgeHealth(has_devices=True), EdgeHealth(has_devices=True, link_trouble="no route to host")
 
 
-class Site:
+class UpgradeModel:
     """An edge of version 1 that was asked for version 2. The test sets the installer's state."""
 
     def __init__(self):
@@ -78,7 +78,7 @@ class Site:
 
 @pytest.fixture
 def site():
-    return Site()
+    return UpgradeModel()
 
 
 def test_a_version_is_kept_after_a_minute_without_a_break(site):

@@ -8,7 +8,7 @@ from structlog.testing import capture_logs
 from tests.bridge.batches import cut
 from tests.bridge.conftest import stop
 from tests.bridge.fake_edge import FakeEdge
-from tests.bridge.real_site import Site
+from tests.bridge.real_site import InProcessRig
 from tests.edge.support import event
 from tests.sdk.streams import Core
 from tests.support.waiting import until
@@ -71,7 +71,7 @@ async def check_returning_site(address, stage, monkeypatch, *, bridge_crashes, b
     """A site misses an acknowledgement, and returns to a new bridge after Kafka has forgotten its producer."""
     stream = f"seasonal-{bridge_crashes}-{batch_is_deleted}".lower()
     with capture_logs() as logs:
-        site = Site(stage, logs)
+        site = InProcessRig(stage, logs)
         site.core = address
         bridge = await site.bridge(stream_partitions=2)
         with monkeypatch.context() as patched:

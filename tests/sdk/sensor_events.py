@@ -10,7 +10,7 @@ def mappings_of(**settings):
     return TopicMappings([TopicMapping.parse({"topic": "#", **settings})])
 
 
-class Site:
+class EventFactory:
     def __init__(self, **settings):
         self.sequence, self.now_ms, self.mappings = 0, START_MS, mappings_of(**settings) if settings else None
 

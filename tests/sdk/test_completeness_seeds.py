@@ -32,7 +32,7 @@ def batch_of(offset, events, payload=b"1"):
 
 
 @dataclass
-class Site:
+class ReportingEdgeModel:
     name: str
     by_device: bool
     ahead_ms: int = 0
@@ -61,7 +61,11 @@ class World:
 
     def __init__(self, seed):
         self.chance, self.now_ms = random.Random(seed), START_MS
-        self.sites = [Site("oslo", False), Site("lima", True), Site("fast", True, 3_600_000)]
+        self.sites = [
+            ReportingEdgeModel("oslo", False),
+            ReportingEdgeModel("lima", True),
+            ReportingEdgeModel("fast", True, 3_600_000),
+        ]
         self.logs = {StreamPartition(stream, number): [] for stream in STREAMS for number in range(2)}
         self.read = dict.fromkeys(self.logs, 0)
         self.lost = {}

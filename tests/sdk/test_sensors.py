@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.sdk.sensor_events import START_MS, Site, mappings_of
+from tests.sdk.sensor_events import START_MS, EventFactory, mappings_of
 from tidegate import Event
 from tidegate.frames import to_arrow
 from tidegate.sensors import Sensors
@@ -38,7 +38,7 @@ def test_a_year_of_random_16_bit_ids_is_one_sensor(seed, interval_s):
 @pytest.mark.parametrize("size", [3, 24, 25, 60, 2000])
 @pytest.mark.parametrize("interval_s", [1, 30 * DAY_S])
 def test_a_fleet_of_any_size_is_separate_after_two_rounds(size, interval_s):
-    site, names = Site(), [f"meter-{number}" for number in range(size)]
+    site, names = EventFactory(), [f"meter-{number}" for number in range(size)]
     names += random.Random(size).sample(names[:-1], size - 1) + names[-1:]
     assert read(site.send(name, after_s=interval_s / size) for name in names) == (names, [])
 
@@ -46,7 +46,7 @@ def test_a_fleet_of_any_size_is_separate_after_two_rounds(size, interval_s):
 @pytest.mark.parametrize("tests", [1, 2, 8])
 @pytest.mark.parametrize("laptop", ["laptop", "auto-{}A7"])
 def test_a_technicians_messages_make_no_sensor(tests, laptop):
-    site, events = Site(), []
+    site, events = EventFactory(), []
     for _ in range(12):
         events += [site.send("probe", after_s=DAY_S) for _ in range(30)]
         events += [
@@ -57,7 +57,7 @@ def test_a_technicians_messages_make_no_sensor(tests, laptop):
 
 @pytest.mark.parametrize(("hours", "labels"), [(1, {""}), (6, {"hub-2", "laptop"})])
 def test_a_newcomer_is_a_sensor_unless_it_leaves_within_hours(hours, labels):
-    site = Site()
+    site = EventFactory()
     events = [site.send(name, after_s=DAY_S) for name in ["hub-1"] * 3 + ["hub-2"] * 3]
     events += [site.send(name, after_s=60) for name in ["laptop", "hub-2"] * 30 * hours]
     assert read(events)[0][:8] == ["hub-2"] * 6 + ["laptop", "hub-2"]
@@ -66,7 +66,7 @@ def test_a_newcomer_is_a_sensor_unless_it_leaves_within_hours(hours, labels):
 
 
 def test_neither_a_replay_nor_the_order_of_partitions_changes_the_verdict():
-    site = Site()
+    site = EventFactory()
     restarts = [site.send(name) for name in ["hub-1a7"] * 3 + ["hub-2b8"] * 3]
     assert read(restarts * 9) == ([""] * 54, [])
     by_partition = sorted((site.send(name) for name in "ab" * 50), key=lambda one: one.device)
@@ -74,7 +74,7 @@ def test_neither_a_replay_nor_the_order_of_partitions_changes_the_verdict():
 
 
 def test_a_clock_that_steps_back_hides_no_fleet():
-    site = Site()
+    site = EventFactory()
     events = [site.send("a"), site.send("b", after_s=-1000 * DAY_S), *map(site.send, "abab")]
     assert read(events)[0] == list("ababab")
 
@@ -97,7 +97,7 @@ def test_a_clock_that_steps_back_hides_no_fleet():
     ],
 )
 def test_a_changing_or_optional_text_makes_no_sensor(texts, repeats):
-    site = Site()
+    site = EventFactory()
     events = [site.send(c=1, after_s=60, **one) for one in texts * 15 for _ in range(repeats)]
     assert len(set(read(events)[0])) == 1
 
@@ -114,7 +114,7 @@ def test_a_changing_or_optional_text_makes_no_sensor(texts, repeats):
     ],
 )
 def test_both_mappings_that_a_doubt_prints_settle_it(messages):
-    site = Site()
+    site = EventFactory()
     events = [site.send(topic="it's", c=1, **one) for one in messages]
     _, (doubt,) = read(events)
     several, one = map(shlex.split, re.search(r"`tidegate mapping set (.*)`.* give (.*)\.$", doubt.detail).groups())
@@ -126,20 +126,20 @@ def test_both_mappings_that_a_doubt_prints_settle_it(messages):
 
 
 def test_an_id_is_in_doubt_beside_random_client_ids_but_not_in_a_fleet():
-    site = Site()
+    site = EventFactory()
     assert read([site.send(f"auto-{n}00", id=n % 2, c=1) for n in range(9)])[1][0].kind == "ambiguous"
     assert read([site.send(f"probe-{n % 2}00", id=n % 2, c=1) for n in range(9)])[1] == []
 
 
 def test_one_name_for_two_quantities_is_reported():
-    site = Site(sensors=[{"name": "room", "site": "shop"}])
+    site = EventFactory(sensors=[{"name": "room", "site": "shop"}])
     (doubt,) = read([site.send(topic=topic, value=1) for topic in ["celsius", "humidity"] * 2])[1]
     assert "--name '$topic[-1]'" in doubt.detail
 
 
 @pytest.mark.parametrize("source", ["A4:C1:38:5D:10:7E", "TH,A4:C1:38:5D:10:7E", "TH,A4:C1:38:5D:10:7E,TH_7E"])
 def test_any_source_with_its_address_selects_a_whole_beacon(source):
-    site, mac = Site(), "A4:C1:38:5D:10:7E"
+    site, mac = EventFactory(), "A4:C1:38:5D:10:7E"
     optional = [{}, {"name": "TH_7E"}, {"mac": mac}, {"mac": mac, "name": "TH_7E"}] * 3
     events = [site.send(id=mac, model="TH", model_id="LYWSD03", c=1, **one) for one in optional]
     assert read(events) == ([mac] * 12, [])
@@ -149,7 +149,7 @@ def test_any_source_with_its_address_selects_a_whole_beacon(source):
 
 
 def test_meters_that_differ_in_id_and_name_are_apart_at_once():
-    site = Site()
+    site = EventFactory()
     meters = [site.send(id=f"9402522{n}", name=name, device="rtl", m3=1) for n, name in enumerate(["hot", "cold"])]
     assert read(meters) == (["rtl,hot", "rtl,cold"], [])
 
@@ -158,11 +158,11 @@ def test_meters_that_differ_in_id_and_name_are_apart_at_once():
     ("names", "count"), [("boiler pump door", 3), ("hub-old hub-new hub-next", 1), ("probe laptop probe phone", 1)]
 )
 def test_three_unrelated_names_are_a_fleet_at_once(names, count):
-    assert len(set(read(map(Site().send, names.split()))[0])) == count
+    assert len(set(read(map(EventFactory().send, names.split()))[0])) == count
 
 
 def test_a_state_that_returns_is_no_doubt():
-    site = Site()
+    site = EventFactory()
     assert read(site.send(input=state, c=1) for state in ["open", "closed"] * 4) == ([""] * 8, [])
 
 
@@ -176,7 +176,7 @@ def test_clients_of_two_sites_on_one_topic_do_not_rename_each_others_sensor():
 
 def test_a_reader_that_skips_settled_senders_still_separates_the_sensors_of_a_declared_device():
     """The PostgreSQL sink is such a reader."""
-    site, sensors, senders = Site(per_client=True), Sensors(), []
+    site, sensors, senders = EventFactory(per_client=True), Sensors(), []
     for event in (site.send(c=1, sensor=name) for name in ["left", "right"] * 3):
         found = read_values(event)
         senders.append(sender := Sender.of(event, found).under(site.mappings))

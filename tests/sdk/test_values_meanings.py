@@ -3,7 +3,7 @@
 import pytest
 
 from tests.sdk.payloads import read, told
-from tests.sdk.sensor_events import Site
+from tests.sdk.sensor_events import EventFactory
 from tidegate.values import read_values
 from tidegate_wire.sparkplug.codec import encode
 from tidegate_wire.sparkplug.message import Metric
@@ -75,11 +75,11 @@ def test_a_meaning_applies_to_sparkplug_metrics():
     ("comma", "numbers"), [("decimal", [1.125, 1.25, None]), ("thousands", [1125, None, 1234567.5])]
 )
 def test_a_mapping_says_what_a_comma_marks(comma, numbers):
-    found = read_values(Site(comma=comma).send(a="1,125", b="1,25", c="1,234,567.5"))
+    found = read_values(EventFactory(comma=comma).send(a="1,125", b="1,25", c="1,234,567.5"))
     assert ([one.number for one in found.values], found.problems) == (numbers, ())
 
 
 def test_a_field_meaning_does_not_make_readings_of_a_list_of_devices():
     devices = {f"d{n}": {"a": {"b": dict.fromkeys("cdefg", 1)}} for n in range(300)}
-    found = read_values(Site(fields=[{"name": "c", "unit": "V"}]).send(**devices))
+    found = read_values(EventFactory(fields=[{"name": "c", "unit": "V"}]).send(**devices))
     assert (found.values, [one.kind for one in found.problems]) == ([], ["document"])

@@ -7,7 +7,7 @@ from collections import defaultdict
 import pyarrow.parquet as pq
 import pytest
 
-from tests.sdk.sensor_events import Site
+from tests.sdk.sensor_events import EventFactory
 from tests.sinks.postgres_rig import opened
 from tests.sinks.rig import batch_of
 from tests.support.postgres import query
@@ -63,7 +63,7 @@ def watched(events, **rule):
 @pytest.mark.parametrize("seed", range(8))
 async def test_every_reader_finds_the_true_sensors(dsn, seed):
     chance = random.Random(seed)
-    site = Site(sensors=[{"name": "freezer", "site": "shop", "topic": topic} for topic in ("old", "new")])
+    site = EventFactory(sensors=[{"name": "freezer", "site": "shop", "topic": topic} for topic in ("old", "new")])
     sent = [
         (key, site.send(**{"topic": key[0], **message}, c=site.sequence + 1))
         for step in range(ROUNDS)

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.sdk.sensor_events import Site, mappings_of
+from tests.sdk.sensor_events import EventFactory, mappings_of
 from tests.sinks.postgres_rig import keep_up, notices, opened, replay, write_as_released, write_each
 from tests.sinks.rig import batch_of
 from tests.support.commits import V0_3_0, V0_4_0
@@ -35,7 +35,7 @@ async def remap(dsn, **mapping):
 
 
 async def test_the_series_of_0_4_0_continue_under_their_names(dsn):
-    site = Site()
+    site = EventFactory()
 
     def one_round(c, hub):
         return [
@@ -68,7 +68,7 @@ async def test_the_series_of_0_4_0_continue_under_their_names(dsn):
 
 
 async def test_a_role_that_may_not_upgrade_tables_3_keeps_writing(dsn):
-    site = Site()
+    site = EventFactory()
     write_as_released(V0_4_0.python_path(), dsn, [site.send("hub-1a7", c=1)])
     query(dsn, f"CREATE ROLE tables3 LOGIN PASSWORD '{PASSWORD}'; GRANT ALL ON ALL TABLES IN SCHEMA public TO tables3")
     async with opened(limited := dsn.replace("tidegate:", "tables3:")) as target:
@@ -80,7 +80,7 @@ async def test_a_role_that_may_not_upgrade_tables_3_keeps_writing(dsn):
 
 
 async def test_a_remap_separates_what_0_3_0_mixed_and_leaves_a_thermostat_alone(dsn):
-    site = Site()
+    site = EventFactory()
     events = [site.send(topic="room", c=c, sensor=name) for c, name in enumerate(["air", "floor", "floor"])]
     events += [site.send(c=c, sensor=name) for c, name in enumerate(["left", "right"] * 2)]
     write_as_released(V0_3_0.python_path(), dsn, events)
@@ -90,7 +90,7 @@ async def test_a_remap_separates_what_0_3_0_mixed_and_leaves_a_thermostat_alone(
 
 
 async def test_no_client_id_continues_a_declared_device(dsn):
-    site = Site()
+    site = EventFactory()
     events = [site.send(name, c=c) for c, name in enumerate(["41", "42", "hub"])]
     events[:2] = [replace(one, headers=[*one.headers, ("mqtt-client", b"hub")]) for one in events[:2]]
     async with opened(dsn) as target:
@@ -100,7 +100,7 @@ async def test_no_client_id_continues_a_declared_device(dsn):
 
 
 async def test_a_declared_source_starts_its_own_series_and_a_name_gathers_its_history(dsn):
-    site = Site()
+    site = EventFactory()
     async with opened(dsn) as target:
         await write_each(target, [site.send(id=c % 2, c=c) for c in range(4)])
         site.mappings = mappings_of(source="id")
@@ -112,7 +112,7 @@ async def test_a_declared_source_starts_its_own_series_and_a_name_gathers_its_hi
 
 async def test_too_many_mixed_values_are_left_to_a_remap(dsn, monkeypatch):
     monkeypatch.setattr(separation, "VALUES_MAX", 2)
-    site = Site()
+    site = EventFactory()
     events = [site.send(name, c=c) for c, name in enumerate("ababab")]
     async with opened(dsn) as target:
         await target.write(batch_of(events[:5]))
@@ -124,7 +124,7 @@ async def test_too_many_mixed_values_are_left_to_a_remap(dsn, monkeypatch):
 
 
 async def test_sources_that_are_declared_to_be_one_join_under_the_plain_name(dsn):
-    site = Site()
+    site = EventFactory()
     async with opened(dsn) as target:
         await write_each(target, [site.send(sensor=name, c=c) for c, name in enumerate(["IN", "OU"] * 2)])
     await remap(dsn, source="$none")

@@ -21,7 +21,7 @@ def payload_of(*metrics, **fields):
     return Payload(metrics=metrics, **fields).SerializeToString()
 
 
-class Site:
+class SparkplugNodeModel:
     """Publishes the messages of one node, and copies its births as a bridge does."""
 
     def __init__(self, archive, edge="plant-1"):
@@ -138,7 +138,7 @@ def test_damaged_payloads_raise_only_the_documented_error():
 @pytest.mark.parametrize("seed", range(10))
 def test_a_reader_that_starts_or_jumps_anywhere_uses_the_birth_of_that_time(seed):
     rng, archive = Random(seed), BirthArchive()
-    sites, names, log = [Site(archive, "plant-1"), Site(archive, "plant-2")], {}, []
+    sites, names, log = [SparkplugNodeModel(archive, "plant-1"), SparkplugNodeModel(archive, "plant-2")], {}, []
     for step in range(200):
         site, device = rng.choice(sites), rng.choice(["", "a", "b"])
         if (site.edge, "") not in names:
@@ -165,7 +165,7 @@ def test_a_reader_that_starts_or_jumps_anywhere_uses_the_birth_of_that_time(seed
 
 def test_an_event_says_that_its_birth_is_unknown():
     archive = BirthArchive()
-    site = Site(archive)
+    site = SparkplugNodeModel(archive)
     site.birth("node")
     site.birth("old", "a")
     site.birth("node")  # ends the session in which the device was born
@@ -177,7 +177,7 @@ def test_an_event_says_that_its_birth_is_unknown():
 
 
 def test_births_may_be_in_another_stream():
-    site = Site(archive := BirthArchive())
+    site = SparkplugNodeModel(archive := BirthArchive())
     site.birth("old", stream="births")
     first = site.data()
     site.birth("new", stream="births")
@@ -186,7 +186,7 @@ def test_births_may_be_in_another_stream():
 
 
 def test_gaps_are_counted_for_the_node_across_its_devices_and_the_wrap():
-    site, sessions = Site(BirthArchive()), Sessions(lambda _: [])
+    site, sessions = SparkplugNodeModel(BirthArchive()), Sessions(lambda _: [])
     site.seq = 250
     messages = [site.birth("n"), site.birth("a", "a"), *(site.data("a" * (index % 2)) for index in range(8))]
     del messages[4:7]
@@ -194,7 +194,7 @@ def test_gaps_are_counted_for_the_node_across_its_devices_and_the_wrap():
 
 
 def test_a_death_counts_only_for_the_connection_that_it_belongs_to():
-    site = Site(archive := BirthArchive())
+    site = SparkplugNodeModel(archive := BirthArchive())
     site.birth("n", bd_seq=4)
     site.birth("m", "a")
     assert read_alone(archive, site.publish("DDEATH", [], "a")).stale == {"a": ("m",)}
@@ -209,7 +209,7 @@ def test_a_death_counts_only_for_the_connection_that_it_belongs_to():
     [("bdSeq", None, int), ("BDSEQ", None, str), ("bd_seq", None, float), (None, 9, int), (None, None, int)],
 )
 def test_a_death_is_recognised_however_it_names_its_connection(in_birth, name, alias, kind):
-    site = Site(archive := BirthArchive())
+    site = SparkplugNodeModel(archive := BirthArchive())
     site.publish("NBIRTH", [Metric(in_birth, "Int64", 4, alias=9), Metric("other/node/bdSeq", "Int64", 3)])
     datatype = {int: "UInt64", str: "String", float: "Double"}[kind]
     others = [Metric("reason", "Int64", 3)] if name or alias else []
@@ -221,7 +221,7 @@ def test_a_death_is_recognised_however_it_names_its_connection(in_birth, name, a
 
 def test_a_site_that_floods_births_does_not_displace_another_site():
     archive = BirthArchive(bytes_max=20_000)
-    quiet, flooding = Site(archive, "quiet"), Site(archive, "flooding")
+    quiet, flooding = SparkplugNodeModel(archive, "quiet"), SparkplugNodeModel(archive, "flooding")
     quiet.birth("m")
     sessions = Sessions(archive.valid_at, bytes_max=20_000)
     first = (flooding.birth("first"), flooding.data())[1]
