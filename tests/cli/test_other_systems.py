@@ -84,10 +84,17 @@ def test_commands_talk_to_a_gateway(gateway, python, tmp_path):
         "group list": "group",
         "site logs edge-1": "uplink",
         "command send edge-1 valve open --id order-17 --wait 0": "order-17",
-        "tui --screenshot monitor.svg --seconds 5": "written",
     }.items():
         output = python("win32", "-m", "tidegate", *command.split(), "--core", gateway.address("core"))
         assert expected in output.lower(), command
+
+
+def test_the_monitor_writes_a_screenshot(gateway, python, tmp_path):
+    script = f"import runpy, sys; sys.path.append({str(CHECKOUT)!r}); "
+    script += "runpy.run_module('tests.support.screenshots', run_name='__main__')"
+    command = ["tui", "--screenshot", "monitor.svg", "--seconds", "0.5", "--core", gateway.address("core")]
+    assert "written" in python("win32", "-c", script, "edge-1", *command)
+    assert "edge-1" in (tmp_path / "monitor.svg").read_text(encoding="utf-8")
 
 
 def test_a_context_is_saved_and_used(gateway, python):

@@ -17,10 +17,12 @@ from confluent_kafka import KafkaException, Producer
 from confluent_kafka.admin import AdminClient
 from confluent_kafka.cimpl import NewTopic
 
+from tests.cli.commands.tidegate import in_process
 from tests.interop.kafka_clients import TIMEOUT_S, client_options, tidegate
 from tests.support.certificates import Authority, tls_options
 from tests.support.cluster import Cluster
 from tests.support.peers import require_peer
+from tests.support.screenshots import screenshot_after
 from tests.support.waiting import wait_until
 from tidegate_runtime.address import Address
 from tidegate_runtime.tls.identity import TlsIdentity
@@ -152,10 +154,10 @@ def test_each_command_that_reads_does_so_in_tls(cluster: Cluster, authority: Aut
         done = tidegate(*arguments, *core, *tls_options(identity))
         assert done.returncode == 0, done.stderr
         assert shown in done.stdout
-    done = tidegate(
-        "tui", "--screenshot", str(picture), "--seconds", "5", "--screen", "streams", *core, *tls_options(identity)
-    )
-    assert done.returncode == 0, done.stderr
+    screenshot = ["tui", "--screenshot", str(picture), "--seconds", "0.5", "--screen", "streams"]
+    with screenshot_after("● ok"):  # the state in a stream's row
+        result = in_process(*screenshot, *core, *tls_options(identity))
+    assert result.exit_code == 0, result.stderr
     assert "events" in picture.read_text(encoding="utf-8")
     refused = tidegate("quorum", "describe", *core, "--timeout", "3")
     assert refused.returncode == 3
