@@ -99,7 +99,7 @@ def test_the_gateways_own_streams_say_what_was_published_over_an_edges_death(tmp
 
         check_traces(gateway, first)
 
-        gateway.settled()
+        gateway.site.wait_drained()
         gateway.kill("edge")
         wait_until(lambda: not last(gateway, EDGES_STREAM, "edge-1")["online"], 20, "its last will is written")
         will = last(gateway, EDGES_STREAM, "edge-1")

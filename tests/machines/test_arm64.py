@@ -45,6 +45,6 @@ def test_the_arm64_edge_forwards_events_to_a_bridge(packages, tmp_path):
             with Device(gateway.ports["edge"], "pump") as device:
                 device.connect()
                 device.publish_acknowledged(payloads)
-            wait_until(lambda: len(gateway.read("events")) >= len(payloads), PATIENCE_S, "the events arrive")
+            gateway.settled("pi", timeout_s=PATIENCE_S)
             assert [event.payload for event in gateway.read("events")] == payloads
             assert edge.terminate(PATIENCE_S) == 0

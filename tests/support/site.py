@@ -61,7 +61,10 @@ class Site:
         return self.query("SELECT count(*) FROM all_events")[0][0]
 
     def wait_drained(self):
-        """Wait until the event log is empty. This is for sites without a complete time: see `Gateway.settled`."""
+        """Wait until the event log on disk is empty, which takes longer than `Gateway.settled`.
+
+        Use it before a test kills the edge or copies its log, and where the complete time can't be had.
+        """
         wait_until(self.backlog, PATIENCE_S, f"the event log of {self.id} is empty", holds=lambda events: not events)
 
     # Its devices.
@@ -76,7 +79,7 @@ class Site:
             self.acknowledged[topic] += [(name, payload) for payload in payloads]
 
     def deliver(self, *arguments, **options):
-        """Publish, and wait until the core has acknowledged everything."""
+        """Publish, and wait until the edge has recorded the core's acknowledgement of everything."""
         self.publish(*arguments, **options)
         self.wait_drained()
 

@@ -198,16 +198,16 @@ async def test_a_quiet_edge_reports_while_it_is_watched_and_is_missed_when_its_l
 async def test_a_core_that_was_put_back_gets_its_events_again_and_none_counts_twice(tmp_path: Path) -> None:
     with _gateway(tmp_path) as (gateway, _), Device(gateway.ports["edge"], "pump-7") as device:
 
-        def publish(count: int) -> None:
+        async def publish(count: int) -> None:
             device.publish_acknowledged([b"%d" % number for number in range(count)])
-            gateway.settled()
+            await asyncio.to_thread(gateway.settled)
 
         device.connect()
-        publish(30)  # all events together are fewer than the audit reads again after a rollback
+        await publish(30)  # all events together are fewer than the audit reads again after a rollback
         gateway.stop("core")
         shutil.copytree(gateway.data_dir("core"), tmp_path / "copy")
         gateway.start("core")
-        publish(40)
+        await publish(40)
         async with watching(gateway.address("core")) as feed:
             await see(feed, lambda seen: _counts(seen) == (70, 70, 70, 0) and _row(seen).health is Health.OK)
             wrong = _collect_wrong_rows(feed)
