@@ -5,31 +5,31 @@ offset, up to a limit on keys. Then it rewrites the segments without the superse
 do not change, so gaps remain. It also keeps control batches, records without a key (from before the topic was
 compacted), and the header of each producer's last batch.
 
-A tombstone (null value) is removed `delete.retention.ms` after the round that first kept it. By then the key's older
-values are gone, and readers have had that long to see it.
-
-Kept records are copied byte for byte. Their batch keeps its base offset, base timestamp and last offset delta.
+`cleanup` decides what is kept. Kept records are copied byte for byte. Their batch keeps its base offset, base timestamp
+and last offset delta.
 """
 
 from __future__ import annotations
 
-import hashlib
 import os
 import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+from itertools import takewhile
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 from crc32c import crc32c
 
-from tidegate_core.log.config import UNLIMITED
+from tidegate_core.log.cleanup import CompactionState, OffsetMap, StoredRecord, merged_groups, segments_to_compact
+from tidegate_core.log.config import LogConfig
 from tidegate_core.log.control import LeaderEpochs
 from tidegate_core.log.log import Log
-from tidegate_core.log.segment import OFFSET_DELTA_MAX, Segment, crc_fits, read_forward
-from tidegate_core.log.swap import CleanedSegment, CompactionState, cleaned_path, load_state
+from tidegate_core.log.segment import Segment, crc_fits, read_forward
+from tidegate_core.log.swap import CleanedSegment, cleaned_path, load_state
 from tidegate_wire.identifiers import Offset, ProducerId
 from tidegate_wire.records import HEADER_BYTES, BatchError, BatchHeader, Compression, MalformedRecords
 from tidegate_wire.records.compression import compress, decompress
@@ -39,9 +39,6 @@ from tidegate_wire.records.varint import VARLONG_BYTES_MAX, decode_varint
 
 KEYS_MAX: Final = 500_000
 """The most keys mapped in one round, about 100 MB. Later records wait for the next round."""
-
-KEY_BYTES_MAX: Final = 32
-"""Longer keys are noted by their hash."""
 
 WORK_SLICE_S: Final = 0.004
 """After this much work the thread rests as long, so that it never takes more than half a core from the event loop."""
@@ -64,9 +61,7 @@ class CompactionPlan:
     epochs: LeaderEpochs
     state: CompactionState
     tombstones_end: Offset
-    segment_bytes_max: int
-    period_ms: int | None
-    """With retention by age, only segments within one such period are merged, since they take the newest one's age."""
+    config: LogConfig
     last_offsets: dict[ProducerId, Offset]
     """The last offset of each producer's last batch."""
     keys_max: int = KEYS_MAX
@@ -80,32 +75,12 @@ def plan_compaction(
     Only the `committed` part is compacted, because the rest may be truncated. A segment that is not settled is left,
     because the next checkpoint still writes its index. Raises OSError if the state is unreadable.
     """
-    config = log.config
-    segments: list[Segment] = []
-    lag_ms = config.min_compaction_lag_ms
-    for segment in log.segments[:-1]:
-        is_young = lag_ms and now_ms - segment.last_append_ms < lag_ms
-        if is_young or segment.end_offset > committed or not log.is_settled(segment):
-            break
-        segments.append(segment)
-    state = load_state(log.directory)
-    dirty = [segment for segment in segments if segment.end_offset > state.cleaned_to]
-    dirty_bytes = sum(segment.size_bytes for segment in dirty)
-    total_bytes = sum(segment.size_bytes for segment in segments)
-    is_due = any(now_ms - segment.last_append_ms >= config.compaction_due_ms for segment in dirty)
-    if not dirty_bytes or (dirty_bytes < config.min_cleanable_dirty_ratio * total_bytes and not is_due):
+    config, state = log.config, load_state(log.directory)
+    settled = list(takewhile(log.is_settled, log.segments[:-1]))
+    if not (segments := segments_to_compact(settled, config, state, committed, now_ms)):
         return None
-    return CompactionPlan(
-        log.directory,
-        tuple(segments),
-        LeaderEpochs(log.epochs.entries),
-        state,
-        state.tombstones_end(config.delete_retention_ms, now_ms),
-        config.roll_bytes,
-        config.roll_ms if config.deletes and config.retention_ms != UNLIMITED else None,
-        last_offsets,
-        keys_max,
-    )
+    epochs, tombstones_end = LeaderEpochs(log.epochs.entries), state.tombstones_end(config.delete_retention_ms, now_ms)
+    return CompactionPlan(log.directory, tuple(segments), epochs, state, tombstones_end, config, last_offsets, keys_max)
 
 
 class Rewriter(ABC):
@@ -202,98 +177,35 @@ class Compactor(Rewriter):
     def __init__(self, plan: CompactionPlan) -> None:
         super().__init__(plan.directory, plan.epochs)
         self._plan = plan
-        self._latest: dict[bytes, Offset] = {}
-        self.cleaned_to = plan.state.cleaned_to
-        """The offset up to which keys were mapped. Later records are kept."""
-        self.tombstones_removed_to = plan.state.tombstones_removed_to
-        """The highest offset of a tombstone that this round or an earlier one removed."""
-
-    def _note_keys(self) -> None:
-        latest = self._latest
-        for segment in self._plan.segments:
-            if segment.end_offset <= self.cleaned_to:
-                continue
-            for header, batch in self._batches(segment):
-                if len(latest) >= self._plan.keys_max:
-                    self.cleaned_to = header.base_offset
-                    return
-                if header.is_control or header.last_offset < self._plan.state.cleaned_to:
-                    continue
-                for record in _readable_records(batch, header):
-                    if record.key is not None:
-                        latest[_noted(record.key)] = record.offset
-            self.cleaned_to = segment.end_offset
+        self.offsets = OffsetMap(plan.state, plan.tombstones_end, plan.last_offsets)
 
     def _groups(self) -> Iterator[list[Segment]]:
-        """Yield runs of segments that fit into one, skipping those after the mapped keys."""
-        self._note_keys()
-        group: list[Segment] = []
-        period_ms = self._plan.period_ms
-        for segment in self._plan.segments:
-            if segment.base_offset >= self.cleaned_to:
-                break
-            size_bytes = sum(other.size_bytes for other in group) + segment.size_bytes
-            if group and (
-                size_bytes > self._plan.segment_bytes_max
-                or segment.end_offset - group[0].base_offset > OFFSET_DELTA_MAX
-                or (period_ms and segment.last_append_ms // period_ms != group[0].last_append_ms // period_ms)
-            ):
-                yield group
-                group = []
-            group.append(segment)
-        if group:
-            yield group
+        plan = self._plan
+        dirty = plan.state.dirty(plan.segments)
+        batches = (batch for segment in dirty for batch in self._batches(segment))
+        self.offsets.fill(
+            ((header, _readable_records(batch, header)) for header, batch in batches),
+            dirty[-1].end_offset,
+            plan.keys_max,
+        )
+        return merged_groups(plan.segments, plan.config, self.offsets.cleaned_to)
 
     def _clean_batch(self, header: BatchHeader, batch: memoryview, new: CleanedSegment) -> bytes | memoryview | None:
-        if header.is_control or header.base_offset >= self.cleaned_to:
+        if not self.offsets.may_change(header):
             return batch
-        is_producers_last = self._plan.last_offsets.get(header.producer_id) == header.last_offset
-        if header.record_count:
-            try:
-                kept = keep_records(batch, header, self._keeps)
-            except BatchError:  # the CRC is valid, so the client sent it like this; keep it unchanged
-                return batch
-            count = BatchHeader.parse(kept).record_count
-            new.removed_records += header.record_count - count
-            if count or is_producers_last:
-                return kept
-        elif is_producers_last:
+        try:
+            kept = keep_records(batch, header, self.offsets.keeps) if header.record_count else batch
+        except BatchError:  # the CRC is valid, so the client sent it like this; keep it unchanged
             return batch
-        return None
-
-    def _keeps(self, record: StoredRecord) -> bool:
-        if record.key is None or record.offset >= self.cleaned_to:
-            return True
-        if self._latest.get(_noted(record.key), -1) > record.offset:
-            return False
-        if record.is_tombstone and record.offset < self._plan.tombstones_end:
-            self.tombstones_removed_to = max(self.tombstones_removed_to, record.offset)
-            return False
-        return True
+        compacted = BatchHeader.parse(kept)
+        new.removed_records += header.record_count - compacted.record_count
+        return kept if self.offsets.keeps_batch(compacted) else None
 
 
-def _readable_records(batch: memoryview, header: BatchHeader) -> Sequence[StoredRecord]:
-    try:
-        return list(stored_records(batch, header))
-    except BatchError:
-        return ()
-
-
-def _noted(key: bytes) -> bytes:
-    if len(key) <= KEY_BYTES_MAX:
-        return key
-    return b"#" + hashlib.blake2b(key, digest_size=KEY_BYTES_MAX).digest()
-
-
-class StoredRecord(NamedTuple):
-    """A record as its batch holds it."""
-
-    offset: Offset
-    timestamp_ms: int
-    key: bytes | None
-    is_tombstone: bool
-    encoded: bytes
-    """The whole encoded record, including its length."""
+def _readable_records(batch: memoryview, header: BatchHeader) -> Iterator[StoredRecord]:
+    """Yield all records of a batch, or none if one of them can't be decoded."""
+    with suppress(BatchError):
+        yield from list(stored_records(batch, header))
 
 
 def stored_records(batch: memoryview, header: BatchHeader) -> Iterator[StoredRecord]:

@@ -6,19 +6,19 @@ producer sequences do not change. The file `erased` lists the completed erasures
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from tidegate_core.log.cleanup import ErasurePlan
 from tidegate_core.log.compaction import Rewriter, keep_records
 from tidegate_core.log.control import LeaderEpochs
 from tidegate_core.log.files import DamagedFile, replace_file, seal, unseal
 from tidegate_core.log.log import Log
 from tidegate_core.log.segment import Segment
 from tidegate_core.log.swap import CleanedSegment
-from tidegate_runtime.enrolment.erasure import Erasure, site_of
-from tidegate_wire.identifiers import Offset
+from tidegate_runtime.enrolment.erasure import Erasure
 from tidegate_wire.records import BatchError, BatchHeader, read_records
 
 _NAME: Final = "erased"
@@ -38,11 +38,11 @@ def save_erased(directory: Path, done: Iterable[Erasure]) -> None:
 
 
 class Eraser(Rewriter):
-    """Rewrites one segment without each site's events before that site's log offset in `ends`."""
+    """Rewrites one segment without the events that a plan erases."""
 
-    def __init__(self, log: Log, segment: Segment, ends: Mapping[bytes, Offset]) -> None:
+    def __init__(self, log: Log, segment: Segment, plan: ErasurePlan) -> None:
         super().__init__(log.directory, LeaderEpochs(log.epochs.entries))
-        self._segment, self._ends = segment, ends
+        self._segment, self._plan = segment, plan
 
     def _groups(self) -> Iterable[list[Segment]]:
         return [[self._segment]]
@@ -50,9 +50,7 @@ class Eraser(Rewriter):
     def _clean_batch(self, header: BatchHeader, batch: memoryview, new: CleanedSegment) -> bytes | memoryview:
         if not header.is_control:
             with suppress(BatchError):  # the CRC is valid, so the client sent it like this; keep it unchanged
-                gone = {
-                    one.offset for one in read_records(batch) if one.offset < self._ends.get(site_of(one.headers), 0)
-                }
+                gone = {record.offset for record in read_records(batch) if self._plan.erases(record)}
                 if gone:
                     new.removed_records += len(gone)
                     return keep_records(batch, header, lambda record: record.offset not in gone)

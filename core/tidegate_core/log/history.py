@@ -1,4 +1,4 @@
-"""Derives facts from a log's content: producer state, offsets by timestamp, and what retention may delete."""
+"""Derives facts from a log's content: producer state, offsets by timestamp, and what retention deletes soon."""
 
 from __future__ import annotations
 
@@ -145,30 +145,6 @@ def _latest_by_walking(log: Log, segment: Segment, end: LogPosition) -> tuple[Of
     return _first_at_or_after(log, segment, largest_ms, end) if largest_ms >= 0 else None
 
 
-def retention_start(log: Log, high_watermark: Offset, now_ms: int) -> Offset | None:
-    """Return the new log start that retention allows, or None. Only whole, committed segments are deleted.
-
-    Age counts from a segment's last append. Record timestamps may be weeks old after an edge's outage, or wrong if a
-    device's clock is.
-    """
-    config = log.config
-    if not config.deletes:
-        return None
-    start: Offset | None = None
-    excess_bytes = log.size_bytes - config.retention_bytes if config.retention_bytes >= 0 else 0
-    for segment in log.segments[:-1]:
-        excess_bytes -= segment.size_bytes
-        is_old = _is_expired(segment, config.retention_ms, now_ms)
-        is_too_much = config.retention_bytes >= 0 and excess_bytes >= 0
-        if segment.end_offset > high_watermark or not (is_old or is_too_much):
-            return start
-        start = segment.end_offset
-    active = log.segments[-1]
-    if active.size_bytes and active.end_offset <= high_watermark and _is_expired(active, config.retention_ms, now_ms):
-        start = active.end_offset
-    return start
-
-
 def expiring_offset(log: Log, now_ms: int) -> Offset:
     """Return the offset below which records have nearly used up their retention time or size."""
     config, offset, newer_bytes = log.config, log.log_start_offset, log.size_bytes
@@ -179,7 +155,3 @@ def expiring_offset(log: Log, now_ms: int) -> Offset:
             break
         offset = max(offset, segment.end_offset)
     return offset
-
-
-def _is_expired(segment: Segment, retention_ms: int, now_ms: int) -> bool:
-    return 0 <= retention_ms < now_ms - segment.last_append_ms

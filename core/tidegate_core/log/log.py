@@ -17,6 +17,7 @@ import structlog
 
 from tidegate_core.errors import OffsetOutOfRange, PartitionDamaged, StorageFailed
 from tidegate_core.log.checkpoint import Checkpoint, CheckpointWriter, SyncedEnd
+from tidegate_core.log.cleanup import removable_segments
 from tidegate_core.log.client_offsets import ClientOffsets
 from tidegate_core.log.config import LogConfig
 from tidegate_core.log.control import LeaderEpochs, VoterSets
@@ -458,17 +459,22 @@ class Log:
         """Whether a whole segment lies below the log's start."""
         return len(self.segments) > 1 and self.segments[0].end_offset <= self.log_start_offset
 
-    def remove_deleted(self, limit: Offset) -> None:
-        """Remove the segments that lie wholly below the log's start, and below `limit`.
+    def remove_deleted(self, snapshot_offset: Offset) -> None:
+        """Remove the segments that lie wholly below the log's start, and below `snapshot_offset`.
 
         It stops at the recovery point, so that the producers of the removed records are in a snapshot.
 
         Raises:
             DiskFull, StorageFailed, StorageError: a file can't be renamed.
         """
-        limit = min(self.log_start_offset, self.recovery_offset, limit)
+        removable = removable_segments(
+            self.segments,
+            log_start=self.log_start_offset,
+            recovery_offset=self.recovery_offset,
+            snapshot_offset=snapshot_offset,
+        )
         try:
-            self._remove([segment for segment in self.segments[:-1] if segment.end_offset <= limit])
+            self._remove(removable)
         except OSError as error:
             raise storage_error(error, f"{self.directory}: a segment can't be removed") from error
 

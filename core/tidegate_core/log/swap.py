@@ -21,6 +21,7 @@ from typing import Final
 
 import structlog
 
+from tidegate_core.log.cleanup import CompactionState
 from tidegate_core.log.files import (
     DELETED_SUFFIX,
     DamagedFile,
@@ -32,7 +33,7 @@ from tidegate_core.log.files import (
     unseal_either,
     write_all,
 )
-from tidegate_core.log.segment import INDEX_SUFFIX, OFFSET_ZERO, SparseIndex, segment_path
+from tidegate_core.log.segment import INDEX_SUFFIX, SparseIndex, segment_path
 from tidegate_wire.identifiers import Offset
 from tidegate_wire.records import BatchHeader
 
@@ -42,12 +43,6 @@ SWAP_SUFFIX: Final = ".swap"
 _SWAP_KIND: Final = b"TGSWAP_1"
 
 COMPACTION_NAME: Final = "compaction"
-
-_ROUNDS_KEPT: Final = 64
-"""Roughly how many rounds are remembered per `delete.retention.ms`.
-
-A tombstone outlives its time by at most that fraction.
-"""
 
 _KIND: Final = b"TGCOMPA2"
 _KIND_ONCE: Final = b"TGCOMPA1"
@@ -125,33 +120,6 @@ def finish_swaps(directory: Path) -> None:
         _logger.info("swap_finished", partition=directory.name, segments=bases)
     for path in directory.glob(f"*{CLEANED_SUFFIX}"):
         path.unlink()
-
-
-@dataclass(frozen=True, slots=True)
-class CompactionState:
-    """How far a log was compacted, and when; the file `compaction`."""
-
-    cleaned_to: Offset = OFFSET_ZERO
-    rounds: tuple[tuple[Offset, int], ...] = ()
-    """For each round, the offset up to which it compacted and when it ended (by the node's `RunningClock`), oldest
-    first.
-    """
-    tombstones_removed_to: Offset = Offset(-1)  # noqa: RUF009  # a NewType is an int
-    """The highest offset of a tombstone that a round removed, or was about to; -1 for none."""
-
-    def tombstones_end(self, delete_retention_ms: int, now_ms: int) -> Offset:
-        """Tombstones below this offset were kept for long enough."""
-        return max(
-            (offset for offset, time_ms in self.rounds if time_ms + delete_retention_ms <= now_ms), default=OFFSET_ZERO
-        )
-
-    def after_round(self, cleaned_to: Offset, delete_retention_ms: int, now_ms: int) -> CompactionState:
-        """Return the state after a round that compacted up to `cleaned_to`, without redundant older rounds."""
-        settled = self.tombstones_end(delete_retention_ms, now_ms)
-        rounds = [item for item in self.rounds if item[0] >= settled]
-        if len(rounds) > 1 and rounds[-1][1] - rounds[-2][1] < delete_retention_ms // _ROUNDS_KEPT:
-            rounds.pop()  # this delays the removal of its tombstones, and never hastens it
-        return CompactionState(cleaned_to, (*rounds, (cleaned_to, now_ms)), self.tombstones_removed_to)
 
 
 def load_state(directory: Path) -> CompactionState:

@@ -9,11 +9,11 @@ from typing import Final
 import structlog
 
 from tidegate_core.errors import PartitionDamaged, StorageError
+from tidegate_core.log.cleanup import due_erasures, plan_erasure, retention_start
 from tidegate_core.log.compaction import CompactionStopped, Compactor, Rewriter, plan_compaction
 from tidegate_core.log.damage import SegmentRepair
 from tidegate_core.log.erasure import Eraser, load_erased, save_erased
 from tidegate_core.log.files import NO_ROOM_ERRORS, OpenFiles
-from tidegate_core.log.history import retention_start
 from tidegate_core.log.identity import METADATA_TOPIC
 from tidegate_core.log.segment import Segment, segment_path
 from tidegate_core.log.swap import SWAP_SUFFIX, CleanedSegment, load_state, save_state
@@ -44,9 +44,8 @@ def keep_in_bounds(partition: Partition, now_ms: int, producer_expiration_ms: in
 def apply_retention(partition: Partition, now_ms: int) -> None:
     """Delete what is past `retention.ms` or `retention.bytes`. After a StorageError, a later attempt may work."""
     log = partition.log
-    # followers adopt the leader's log start
-    start = retention_start(log, partition.high_watermark, now_ms) if partition.is_leader else None
-    if start is not None and start > log.log_start_offset:
+    start = retention_start(log.segments, log.config, partition.high_watermark, now_ms)
+    if partition.is_leader and start > log.log_start_offset:  # followers adopt the leader's log start
         partition.delete_before(start)
         partition.news.appended(partition)  # or the followers would keep their copies until the next record
         _logger.info("retention_applied", topic=partition.topic, partition=partition.index, log_start_offset=start)
@@ -86,17 +85,17 @@ async def compact_partition(partition: Partition, files: OpenFiles, now_ms: int)
     if partition.is_closed or log.generation != generation:  # the files with these names have been replaced
         return
     # Record that the log may now have gaps and lack tombstones.
-    state = replace(load_state(log.directory), tombstones_removed_to=compactor.tombstones_removed_to)
+    state = replace(load_state(log.directory), tombstones_removed_to=compactor.offsets.tombstones_removed_to)
     save_state(log.directory, state)
     for new in cleaned:
         if not _swap_in(partition, files, new, is_dense=False):
             return
-    save_state(log.directory, state.after_round(compactor.cleaned_to, log.config.delete_retention_ms, now_ms))
+    save_state(log.directory, state.after_round(compactor.offsets.cleaned_to, log.config.delete_retention_ms, now_ms))
     _logger.info(
         "compacted",
         topic=partition.topic,
         partition=partition.index,
-        cleaned_to=compactor.cleaned_to,
+        cleaned_to=compactor.offsets.cleaned_to,
         removed_records=sum(new.removed_records for new in cleaned),
     )
 
@@ -110,10 +109,9 @@ async def erase_in_partition(partition: Partition, files: OpenFiles, now_ms: int
     if not log.config.erased or partition.failure is not None or partition.is_damaged:
         return
     committed, generation = log.client_offsets.from_log(partition.high_watermark), log.generation
-    due = {one for one in log.config.erased if one.end_in(index) <= committed}
-    new = sorted(due - load_erased(log.directory), key=lambda one: one.end_in(index))
-    ends = {one.site.encode(): log.client_offsets.to_log(one.end_in(index)) for one in new if one.end_in(index)}
-    segments = [one for one in log.segments if one.size_bytes and one.base_offset < max(ends.values(), default=0)]
+    due = due_erasures(log.config.erased, index, committed)
+    plan = plan_erasure(due, load_erased(log.directory), index, log.client_offsets.to_log)
+    segments = plan.segments(log.segments)
     if not segments:
         return
     if not segments[-1].is_sealed:
@@ -123,7 +121,7 @@ async def erase_in_partition(partition: Partition, files: OpenFiles, now_ms: int
         return
     removed = 0
     for segment in segments:  # damage that shows here is left to the scrubber
-        cleaned = await _run(Eraser(log, segment, ends)) if segment in log.segments else []
+        cleaned = await _run(Eraser(log, segment, plan)) if segment in log.segments else []
         if partition.is_closed or log.generation != generation:
             return
         for one in cleaned:
@@ -131,9 +129,7 @@ async def erase_in_partition(partition: Partition, files: OpenFiles, now_ms: int
                 return
             removed += one.removed_records
     save_erased(log.directory, due)
-    _logger.info(
-        "events_erased", topic=partition.topic, partition=index, sites=[one.site for one in new], events=removed
-    )
+    _logger.info("events_erased", topic=partition.topic, partition=index, sites=plan.sites, events=removed)
 
 
 async def _run(compactor: Rewriter) -> list[CleanedSegment]:
