@@ -141,6 +141,9 @@ def test_a_record_applies_to_one_topic_id_while_kafka_deletes_nothing():
     with pytest.raises(UplinkMessageError):
         write("operator", b'{"retention_ms": "soon"}')
     assert records.retention_ms("events", "a", SAFE) == -1
+    for _ in range(2):  # compaction may have removed the record before its tombstone
+        write("operator", None)
+    assert records.retention_ms("events", "a", SAFE) == 1
 
 
 def test_a_stored_value_differs_only_if_it_means_something_else():

@@ -7,6 +7,10 @@ A checkpoint has the times of two independent clocks, and it expires only when b
 - The running time of the bridges. They count it with their monotonic clocks, and pass it on in the same stream. A
   bridge's wall clock would not be independent, because a bridge may share a machine or a time server with the cluster.
 
+For example, a partition with a retention of 60 minutes has the end offset 500 at 12:00, when the running time is 10
+minutes. The records below 500 go once it is 13:00 and the running time is 70 minutes. If the cluster's clock jumps a
+year ahead at 12:05, they still stay for 55 minutes.
+
 If a checkpoint is lost or overwritten, records are only kept for longer.
 """
 
@@ -17,6 +21,9 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any, Final, NamedTuple
 
+from tidegate_runtime.kafka_client import topic_settings
+from tidegate_runtime.kafka_client.metadata import TopicInfo
+from tidegate_runtime.kafka_client.retention import RetentionRecords
 from tidegate_wire.records import Record
 from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get, to_json
 
@@ -62,10 +69,23 @@ class Retained:
     retention_ms: int
     partitions: int
 
-    @property
     def interval_ms(self) -> int:
-        """The time between two checkpoints."""
+        """Return the time between two checkpoints."""
         return max(INTERVAL_MS_MIN, self.retention_ms // CHECKPOINTS_PER_RETENTION)
+
+
+def retained_streams(
+    topics: Mapping[str, TopicInfo], settings: Mapping[str, Mapping[str, str]], records: RetentionRecords
+) -> list[Retained]:
+    """Return the streams with a limited retention by arrival."""
+    found = []
+    for name, values in settings.items():
+        topic = topics[name]
+        retention_ms = records.retention_ms(name, topic.topic_id, values)
+        if retention_ms is not None and retention_ms >= 0 and topic_settings.deletes(values):
+            count = len(topic.leaders)
+            found.append(Retained(name=name, topic_id=topic.topic_id, retention_ms=retention_ms, partitions=count))
+    return found
 
 
 class Arrivals:
@@ -139,7 +159,7 @@ class Arrivals:
         """
         known = self._of(stream).values()
         back_ms = max((one.time.cluster_ms - now.cluster_ms for one in known), default=0)
-        if back_ms > max(SKEW_MS_MIN, stream.interval_ms):
+        if back_ms > max(SKEW_MS_MIN, stream.interval_ms()):
             reason = f"the cluster's clock has gone back by at least {back_ms // 1000} s"
         elif any(ends.get(partition, end) < end for one in known for partition, end in enumerate(one.ends)):
             reason = "the end offset of a partition has gone back"  # so new records get offsets that are covered
@@ -155,7 +175,7 @@ class Arrivals:
             f"{stream.name}/{slot}": None for slot in self._slots.get(stream.name, ()) if slot not in known
         }
         ordered = sorted((one.time.running_ms, slot) for slot, one in known.items())
-        if ordered and now.running_ms - ordered[-1][0] < stream.interval_ms:
+        if ordered and now.running_ms - ordered[-1][0] < stream.interval_ms():
             return records
         newest = dict(enumerate(known[ordered[-1][1]].ends)) if ordered else {}
         offsets = [ends.get(partition, newest.get(partition, 0)) for partition in range(stream.partitions)]
@@ -177,6 +197,16 @@ class Arrivals:
                         offsets[partition] = end
         return offsets
 
+    def to_delete(
+        self, stream: Retained, now: Moment, ends: Mapping[int, int], deleted: Mapping[str, Mapping[int, int]]
+    ) -> dict[int, int]:
+        """Return the offsets for DeleteRecords, except those that are `deleted` already for this topic id.
+
+        A partition that is missing from `ends` is left alone, because it may have been truncated.
+        """
+        done, expired = deleted.get(stream.topic_id, {}), self.expired(stream, now)
+        return {index: end for index, end in expired.items() if index in ends and end != done.get(index)}
+
     def _of(self, stream: Retained) -> dict[int, Checkpoint]:
         """A checkpoint of an earlier topic with this name, or one that was mirrored from another cluster, is void."""
         slots = self._slots.get(stream.name, {})
@@ -184,7 +214,8 @@ class Arrivals:
 
 
 def _has_expired(checkpoint: Checkpoint, stream: Retained, now: Moment) -> bool:
-    return all(now_ms - then_ms >= stream.retention_ms for now_ms, then_ms in zip(now, checkpoint.time, strict=True))
+    then = checkpoint.time
+    return min(now.cluster_ms - then.cluster_ms, now.running_ms - then.running_ms) >= stream.retention_ms
 
 
 def _free_slot(ordered: list[tuple[int, int]]) -> int:

@@ -10,13 +10,14 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, Final
 
 import structlog
 
 from tidegate_bridge.errors import CoreRefused, CoreUnreachable, refused
 from tidegate_bridge.kafka import api
-from tidegate_bridge.kafka.arrivals import CLOCK_KEY, Arrivals, Moment, Retained
+from tidegate_bridge.kafka.arrivals import CLOCK_KEY, Arrivals, Moment, Retained, retained_streams
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.kafka.internal_streams import BATCH_BYTES_MAX, StreamReader
 from tidegate_bridge.kafka.limits import read_topic_settings
@@ -120,7 +121,7 @@ class Retention:
         self._client.limits.forget_others(topics)
         settings = await self._read_settings(own, topics)
         await self._store.follow(topics, settings)
-        streams = self._retained(topics, settings)
+        streams = retained_streams(topics, settings, self._store.records)
         tenth_s = min((stream.retention_ms / 10_000 for stream in streams), default=ROUND_S_MAX)
         topics_s = min(len(topics) * ROUND_S_PER_TOPIC, TOPICS_PAUSE_S_MAX)
         self._pause_s = max(ROUND_S_MIN, min(tenth_s, ROUND_S_MAX), topics_s)
@@ -148,17 +149,6 @@ class Retention:
             found |= await read_topic_settings(own.call_any, names[start : start + TOPICS_ASKED_MAX])
         for name, settings in found.items():
             self._client.limits.judge(name, settings, topics[name].replicas)
-        return found
-
-    def _retained(self, topics: Topics, settings: Settings) -> list[Retained]:
-        """Return the streams with a limited retention by arrival."""
-        found = []
-        for name, values in settings.items():
-            topic = topics[name]
-            retention_ms = self._store.records.retention_ms(name, topic.topic_id, values)
-            if retention_ms is not None and retention_ms >= 0 and topic_settings.deletes(values):
-                count = len(topic.leaders)
-                found.append(Retained(name=name, topic_id=topic.topic_id, retention_ms=retention_ms, partitions=count))
         return found
 
     async def _read_time(self, topic: TopicInfo | None) -> int:
@@ -240,7 +230,8 @@ class Retention:
 
     async def _delete(self, own: KafkaClient, streams: Sequence[Retained], ends: _Offsets, now: Moment) -> None:
         self._deleted = {stream.topic_id: self._deleted.get(stream.topic_id, {}) for stream in streams}
-        due = [stream.name for stream in streams if self._to_delete(stream, ends[stream.name], now)]
+        to_delete = partial(self._arrivals.to_delete, now=now, deleted=self._deleted)
+        due = [stream.name for stream in streams if to_delete(stream, ends=ends[stream.name])]
         if not due:
             return
         # DeleteRecords names a topic without its id. So the ids and the retention are read again just before it.
@@ -248,8 +239,8 @@ class Retention:
         settings = await self._read_settings(own, topics)
         if any(topic_settings.needs_retention_record(*one) for one in settings.items()):
             await self._store.read()
-        current = {stream.name: stream for stream in self._retained(topics, settings)}
-        asked = {name: self._to_delete(stream, ends[name], now) for name, stream in current.items()}
+        current = {stream.name: stream for stream in retained_streams(topics, settings, self._store.records)}
+        asked = {name: to_delete(stream, ends=ends[name]) for name, stream in current.items()}
         refusal = None
         async for response in _ask_leaders(own, asked, lambda some: api.delete_request(some, DELETE_TIMEOUT_MS)):
             for topic in response.topics:
@@ -261,12 +252,6 @@ class Retention:
                         refusal = refused(f"deleting records of {topic.name}", one.error_code)
         if refusal is not None:
             raise refusal
-
-    def _to_delete(self, stream: Retained, ends: Mapping[int, int], now: Moment) -> dict[int, int]:
-        """A partition whose end is unknown is left alone, because it may have been truncated."""
-        deleted = self._deleted.get(stream.topic_id, {})
-        expired = self._arrivals.expired(stream, now)
-        return {index: end for index, end in expired.items() if index in ends and end != deleted.get(index)}
 
 
 async def _describe(own: KafkaClient, names: Sequence[str] | None) -> dict[str, TopicInfo]:

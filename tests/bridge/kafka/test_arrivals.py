@@ -14,7 +14,11 @@ from tidegate_bridge.kafka.arrivals import (
     Arrivals,
     Moment,
     Retained,
+    retained_streams,
 )
+from tidegate_runtime.kafka_client.metadata import PartitionInfo, TopicInfo
+from tidegate_runtime.kafka_client.retention import RetentionRecords
+from tidegate_wire.kafka.retention_records import RetentionKey
 from tidegate_wire.records import Record
 from tidegate_wire.uplink.json_fields import UplinkMessageError
 
@@ -85,6 +89,85 @@ def test_bridges_pass_the_running_time_on_and_count_it_once():
     assert first.running_ms(10**12) == 100_000 + STEP_MS_MAX
 
 
+@pytest.mark.parametrize("value", [None, b"{}"])
+def test_a_clock_record_without_a_time_adds_none(value):
+    arrivals = Arrivals()
+    write({CLOCK_KEY: value}, 1, arrivals)
+    assert arrivals.running_ms(0) == 0
+
+
+def test_a_checkpoint_passes_the_running_time_on_too():
+    arrivals = Arrivals()
+    arrivals.running_ms(0)
+    write(arrivals.checkpoint(STREAM, {0: 1}, at(9_000)), 1, arrivals, monotonic_ms=500)
+    assert arrivals.running_ms(600) == 9_100
+    assert arrivals.expired(STREAM, at(109_000)) == {0: 1}
+
+
+@pytest.mark.parametrize(
+    ("retention_ms", "settings", "is_retained"),
+    [
+        (100_000, {}, True),
+        (0, {"cleanup.policy": "compact,delete"}, True),
+        (100_000, {"cleanup.policy": "compact"}, False),
+        (100_000, {"retention.ms": "999"}, False),
+        (-1, {}, False),
+    ],
+)
+def test_only_a_stream_with_a_limit_that_kafka_does_not_apply_loses_records(retention_ms, settings, is_retained):
+    records = RetentionRecords()
+    records.retentions_ms[RetentionKey("events", "a", "operator")] = retention_ms
+    partitions = tuple(
+        PartitionInfo(partition=n, leader=1, leader_epoch=0, replicas=(1,), in_step=(1,)) for n in (0, 1)
+    )
+    topics = {"events": TopicInfo(name="events", internal=False, partitions=partitions, topic_id="a")}
+    found = retained_streams(topics, {"events": {"retention.ms": "-1"} | settings}, records)
+    assert found == [replace(STREAM, retention_ms=retention_ms)] * is_retained
+
+
+def test_a_partition_is_left_alone_if_its_end_is_unknown_or_its_expired_records_are_gone():
+    arrivals, now, ends = noted({0: 5, 1: 7}), at(101_000), {0: 9, 1: 9}
+    assert arrivals.to_delete(STREAM, now, ends, {"b": {0: 5}}) == {0: 5, 1: 7}
+    assert arrivals.to_delete(STREAM, now, {1: 9}, {}) == {1: 7}
+    assert arrivals.to_delete(STREAM, now, ends, {"a": {0: 5, 1: 6}}) == {1: 7}
+    assert arrivals.to_delete(STREAM, at(100_999), ends, {}) == {}
+
+
+def test_a_checkpoint_is_due_after_a_fiftieth_of_the_retention_and_keeps_the_end_of_a_silent_partition():
+    arrivals, stream = noted({0: 5, 1: 7}), replace(STREAM, retention_ms=100_049)
+    assert arrivals.checkpoint(stream, {0: 6}, at(2_999)) == {}
+    assert json.loads(arrivals.checkpoint(stream, {0: 6}, at(3_000))["events/1"])["ends"] == [6, 7]
+
+
+def test_a_slot_is_used_again_once_the_next_checkpoint_has_expired_too():
+    arrivals = noted({0: 5})
+    write(arrivals.checkpoint(STREAM, {0: 6}, at(3_000)), 3_000, arrivals)
+    assert [list(arrivals.checkpoint(STREAM, {0: 7}, at(now_ms))) for now_ms in (102_999, 103_000)] == [
+        ["events/2"],
+        ["events/0"],
+    ]
+    write(arrivals.checkpoint(STREAM, {0: 7}, at(103_000)), 103_000, arrivals)
+    assert arrivals.expired(STREAM, at(203_000)) == {0: 7}
+    assert (arrivals.keys("events"), arrivals.keys("other")) == (["events/0", "events/1"], [])
+
+
+def test_without_a_free_slot_the_checkpoint_that_the_next_one_follows_soonest_goes():
+    arrivals = Arrivals()
+    for slot in range(SLOTS):
+        time_ms = 10_000 + 3_000 * slot - 500 * (slot > 20)
+        write(arrivals.checkpoint(STREAM, {0: slot + 1}, Moment(0, time_ms)), time_ms, arrivals)
+    assert list(arrivals.checkpoint(STREAM, {0: 99}, Moment(0, 10**6))) == ["events/20"]
+
+
+@pytest.mark.parametrize(("retention_ms", "tolerated_ms"), [(100_000, 5_000), (450_000, 9_000)])
+def test_a_small_step_back_of_the_clusters_clock_is_tolerated(retention_ms, tolerated_ms):
+    arrivals, stream = noted({0: 5}, 50_000), replace(STREAM, retention_ms=retention_ms)
+    assert arrivals.distrust(stream, {}, at(50_000 - tolerated_ms)) == ""
+    reason = arrivals.distrust(stream, {}, at(49_999 - tolerated_ms))
+    assert reason == f"the cluster's clock has gone back by at least {tolerated_ms // 1000} s"
+    assert noted({0: 5}).distrust(stream, {0: 4}, at(1_000)) == "the end offset of a partition has gone back"
+
+
 def test_an_idle_stream_gets_no_checkpoints():
     assert Arrivals().checkpoint(STREAM, {0: 0, 1: 0}, at(1_000)) == {}
     assert noted({0: 5, 1: 7}).checkpoint(STREAM, {0: 5}, at(50_000)) == {}
@@ -127,21 +210,24 @@ def test_a_checkpoint_that_the_cluster_did_not_stamp_is_ignored():
 
 
 @pytest.mark.parametrize(
-    ("key", "value"),
+    ("key", "value", "reason"),
     [
-        ("events", b"{}"),
-        ("events/64", b"{}"),
-        ("events/1", b"["),
-        ("events/1", b'{"ends": [1], "running_ms": 1}'),
-        ("events/1", b'{"topic_id": "a", "ends": [1], "running_ms": -1}'),
+        *((key, b"{}", "^the key is not STREAM/SLOT$") for key in (None, b"\xff", b"events", b"events/64")),
+        (b"clock", b"[", r"\bclock\b"),
+        (b"events/1", b"[", r"\bcheckpoint\b"),
+        (b"events/1", b'{"ends": [1], "running_ms": 1}', "topic_id"),
         *(
-            ("events/1", b'{"topic_id":"a","running_ms":1,"ends":[%s]}' % end)
-            for end in (b"-1", b"true", b"1e3", b"9" * 30)
+            (b"events/1", b'{"topic_id":"a","ends":[1],"running_ms":%d}' % time_ms, "^running_ms is not a duration$")
+            for time_ms in (-1, 2**53)
+        ),
+        *(
+            (b"events/1", b'{"topic_id":"a","running_ms":1,"ends":[%s]}' % end, "^ends is not a list of offsets$")
+            for end in (b"-1", b"true", b"1e3", b"%d" % 2**63)
         ),
     ],
 )
-def test_an_unreadable_record_deletes_nothing(key, value):
+def test_an_unreadable_record_deletes_nothing(key, value, reason):
     arrivals = Arrivals()
-    with pytest.raises(UplinkMessageError):
-        write({key: value}, 1_000, arrivals)
+    with pytest.raises(UplinkMessageError, match=reason):
+        arrivals.learn(Record(0, 1_000, key, value, ()), 0)
     assert arrivals.expired(STREAM, at(10**12)) == {}
