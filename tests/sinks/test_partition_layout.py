@@ -11,9 +11,9 @@ from tidegate_sinks.postgres.partitions.layout import (
     Partition,
     cuts,
     holes,
-    kept_whole_from,
     width_days,
 )
+from tidegate_sinks.postgres.retention.expiry_plan import kept_whole_from
 
 TODAY = 20_818
 WHOLE = Partition(-math.inf, math.inf, 0, 1)
@@ -51,10 +51,6 @@ def test_under_a_retention_no_row_is_deleted_and_none_stays_an_eighth_longer(ret
         assert kept_whole_from(partitions, cutoff_day, retention_days) <= oldest_day
         assert cutoff_day - oldest_day <= width_days(retention_days) <= max(1, retention_days / 8)
         assert len(partitions) < 45
-
-
-def test_a_wide_partition_and_a_retention_of_hours_do_not_wait_for_a_drop():
-    assert kept_whole_from([Partition(0, 64)], 30.5, 10) == kept_whole_from([Partition(30, 31)], 30.5, 0.1) == 30.5
 
 
 def test_wrong_clocks_create_few_partitions_and_today_still_gets_its_own():

@@ -140,7 +140,7 @@ async def test_a_role_without_ddl_drops_partitions_but_keeps_what_was_received_l
 
 
 async def test_a_large_partition_with_many_late_rows_is_not_copied(dsn, monkeypatch):
-    monkeypatch.setattr("tidegate_sinks.postgres.retention.expiry.SMALL_BYTES", 1000)
+    monkeypatch.setattr("tidegate_sinks.postgres.retention.expiry_plan.SMALL_BYTES", 1000)
     late = [reading(n, n, NOW_MS - 20 * DAY_MS, NOW_MS) for n in range(2, 52)]
     await store(dsn, [*history([21, 20]), *late])
     homes = "SELECT tableoid FROM readings UNION SELECT tableoid FROM readings_values"

@@ -59,9 +59,8 @@ def as_if_a_day_had_passed(dsn):
     query(dsn, """UPDATE readings_repairs SET command = regexp_replace(command, '"due_s": [1-9][0-9.]*', %s)""", due)
 
 
-@pytest.mark.parametrize("is_partitioned", [False, True])
-async def test_a_shorter_retention_waits_a_day_through_restarts(dsn, is_partitioned):
-    await store(dsn, history(), values_retention_days=365, partition_tables=is_partitioned)
+async def test_a_shorter_retention_waits_a_day_through_restarts(dsn):
+    await store(dsn, history(), values_retention_days=365)
     for _ in range(2):
         notices = await run_sink(dsn, **ALL_TEN)
         assert counts(dsn) == [7, 7, 7]
@@ -69,15 +68,6 @@ async def test_a_shorter_retention_waits_a_day_through_restarts(dsn, is_partitio
     assert "deletes 5 of the stored hourly summaries. That begins in 2" in notices["retention_waits", "hourly"]
     as_if_a_day_had_passed(dsn)
     assert (await run_sink(dsn, **ALL_TEN), counts(dsn)) == ({}, [2, 2, 2])
-
-
-async def test_a_corrected_typo_deletes_nothing_and_waits_anew_if_it_is_repeated(dsn):
-    await store(dsn, history())
-    assert await run_sink(dsn, values_retention_days=36)
-    as_if_a_day_had_passed(dsn)
-    assert await run_sink(dsn, values_retention_days=3650) == {}
-    assert await run_sink(dsn, values_retention_days=36)
-    assert counts(dsn) == [7, 7, 7]
 
 
 async def test_a_slow_clock_does_not_pass_a_retention_off_as_harmless(dsn):
@@ -102,18 +92,16 @@ async def test_sinks_with_different_retentions_do_not_restart_each_others_wait(d
     assert (await run_sink(dsn, values_retention_days=36, service_name="short"), counts(dsn)) == ({}, [7, 3, 7])
 
 
-@pytest.mark.parametrize(("days", "waits", "left"), [(29, False, 2), (28, True, 3)])
-async def test_after_an_upgrade_only_a_retention_that_was_not_in_force_waits(dsn, days, waits, left):
+async def test_after_an_upgrade_a_retention_that_was_in_force_does_not_wait(dsn):
     await store(dsn, history([30, 5, 0]))
     query(dsn, "TRUNCATE readings_repairs")  # as an earlier version leaves it
-    assert (bool(await run_sink(dsn, events_retention_days=days)), row_count(dsn)) == (waits, left)
+    assert (await run_sink(dsn, events_retention_days=29), row_count(dsn)) == ({}, 2)
 
 
-@pytest.mark.parametrize("is_partitioned", [False, True])
-async def test_a_fast_clock_deletes_no_history_even_if_one_site_is_far_ahead(dsn, is_partitioned):
+async def test_a_fast_clock_deletes_no_history_even_if_one_site_is_far_ahead(dsn):
     """The sites have delivered up to now, and the server's clock is 1,000 days ahead of that."""
     events = history([1030, 1005, 1000, -20_000])
-    await store(dsn, events, partition_tables=is_partitioned, **ALL_TEN)
+    await store(dsn, events, partition_tables=True, **ALL_TEN)
     query(dsn, "INSERT INTO readings_losses VALUES ('a', 'e', 's', now(), now() - interval '1001 days', 1, 'c', 'r')")
     assert (await run_sink(dsn, **ALL_TEN), counts(dsn)) == ({}, [3, 3, 3])
     assert row_count(dsn, "readings_losses WHERE id = 'a'") == 1

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import math
 from datetime import date, timedelta
-from typing import Final, Literal, NamedTuple
+from typing import Final
 
 from tidegate_sinks.postgres.database import Connection, fetch
-from tidegate_sinks.postgres.partitions.layout import Partition
+from tidegate_sinks.postgres.partitions.layout import DAY_S, Partition, Table
 from tidegate_sinks.postgres.tables.conversion_functions import FENCE
 from tidegate_sinks.postgres.tables.partition_functions import PARTITION_NAME
 from tidegate_sinks.postgres.tables.schema import Schema
 
-DAY_S: Final = 86_400
 SERVER_VERSION_MIN: Final = 140_000
 """An earlier PostgreSQL keeps plain tables, and they are not compacted."""
 
@@ -45,22 +44,6 @@ _PUBLISH_PARTITIONS: Final = f"""
     WHERE pg_partition_root(relid) IN ({{events_name}}::regclass, {{values_name}}::regclass)
     AND (SELECT relname FROM pg_class WHERE oid = relid) ~ '{PARTITION_NAME}'
 """
-
-
-class Table(NamedTuple):
-    """A table and its partitions, in the order of time. A plain table is its own partition."""
-
-    oid: int
-    kind: Literal["plain", "converting", "partitioned", "hypertable", "custom"]
-    """The sink leaves the partitions of a custom table to the user who has made them."""
-    partitions: list[Partition]
-    now_day: float
-    """The database's time, in days since 1970."""
-
-    @property
-    def is_empty(self) -> bool:
-        """Whether no partition takes any space."""
-        return not any(one.size_bytes for one in self.partitions)
 
 
 async def read_table(connection: Connection, schema: Schema, relation: str) -> Table:

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
+DAY_S: Final = 86_400
 WIDTH_DAYS_MAX: Final = 64
 PAST_PARTITIONS_MAX: Final = 200
 """With this many partitions, a past day gets none of its own. So wrong clocks can't create thousands."""
@@ -35,6 +36,22 @@ class Partition(NamedTuple):
     def width_days(self) -> float:
         """The length of the range."""
         return self.end_day - self.first_day
+
+
+class Table(NamedTuple):
+    """A table and its partitions, in the order of time. A plain table is its own partition."""
+
+    oid: int
+    kind: Literal["plain", "converting", "partitioned", "hypertable", "custom"]
+    """The sink leaves the partitions of a custom table to the user who has made them."""
+    partitions: list[Partition]
+    now_day: float
+    """The database's time, in days since 1970."""
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether no partition takes any space."""
+        return not any(one.size_bytes for one in self.partitions)
 
 
 def width_days(retention_days: float | None, history_days: float = math.inf) -> int:
@@ -82,10 +99,3 @@ def _copied_bytes_max(partition: Partition, today: int) -> int:
     if partition.end_day <= today + 2:
         return SMALL_BYTES // 128
     return SMALL_BYTES if partition.end_day <= today + WIDTH_DAYS_MAX else 8 * SMALL_BYTES
-
-
-def kept_whole_from(partitions: Iterable[Partition], cutoff_day: float, retention_days: float) -> float:
-    """The time from which no row is deleted, because its partition is dropped soon enough."""
-    width_days_max = min(width_days(retention_days), retention_days)
-    waiting = (one.first_day for one in partitions if one.end_day > cutoff_day and one.width_days <= width_days_max)
-    return min([cutoff_day, *waiting])

@@ -15,8 +15,8 @@ import structlog
 
 from tidegate import Event
 from tidegate_sinks.postgres.database import Connection, can_continue, fetch, reason_of, transaction
-from tidegate_sinks.postgres.partitions.catalog import DAY_S, IS_GIVEN_HYPERTABLE, Table, date_of, read_table
-from tidegate_sinks.postgres.partitions.layout import SMALL_BYTES, Partition, cuts, width_days
+from tidegate_sinks.postgres.partitions.catalog import IS_GIVEN_HYPERTABLE, date_of, read_table
+from tidegate_sinks.postgres.partitions.layout import DAY_S, SMALL_BYTES, Partition, Table, cuts, width_days
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.turns import turn

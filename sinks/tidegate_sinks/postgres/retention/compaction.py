@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from typing import Final, NamedTuple
+from typing import Final
 
 import psycopg
 import structlog
@@ -19,33 +19,24 @@ import structlog
 from tidegate_sinks.disk_watch import DiskWatch
 from tidegate_sinks.postgres.database import Connection, fetch, transaction
 from tidegate_sinks.postgres.partitions.catalog import read_table
-from tidegate_sinks.postgres.partitions.layout import WIDTH_DAYS_MAX
+from tidegate_sinks.postgres.retention import compaction_plan
+from tidegate_sinks.postgres.retention.compaction_plan import PAGE_BYTES, Files
 from tidegate_sinks.postgres.tables.partition_functions import is_replicated, restore_trigger, stored_columns
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.turns import turn
 
-_PAGE_BYTES: Final = 8192
-_BYTES_MIN: Final = 32 * _PAGE_BYTES
-"""A smaller file is not worth the work."""
 _SAMPLED_PAGES: Final = 100
-_MOVED_BYTES_MAX: Final = 2 * 1024**2
-_USED_SHARE_MIN: Final = 0.7
-"""Rows of any size fill their pages better than this, unless many were deleted."""
-_PAST_INDEX_RATIO_MAX: Final = 1.25
-_INDEX_RATIO_MAX: Final = 2.6
-"""How much larger than its entries an index may be. Up to 2 is normal while it grows."""
 _RETRY_DELAY_S: Final = 900.0
 
-# A row moves by a DELETE and an INSERT, which no subscriber, foreign key, rule or policy may see.
 _DESCRIBE: Final = f"""
     SELECT c.oid::regclass::text, {stored_columns("c.oid")}, indexrelid::regclass::text,
         (SELECT string_agg(quote_ident(attname), ', ') FROM pg_attribute
             WHERE attrelid = c.oid AND attnum = ANY(indkey)),
-        pg_relation_size(c.oid) / {_PAGE_BYTES}, pg_table_size(c.oid), pg_relation_size(indexrelid),
+        pg_relation_size(c.oid) / {PAGE_BYTES}, pg_table_size(c.oid), pg_relation_size(indexrelid),
         pg_stat_get_tuples_deleted(c.oid),
         coalesce(substring(reloptions::text FROM 'fillfactor=([0-9]+)')::float8 / 100, 1),
-        NOT ({is_replicated("$2::oid")} OR relhasrules OR row_security_active(c.oid)
-            OR EXISTS (SELECT FROM pg_constraint WHERE confrelid IN (c.oid, $2::oid)))
+        {is_replicated("$2::oid")}, relhasrules, row_security_active(c.oid),
+        EXISTS (SELECT FROM pg_constraint WHERE confrelid IN (c.oid, $2::oid))
     FROM pg_class AS c JOIN pg_index ON indrelid = c.oid
     WHERE c.oid = $1::oid AND indisunique AND indisvalid AND indexprs IS NULL AND pg_has_role(relowner, 'USAGE')
     AND NOT EXISTS (SELECT FROM pg_stat_progress_create_index WHERE relid = c.oid)
@@ -64,21 +55,6 @@ _READ_INDEXES: Final = """
 _log = structlog.get_logger()
 
 
-class _Files(NamedTuple):
-    """A table or partition that the role owns. The names are quoted."""
-
-    name: str
-    columns: str
-    key: str
-    key_columns: str
-    pages: int
-    size_bytes: int
-    key_bytes: int
-    deleted_rows: int
-    fill_factor: float
-    can_move_rows: bool
-
-
 class Compaction:
     """Works for one connection, outside any transaction. It keeps nothing that a crash may not lose."""
 
@@ -87,54 +63,47 @@ class Compaction:
         self._schema = schema
         self._relation = relation
         self._has_retention = has_retention
-        self._examined: dict[int, tuple[_Files, bool]] = {}
+        self._examined: dict[int, tuple[Files, bool]] = {}
         self._retry_s: dict[int, float] = {}
 
     async def compact(self, connection: Connection) -> None:
         """Shrink the partitions that need it."""
         async with transaction(connection):
             table = await read_table(connection, self._schema, self._relation)
-        oids = {one.oid for one in table.partitions}
+        oids = {partition.oid for partition in table.partitions}
         self._examined = {oid: seen for oid, seen in self._examined.items() if oid in oids}
         self._retry_s = {oid: due_s for oid, due_s in self._retry_s.items() if due_s > time.monotonic()}
-        for partition in table.partitions:
-            is_past = partition.width_days <= WIDTH_DAYS_MAX and partition.end_day + 0.25 < table.now_day
-            is_wanted = (is_past or self._has_retention) and (partition.size_bytes or table.kind != "hypertable")
-            if is_wanted and partition.oid and partition.oid not in self._retry_s:
-                await self._compact(connection, partition.oid, table.oid, is_past=is_past)
+        for oid, is_past in compaction_plan.candidates(table, has_retention=self._has_retention):
+            if oid not in self._retry_s:
+                await self._compact(connection, oid, table.oid, is_past=is_past)
 
     async def _compact(self, connection: Connection, oid: int, parent: int, *, is_past: bool) -> None:
         async with transaction(connection):
             files = await self._describe(connection, oid, parent)
-            if (
-                not files
-                or files.size_bytes + files.key_bytes < _BYTES_MIN
-                or self._examined.get(oid) == (files, is_past)
-            ):
+            if not files or not compaction_plan.is_worth_sampling(files) or self._examined.get(oid) == (files, is_past):
                 return
             used_share, entries_bytes = await _sample(connection, files)
-        ratio = files.key_bytes / (entries_bytes + _BYTES_MIN / 8)
-        is_sparse = self._has_retention and used_share < _USED_SHARE_MIN and files.size_bytes >= _BYTES_MIN
-        shrinks = is_sparse and files.can_move_rows
-        reindexes = ratio >= (_PAST_INDEX_RATIO_MAX if is_past or shrinks else _INDEX_RATIO_MAX)
-        if not shrinks and not reindexes:
+        work = compaction_plan.plan_work(
+            files, used_share, entries_bytes, has_retention=self._has_retention, is_past=is_past
+        )
+        if not any(work):
             self._examined[oid] = files, is_past
             return
         self._retry_s[oid] = time.monotonic() + _RETRY_DELAY_S  # an old transaction may keep the work from succeeding
         try:
-            if shrinks:
+            if work.shrinks:
                 await self._shrink(connection, oid, parent, files)
-            if reindexes and await self._disk.can_borrow(2.5 * entries_bytes):  # for the index and the sort
-                await self._reindex(connection, oid, files, is_past=is_past, all_indexes=ratio >= _INDEX_RATIO_MAX)
+            if work.reindexes_key and await self._disk.can_borrow(2.5 * entries_bytes):  # for the index and the sort
+                await self._reindex(connection, oid, files, is_past=is_past, all_indexes=work.reindexes_all)
         except psycopg.errors.LockNotAvailable:
             del self._retry_s[oid]
             raise
 
-    async def _describe(self, connection: Connection, oid: int, parent: int) -> _Files | None:
+    async def _describe(self, connection: Connection, oid: int, parent: int) -> Files | None:
         rows = await fetch(connection, self._schema.statement(_DESCRIBE), oid, parent)
-        return _Files(*rows[0]) if rows else None
+        return Files(*rows[0]) if rows else None
 
-    async def _shrink(self, connection: Connection, oid: int, parent: int, before: _Files) -> None:
+    async def _shrink(self, connection: Connection, oid: int, parent: int, before: Files) -> None:
         """Move rows until one finds no earlier page. Each VACUUM frees pages, and truncates the file."""
         pages = math.inf
         while True:
@@ -144,9 +113,8 @@ class Compaction:
                 if not files or files.pages >= pages or (await _sample(connection, files))[0] > 0.9:
                     break
             pages = files.pages
-            step = 1 + min(files.pages // 100, files.pages * _MOVED_BYTES_MAX // files.size_bytes)
-            for end in range(files.pages, max(files.pages // 2, step), -step):  # some room comes back halfway
-                if not await self._move(connection, oid, parent, range(end - step, end)):
+            for moved in compaction_plan.moved_pages(files):
+                if not await self._move(connection, oid, parent, moved):
                     break
         if files and files.size_bytes < before.size_bytes:
             _log.info("sink_table_compacted", table=files.name, freed_bytes=before.size_bytes - files.size_bytes)
@@ -157,7 +125,7 @@ class Compaction:
             if files := await self._describe(connection, oid, parent):
                 await connection.execute(f"LOCK ONLY {files.name} IN SHARE ROW EXCLUSIVE MODE")
                 files = await self._describe(connection, oid, parent)  # now no column or foreign key can be added
-            if not files or not files.can_move_rows:
+            if not files or not compaction_plan.may_move_rows(files):
                 return False
             switches = await fetch(connection, self._schema.statement(_SWITCH_TRIGGERS), oid)
             async with connection.transaction() as savepoint:
@@ -176,7 +144,7 @@ class Compaction:
         return not cursor.rowcount
 
     async def _reindex(
-        self, connection: Connection, oid: int, files: _Files, *, is_past: bool, all_indexes: bool
+        self, connection: Connection, oid: int, files: Files, *, is_past: bool, all_indexes: bool
     ) -> None:
         """REINDEX waits for every older transaction, and can't run in one that would limit its time."""
         async with turn(connection, self._schema):
@@ -193,10 +161,10 @@ class Compaction:
                 raise psycopg.OperationalError(f"a long transaction holds up {command}") from None
 
 
-async def _sample(connection: Connection, files: _Files) -> tuple[float, float]:
+async def _sample(connection: Connection, files: Files) -> tuple[float, float]:
     """Estimate how full the pages are, and the size of the key's entries, whose header is 16 bytes shorter."""
     cursor = await connection.execute(f"""
-        SELECT avg(least(row_bytes, {_PAGE_BYTES}))::float8, avg(key_bytes)::float8
+        SELECT avg(least(row_bytes, {PAGE_BYTES}))::float8, avg(key_bytes)::float8
         FROM generate_series(0, {files.pages - 1}, {1 + files.pages // _SAMPLED_PAGES}) AS sampled (page), LATERAL (
             SELECT coalesce(sum((pg_column_size(r.*) + 7) / 8 * 8 + 4), 0) AS row_bytes,
                 coalesce(sum((pg_column_size(ROW({files.key_columns})) - 16 + 7) / 8 * 8 + 4), 0) AS key_bytes
@@ -205,4 +173,4 @@ async def _sample(connection: Connection, files: _Files) -> tuple[float, float]:
         ) AS sizes
     """)
     ((row_bytes, key_bytes),) = await cursor.fetchall()
-    return (row_bytes / _PAGE_BYTES / files.fill_factor, key_bytes * files.pages) if files.pages else (1.0, 0.0)
+    return (row_bytes / PAGE_BYTES / files.fill_factor, key_bytes * files.pages) if files.pages else (1.0, 0.0)

@@ -7,7 +7,6 @@ from contextlib import asynccontextmanager
 
 from tidegate.errors import RefusedError
 from tidegate_sinks.postgres.database import Connection, Database, fetch, transaction
-from tidegate_sinks.postgres.partitions.catalog import DAY_S
 from tidegate_sinks.postgres.retention import guard
 from tidegate_sinks.postgres.retention.expired import count_expired, read_clock
 from tidegate_sinks.postgres.retention.records import read_records, store_answer
@@ -31,13 +30,9 @@ async def shorter_retentions(settings: PostgresSettings, earlier_days: Mapping[s
             return counts
         records, clock = await read_records(connection, schema), await read_clock(connection, schema)
         for kind, days in guard.wanted_days(settings).items():
-            standings = [one for (of_kind, _), one in records.standings.items() if of_kind == kind]
-            in_force_days = [one.days for one in standings] or [earlier_days.get(kind)]
-            is_waiting = any(one.waiting_days == days for one in standings)
-            is_new = all(guard.is_shorter(days, one) for one in in_force_days)
-            is_changed = kind in earlier_days and guard.is_shorter(days, earlier_days[kind]) and len(standings) > 1
-            if days and (is_waiting or is_new or is_changed):
-                counts[kind] = await count_expired(connection, schema, kind, clock.latest_s - days * DAY_S)
+            standings = [standing for (of_kind, _), standing in records.standings.items() if of_kind == kind]
+            if days and guard.needs_answer(days, standings, earlier_days, kind):
+                counts[kind] = await count_expired(connection, schema, kind, guard.expired_cutoff_s(days, clock))
     return counts
 
 

@@ -14,10 +14,10 @@ from psycopg import errors
 
 from tidegate.sink_report import SinkNotice
 from tidegate_sinks.postgres.database import Connection, reason_of, transaction
-from tidegate_sinks.postgres.partitions.catalog import DAY_S
 from tidegate_sinks.postgres.retention import guard
-from tidegate_sinks.postgres.retention.expired import count_expired, oldest_expired_s, oldest_overdue_s, read_clock
+from tidegate_sinks.postgres.retention.expired import count_expired, oldest_expired_s, read_clock, read_partitions
 from tidegate_sinks.postgres.retention.expiry import Expiry
+from tidegate_sinks.postgres.retention.expiry_plan import overdue_cutoff_s, plan_summaries
 from tidegate_sinks.postgres.retention.guard import Answer, Clock, Standing
 from tidegate_sinks.postgres.retention.records import read_records, store_standing
 from tidegate_sinks.postgres.retention.rows import delete_summaries, is_held, referring_keys
@@ -88,16 +88,10 @@ class Retention:
         if decided := guard.reviewed(standing, days, clock, answer):
             return decided
         assert days is not None
-        # Rows are counted from now, because they all go as soon as a new event arrives. An earlier version has left no
-        # record of its retention. But if it ran in the last day, it has left no overdue rows, so no wait begins.
-        cutoff_s = clock.latest_s - days * DAY_S
-        if earlier is None and not guard.valid_answer(standing, days, clock, answer):
-            oldest_s = await oldest_overdue_s(connection, schema, kind, days, clock.latest_s - DAY_S)
-        else:
-            oldest_s = await oldest_expired_s(connection, schema, kind, cutoff_s)
-        if oldest_s is None:
+        cutoff_s = guard.wait_cutoff_s(earlier, days, clock, answer, await read_partitions(connection, schema, kind))
+        if await oldest_expired_s(connection, schema, kind, cutoff_s) is None:
             return guard.in_force(standing, days)
-        rows = await count_expired(connection, schema, kind, cutoff_s)
+        rows = await count_expired(connection, schema, kind, guard.expired_cutoff_s(days, clock))
         hint = "correct the setting within a day, or confirm it with `tidegate sink postgres retention`"
         _log.warning("sink_retention_waits", reason=guard.consequence(kind, days, rows), hint=hint)
         return guard.waiting(standing, days, clock, rows)
@@ -106,8 +100,7 @@ class Retention:
         """Run one round. Dropping partitions comes first, because it gives room back at once."""
         if not await attempt(partial(self.review, schema=schema), "review_retention"):
             return
-        days = {kind: one.days for kind, one in self._standings.items() if one.days and one.waiting_days is None}
-        now_s = self._clock.agreed_s
+        days, now_s = guard.applied_days(self._standings), self._clock.agreed_s()
         deletions: dict[str, Step] = {}
         self._failures.clear()
         self._oldest_s.clear()
@@ -119,13 +112,15 @@ class Retention:
                 await attempt(drop, f"drop_{kind}")
                 deletions[kind] = partial(expiry.delete_rows, schema=schema, retention_days=days[kind], now_s=now_s)
         if "hourly" in days:
-            deletions["hourly"] = partial(delete_summaries, schema=schema, retention_days=days, now_s=now_s)
+            deletions["hourly"] = partial(delete_summaries, schema=schema, plan=plan_summaries(days, now_s))
         for kind, step in deletions.items():
             await attempt(partial(self._delete, step=step, kind=kind), f"delete_{kind}".replace("hourly", "summaries"))
             await attempt(partial(self._end, schema=schema, kind=kind), f"check_{kind}")
 
     async def _oldest_overdue_s(self, connection: Connection, schema: Schema, kind: str) -> float | None:
-        return await oldest_overdue_s(connection, schema, kind, self._standings[kind].days or 0, self._clock.agreed_s)
+        partitions = await read_partitions(connection, schema, kind)
+        cutoff_s = overdue_cutoff_s(partitions, self._standings[kind].days or 0, self._clock.agreed_s())
+        return await oldest_expired_s(connection, schema, kind, cutoff_s)
 
     async def _begin(self, connection: Connection, schema: Schema, kind: str) -> None:
         async with transaction(connection, is_long=True):

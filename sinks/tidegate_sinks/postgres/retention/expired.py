@@ -7,9 +7,9 @@ from typing import Final
 from psycopg import errors
 
 from tidegate_sinks.postgres.database import Connection, fetch
-from tidegate_sinks.postgres.partitions.catalog import DAY_S, read_table
-from tidegate_sinks.postgres.partitions.layout import kept_whole_from
-from tidegate_sinks.postgres.retention.guard import OVERDUE_S, Clock
+from tidegate_sinks.postgres.partitions.catalog import read_table
+from tidegate_sinks.postgres.partitions.layout import Partition
+from tidegate_sinks.postgres.retention.guard import Clock
 from tidegate_sinks.postgres.retention.rows import CUTOFF, EVENT_IS_DUE, FAR_FUTURE, HOUR_IS_DUE
 from tidegate_sinks.postgres.tables.schema import Schema
 
@@ -53,13 +53,9 @@ async def oldest_expired_s(connection: Connection, schema: Schema, kind: str, cu
     return None
 
 
-async def oldest_overdue_s(
-    connection: Connection, schema: Schema, kind: str, days: float, now_s: float
-) -> float | None:
-    """Return the time of the oldest row that a working retention would have deleted by `now_s`, or None."""
-    partitions = () if kind == "hourly" else (await read_table(connection, schema, kind)).partitions
-    cutoff_day = kept_whole_from(partitions, (now_s - OVERDUE_S) / DAY_S - days, days)
-    return await oldest_expired_s(connection, schema, kind, cutoff_day * DAY_S)
+async def read_partitions(connection: Connection, schema: Schema, kind: str) -> list[Partition]:
+    """Return the partitions that a kind of rows may wait for."""
+    return [] if kind == "hourly" else (await read_table(connection, schema, kind)).partitions
 
 
 async def count_expired(connection: Connection, schema: Schema, kind: str, cutoff_s: float) -> str:

@@ -8,16 +8,17 @@ the deletes.
 from __future__ import annotations
 
 import asyncio
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from typing import Final
 
 import structlog
 from psycopg import errors
 
 from tidegate_sinks.postgres.database import Connection, fetch, transaction
-from tidegate_sinks.postgres.partitions.catalog import DAY_S, Table, read_table
-from tidegate_sinks.postgres.partitions.layout import SMALL_BYTES, Partition, kept_whole_from
+from tidegate_sinks.postgres.partitions.catalog import read_table
+from tidegate_sinks.postgres.partitions.layout import DAY_S, Partition
 from tidegate_sinks.postgres.partitions.partitioner import rebuild
+from tidegate_sinks.postgres.retention.expiry_plan import ExpiryPlan, Observers, plan_drop, plan_expiry
 from tidegate_sinks.postgres.retention.rows import delete_rows, is_held
 from tidegate_sinks.postgres.tables.marker import CHOOSE_ANOTHER
 from tidegate_sinks.postgres.tables.partition_functions import (
@@ -29,10 +30,10 @@ from tidegate_sinks.postgres.tables.partition_functions import (
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.turns import turn
 
-_NEEDS_DELETES: Final = f"""
-    SELECT {is_replicated("$1::oid")} OR {reacts_to_deletes("$1::oid")} OR row_security_active($1::oid)
+_READ_OBSERVERS: Final = f"""
+    SELECT {is_replicated("$1::oid")}, {reacts_to_deletes("$1::oid")}, row_security_active($1::oid)
 """
-_KEEPS_MUCH: Final = f"""
+_KEEPS_MORE: Final = f"""
     SELECT 1 FROM (
         SELECT sum(pg_column_size(r.*)) OVER (ROWS UNBOUNDED PRECEDING) AS bytes FROM TABLE AS r
         WHERE event_time >= to_timestamp($2::float8 * {DAY_S}) AND event_time < to_timestamp($3::float8 * {DAY_S})
@@ -41,8 +42,6 @@ _KEEPS_MUCH: Final = f"""
 """
 _IS_KEPT: Final = {"events": IS_NOT_DUE, "values": f"{IS_NOT_DUE} OR {IS_NOT_SUMMARIZED}"}
 _ATTEMPTS: Final = 3
-_OVERDUE_DAYS: Final = 0.25
-"""If a dump or a query keeps a partition from being dropped, its rows are deleted once it is this much overdue."""
 
 _log = structlog.get_logger()
 
@@ -59,15 +58,11 @@ class Expiry:
         self, connection: Connection, schema: Schema, retention_days: float, now_s: float
     ) -> None:
         """Drop the partitions that have expired by the Unix time `now_s`, the oldest first."""
-        table, drops_rows = await self._read(connection, schema)
-        if schema.version < 5:
-            return
+        plan = await self._plan(connection, schema, retention_days, now_s)
         self._is_locked = False
-        cutoff_day = now_s / DAY_S - retention_days
-        cutoff = datetime.fromtimestamp(0, UTC) + timedelta(cutoff_day) if drops_rows else None
-        for partition in (one for one in table.partitions if one.end_day <= cutoff_day):
+        for partition in plan.dropped:
             try:
-                await self._drop_patiently(connection, schema, partition, cutoff)
+                await self._drop_patiently(connection, schema, partition, plan.drop_cutoff)
             except errors.DependentObjectsStillExist as error:
                 if (reason := error.diag.message_detail) != self._logged_reason:
                     self._logged_reason = reason
@@ -89,37 +84,34 @@ class Expiry:
 
     async def delete_rows(self, connection: Connection, schema: Schema, retention_days: float, now_s: float) -> None:
         """Delete the rows that have expired by the Unix time `now_s`, and that will not go with their partition."""
-        table, drops_rows = await self._read(connection, schema)
-        cutoff_s = now_s - retention_days * DAY_S
-        overdue_day = cutoff_s / DAY_S - (min(_OVERDUE_DAYS, retention_days / 8) if self._is_locked else 0)
-        end_day = kept_whole_from(table.partitions if drops_rows else (), overdue_day, retention_days)
-        await delete_rows(connection, schema, self._relation, cutoff_s, end_day * DAY_S)
+        plan = await self._plan(connection, schema, retention_days, now_s)
+        await delete_rows(connection, schema, self._relation, plan.cutoff_s, plan.deleted_end_s)
 
-    async def _read(self, connection: Connection, schema: Schema) -> tuple[Table, bool]:
-        """Return the table, and whether a partition that still has rows may be dropped."""
+    async def _plan(self, connection: Connection, schema: Schema, retention_days: float, now_s: float) -> ExpiryPlan:
         async with transaction(connection):
             table = await read_table(connection, schema, self._relation)
-            ((needs_deletes,),) = await fetch(connection, schema.statement(_NEEDS_DELETES), table.oid)
-        return table, schema.version > 4 and not needs_deletes
+            (observers,) = await fetch(connection, schema.statement(_READ_OBSERVERS), table.oid)
+        return plan_expiry(
+            table,
+            Observers(*observers),
+            version=schema.version,
+            retention_days=retention_days,
+            now_s=now_s,
+            is_locked=self._is_locked,
+        )
 
     async def _drop(
         self, connection: Connection, schema: Schema, partition: Partition, cutoff: datetime | None
     ) -> None:
         relation = self._relation
         async with turn(connection, schema, is_long=True):
-            table, replaced, bounds = await read_table(connection, schema, relation), [partition], []
-            if table.kind == "partitioned":
-                before = [one for one in table.partitions if one.end_day == partition.first_day]
-                replaced = [*(one for one in before if one.size_bytes <= SMALL_BYTES), partition]
-                bounds = [replaced[0].first_day, partition.end_day]
-                if partition.size_bytes <= SMALL_BYTES:
-                    if len(replaced) == 1:
-                        return  # it is what earlier drops have left
-                elif await self._keeps_much(connection, schema, partition, cutoff):
-                    return
+            table = await read_table(connection, schema, relation)
+            drop = plan_drop(table, partition)
+            if drop is None or await self._keeps_more(connection, schema, partition, cutoff, drop.kept_bytes_max):
+                return
             if await is_held(connection, schema, relation):
                 return
-            if not await rebuild(connection, schema, table, replaced, bounds=bounds, cutoff=cutoff):
+            if not await rebuild(connection, schema, table, drop.replaced, bounds=drop.bounds, cutoff=cutoff):
                 return
             if relation == "events":
                 await connection.execute(schema.statement(CHOOSE_ANOTHER))
@@ -127,10 +119,17 @@ class Expiry:
             end = datetime.fromtimestamp(max(partition.end_day, 0) * DAY_S, UTC)
             _log.info("sink_partition_dropped", table=schema.quoted(relation), up_to=f"{end:%F}")
 
-    async def _keeps_much(
-        self, connection: Connection, schema: Schema, partition: Partition, cutoff: datetime | None
+    async def _keeps_more(
+        self,
+        connection: Connection,
+        schema: Schema,
+        partition: Partition,
+        cutoff: datetime | None,
+        bytes_max: int | None,
     ) -> bool:
-        template = _KEEPS_MUCH.replace("TABLE", f"{{{self._relation}}}")
+        if bytes_max is None:
+            return False
+        template = _KEEPS_MORE.replace("TABLE", f"{{{self._relation}}}")
         template = template.replace("IS_KEPT", f"$1::timestamptz IS NULL OR {_IS_KEPT[self._relation]}")
-        parameters = cutoff, partition.first_day, partition.end_day, SMALL_BYTES // 2
+        parameters = cutoff, partition.first_day, partition.end_day, bytes_max
         return bool(await fetch(connection, schema.statement(template), *parameters))

@@ -6,17 +6,23 @@ applies. If its setting is shorter than that and would delete rows, it deletes n
 operator has confirmed the new one.
 
 No deletion rests on one clock. Ages count from `Clock.agreed_s`, and so does the end of the wait.
+
+For example, an operator changes 365 days to 36 on Monday at 10:00, and the tables have rows that are 100 days old. The
+sink deletes nothing until Tuesday at 10:00. If the server's clock jumps a year ahead on Monday at 11:00, the newest
+event was still received on Monday, so the wait goes on and no row gets any older.
 """
 
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Final, NamedTuple, TypeAlias
 
 from tidegate.sink_report import RETENTION_FAILS, RETENTION_WAITS, SinkNotice
-from tidegate_sinks.postgres.partitions.catalog import DAY_S
+from tidegate_sinks.postgres.partitions.layout import DAY_S, Partition
+from tidegate_sinks.postgres.retention.expiry_plan import overdue_cutoff_s
 from tidegate_sinks.postgres.settings import PostgresSettings
 
 KINDS: Final = {"events": "raw events", "values": "values", "hourly": "hourly summaries"}
@@ -25,8 +31,6 @@ Days: TypeAlias = dict[str, float | None]
 """A retention for each kind. None keeps all rows."""
 
 WAIT_S: Final = DAY_S
-OVERDUE_S: Final = DAY_S / 2
-"""A row is overdue this long after it, or the partition that it waits for, has expired."""
 CATCH_UP_S: Final = 3600
 """A retention that makes progress may have overdue rows for this long, as after it was shortened."""
 
@@ -40,14 +44,12 @@ class Clock(NamedTuple):
     typical_received_s: float | None = None
     """The median receive time of the sensors' last values."""
 
-    @property
     def latest_s(self) -> float:
-        """The time that a slow clock of the database jumps to when it is corrected. A wait begins then."""
+        """Return the time that a slow clock of the database jumps to when it is corrected. A wait begins then."""
         return max(self.now_s, self.typical_received_s or 0)
 
-    @property
     def agreed_s(self) -> float:
-        """The time that both the database and a site have reached. Without any event, nothing is old enough."""
+        """Return the time that both the database and a site have reached. Without any event, nothing is old enough."""
         return min(self.now_s, self.newest_received_s or 0)
 
 
@@ -110,12 +112,50 @@ def reviewed(standing: Standing, days: float | None, clock: Clock, answer: Answe
 
     A wait that would last more than two days has begun under a fast clock, and so it begins anew.
     """
-    is_waiting = standing.waiting_days == days and standing.due_s < clock.latest_s + 2 * WAIT_S
+    is_waiting = standing.waiting_days == days and standing.due_s < clock.latest_s() + 2 * WAIT_S
     answer = valid_answer(standing, days, clock, answer)
     is_confirmed = answer is not None and answer.is_confirmed
-    if not is_shorter(days, standing.days) or is_confirmed or (is_waiting and standing.due_s <= clock.agreed_s):
+    if not is_shorter(days, standing.days) or is_confirmed or (is_waiting and standing.due_s <= clock.agreed_s()):
         return in_force(standing, days)
     return standing if is_waiting else None
+
+
+def expired_cutoff_s(days: float, clock: Clock) -> float:
+    """Return the time before which a new retention deletes rows, as soon as a new event arrives."""
+    return clock.latest_s() - days * DAY_S
+
+
+def wait_cutoff_s(
+    earlier: Standing | None, days: float, clock: Clock, answer: Answer | None, partitions: Iterable[Partition]
+) -> float:
+    """Return the time before which a row makes a shorter retention wait.
+
+    An earlier version has left no record of its retention. But if it applied this one in the last day, it has left no
+    overdue rows. So without a record or an answer, only rows that were overdue a day ago begin a wait.
+    """
+    if earlier is None and not valid_answer(Standing(), days, clock, answer):
+        return overdue_cutoff_s(partitions, days, clock.latest_s() - DAY_S)
+    return expired_cutoff_s(days, clock)
+
+
+def needs_answer(
+    days: float, standings: Sequence[Standing], earlier_days: Mapping[str, float | None], kind: str
+) -> bool:
+    """Whether a command asks the operator about a retention, given the states of all sinks of the table.
+
+    `earlier_days` has the settings that the command replaces. They stand in for the retentions in force if no sink has
+    recorded one, and they tell which retention was this sink's if several have.
+    """
+    is_waiting = any(standing.waiting_days == days for standing in standings)
+    in_force_days = [standing.days for standing in standings] or [earlier_days.get(kind)]
+    is_new = all(is_shorter(days, other_days) for other_days in in_force_days)
+    is_changed = kind in earlier_days and is_shorter(days, earlier_days[kind]) and len(standings) > 1
+    return is_waiting or is_new or is_changed
+
+
+def applied_days(standings: Mapping[str, Standing]) -> dict[str, float]:
+    """Return the retentions that delete rows now. While a shorter one waits, the one in force pauses too."""
+    return {kind: standing.days for kind, standing in standings.items() if standing.days and not standing.waiting_days}
 
 
 def in_force(standing: Standing, days: float | None) -> Standing:
@@ -128,7 +168,7 @@ def in_force(standing: Standing, days: float | None) -> Standing:
 def waiting(standing: Standing, days: float, clock: Clock, expired_rows: str) -> Standing:
     """Return the state in which the wait for a shorter retention begins."""
     earlier = Standing(days=standing.days, spent_answer_s=standing.spent_answer_s)
-    return replace(earlier, waiting_days=days, due_s=clock.latest_s + WAIT_S, expired_rows=expired_rows)
+    return replace(earlier, waiting_days=days, due_s=clock.latest_s() + WAIT_S, expired_rows=expired_rows)
 
 
 def after_round(
@@ -154,15 +194,14 @@ def consequence(kind: str, days: float, expired_rows: str) -> str:
 
 def notices(standings: dict[str, Standing], now_s: float) -> list[SinkNotice]:
     """Return what the sink reports. A notice's topic is its kind of rows."""
-    found = [SinkNotice(RETENTION_FAILS, "", kind, one.problem) for kind, one in standings.items() if one.problem]
-    for kind, one in standings.items():
-        if one.waiting_days is not None:
-            hours, minutes = divmod(math.ceil((one.due_s - now_s) / 60), 60)
-            start = f"in {hours} h {minutes} min, at" if one.due_s > now_s else "once the sink has an event from after"
-            detail = (
-                f"{consequence(kind, one.waiting_days, one.expired_rows)} That begins {start} {_moment(one.due_s)}."
-            )
-            found.append(SinkNotice(RETENTION_WAITS, "", kind, detail))
+    failing = {kind: standing.problem for kind, standing in standings.items() if standing.problem}
+    found = [SinkNotice(RETENTION_FAILS, "", kind, problem) for kind, problem in failing.items()]
+    for kind, standing in standings.items():
+        if standing.waiting_days is not None:
+            due_s, deletes = standing.due_s, consequence(kind, standing.waiting_days, standing.expired_rows)
+            hours, minutes = divmod(math.ceil((due_s - now_s) / 60), 60)
+            start = f"in {hours} h {minutes} min, at" if due_s > now_s else "once the sink has an event from after"
+            found.append(SinkNotice(RETENTION_WAITS, "", kind, f"{deletes} That begins {start} {_moment(due_s)}."))
     return found
 
 

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from tidegate_sinks.postgres.database import Connection, fetch, transaction
-from tidegate_sinks.postgres.partitions.catalog import DAY_S
+from tidegate_sinks.postgres.retention.expiry_plan import SummaryPlan
 from tidegate_sinks.postgres.tables.locks import SERIES_LOCK
 from tidegate_sinks.postgres.tables.marker import CHOOSE_ANOTHER, Marker
 from tidegate_sinks.postgres.tables.schema import Schema
@@ -98,25 +97,19 @@ async def delete_rows(connection: Connection, schema: Schema, relation: str, cut
         await _delete(connection, schema, "values", template, cutoff_s, end_s, page)
 
 
-async def delete_summaries(
-    connection: Connection, schema: Schema, retention_days: Mapping[str, float], now_s: float
-) -> None:
-    """Delete the expired summaries, and the series and gaps of which nothing else is left.
-
-    `retention_days` has the kinds of rows that have a retention, and `now_s` is the time from which those count.
-    """
-    cutoff_s = now_s - retention_days["hourly"] * DAY_S
+async def delete_summaries(connection: Connection, schema: Schema, plan: SummaryPlan) -> None:
+    """Delete the expired summaries, and the series and gaps of which nothing else is left."""
     async for page in series_pages(connection, schema):
-        await _delete(connection, schema, "hours", _DELETE_HOURS, cutoff_s, math.inf, page)
+        await _delete(connection, schema, "hours", _DELETE_HOURS, plan.cutoff_s, math.inf, page)
         if schema.version > 2:
-            await _delete(connection, schema, "spans", _DELETE_SPANS, cutoff_s, math.inf, page)
-        if "values" in retention_days:
+            await _delete(connection, schema, "spans", _DELETE_SPANS, plan.cutoff_s, math.inf, page)
+        if plan.deletes_series:
             async with turn(connection, schema):  # if a sink is writing, the next round does it
                 if await fetch(connection, schema.statement(_TRY_TO_LOCK_SERIES)):
                     await delete_empty_series(connection, schema, page)
-    if "events" in retention_days and "values" in retention_days:
+    if plan.gaps_cutoff_s is not None:
         async with turn(connection, schema):
-            await connection.execute(schema.statement(_DELETE_LOSSES), [now_s - max(retention_days.values()) * DAY_S])
+            await connection.execute(schema.statement(_DELETE_LOSSES), [plan.gaps_cutoff_s])
 
 
 async def _delete(connection: Connection, schema: Schema, relation: str, template: str, *parameters: object) -> None:
