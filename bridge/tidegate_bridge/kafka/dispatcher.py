@@ -10,7 +10,8 @@ import structlog
 
 from tidegate_bridge.errors import Chance, CoreRefused, CoreUnreachable
 from tidegate_bridge.kafka.client import KafkaClient
-from tidegate_bridge.kafka.duplicates import Duplicates, Finding
+from tidegate_bridge.kafka.duplicate_rule import Finding
+from tidegate_bridge.kafka.duplicates import Duplicates
 from tidegate_bridge.kafka.producer_connection import ProducerConnection
 from tidegate_bridge.kafka.send_queue import (
     Answer,
@@ -24,8 +25,9 @@ from tidegate_bridge.kafka.send_queue import (
 )
 from tidegate_bridge.status.batch_traces import BatchTraces
 from tidegate_bridge.status.stored_counter import StoredCounter
+from tidegate_bridge.uplink.acknowledgements import MUST_CHECK
 from tidegate_bridge.uplink.batch_checks import CheckedBatch
-from tidegate_bridge.uplink.rollback_fence import MUST_CHECK, RollbackFence
+from tidegate_bridge.uplink.rollback_fence import RollbackFence
 from tidegate_runtime.kafka_client.produce import ProduceResult
 from tidegate_runtime.observability.metric import Histogram
 from tidegate_runtime.tasks import cancel_and_wait, spawn
@@ -120,7 +122,7 @@ class Dispatcher:
                 continue
             connection = self._client.ready_leader(stream, partition, channel)
             finding = way.checked[1] if way.checked is not None and way.checked[0] is entry else None
-            is_verified = self._fence.is_verified(stream, partition)
+            is_verified = self._fence.batches.is_verified(stream, partition)
             if connection is None or not is_verified or (finding is None and self._duplicates.needs_check(entry.batch)):
                 way.search = spawn(self._prepare(way, entry))
                 return

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable
-from dataclasses import replace
 from functools import partial
 from typing import Final
 
@@ -13,13 +12,14 @@ from tidegate_bridge.kafka.duplicates import Duplicates
 from tidegate_bridge.settings import BridgeSettings
 from tidegate_bridge.status.refusals import Refusals
 from tidegate_bridge.status.uplink_stats import RefusalLog, UplinkStats
+from tidegate_bridge.uplink.acknowledgements import MUST_CHECK, acknowledge, is_progress
 from tidegate_bridge.uplink.authorization import BatchAuthorizer
 from tidegate_bridge.uplink.batch_checks import CheckedBatch, check_form, make_ack, try_parse_header
 from tidegate_bridge.uplink.in_flight_window import InFlightWindow
 from tidegate_bridge.uplink.latest_values import LatestValues
 from tidegate_bridge.uplink.producers import Producers
 from tidegate_bridge.uplink.record_pattern import record_pattern
-from tidegate_bridge.uplink.rollback_fence import MUST_CHECK, RollbackFence
+from tidegate_bridge.uplink.rollback_fence import RollbackFence
 from tidegate_bridge.uplink.verifier import Verifier
 from tidegate_runtime.tasks import closing_timeout
 from tidegate_wire.errors import TidegateError
@@ -149,14 +149,12 @@ class BatchIntake:
 
     def _settle(self, batch: CheckedBatch, done: Done, offset: int | None, error: AckError | None) -> None:
         self._window.release(batch.edge, batch.message_bytes)
-        if error is None and not batch.stream.startswith(LATEST_PREFIX):  # copies do not count as events
+        must_check, may_be_duplicate = self._fence.refuses(batch), self._duplicates.may_be_duplicate(batch)
+        ack = acknowledge(batch, offset, error, must_check=must_check, may_be_duplicate=may_be_duplicate)
+        if is_progress(ack):
             self._producers.progress.stored(batch, offset, time.monotonic())
-        elif error is not None and not batch.stream.startswith(LATEST_PREFIX) and self._fence.refuses(batch):
-            error = MUST_CHECK  # any other error may be a consequence of the loss
+        elif ack.error is MUST_CHECK:
             self._fence.edges.told(batch.edge, time.monotonic())
-        ack = batch.ack(offset=offset, error=error)
-        if error is None and self._duplicates.may_be_duplicate(batch):
-            ack = replace(ack, may_be_duplicate=True)
         self._send_ack(batch.edge, ack)
         done()
 

@@ -187,7 +187,7 @@ class Handshakes:
         has_receipts = Feature.RECEIPTS in hello.features
         topic_ids = await self._topic_ids(list(partitions if has_receipts else logs))
         await self._fence.settle()
-        losses = self._fence.losses
+        losses = self._fence.batches.losses
         behind, inherited = await self._producers.behind(hello.edge, logs, topic_ids)
         verdicts = await self._checks.check(hello, partitions, topic_ids) if has_receipts else {}
         if hello.wants_producer_id and not behind:
@@ -198,7 +198,7 @@ class Handshakes:
             used = {receipt.producer_id for stream in hello.receipts.values() for receipt in stream.receipts}
             producer_id, producer_epoch = await self._producers.give_out(hello.edge, reaches, used)
             self._producer_ids.take(hello.edge, time.monotonic())
-        if self._fence.losses != losses:
+        if self._fence.batches.losses != losses:
             raise CoreUnreachable("the core has lost events during the handshake")
         known_ids = {name: stream.topic_id for name, stream in hello.receipts.items()}
         batch_bytes_max = self._settings.batch_bytes_max

@@ -1,8 +1,8 @@
 """Notices that the cluster was rolled back, or a stream was deleted, while edges stayed connected (ADR 0054).
 
-The bridge remembers the newest acknowledged batch of each partition. After a new connection, leader or leader epoch,
-it produces nothing to that partition until it has found that batch again. If the batch is lost, every edge must repeat
-its handshake first, so that what it resends is not overtaken. After an ordinary failover, edges notice nothing.
+After a new connection, leader or leader epoch, the bridge produces nothing to a partition until it has found its newest
+acknowledged batch again (see `newest_batches`). If the batch is lost, every edge must repeat its handshake first, so
+that what it resends is not overtaken. After an ordinary failover, edges notice nothing.
 """
 
 from __future__ import annotations
@@ -11,27 +11,23 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Final
 
 import structlog
 
 from tidegate_bridge.errors import CoreUnreachable
 from tidegate_bridge.kafka.batch_lookup import BatchLookup
-from tidegate_bridge.kafka.client import KafkaClient, Tenure
+from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.kafka.shared_request import SharedRequest
 from tidegate_bridge.status.edge_roster import EdgeRoster
 from tidegate_bridge.uplink.batch_checks import CheckedBatch
 from tidegate_bridge.uplink.held_edges import HeldEdges
+from tidegate_bridge.uplink.newest_batches import Key, NewestBatches, doubted_streams
 from tidegate_wire.errors import TidegateError
-from tidegate_wire.kafka.batch_lookup import Location, Place, Probe
+from tidegate_wire.kafka.batch_lookup import Probe
 from tidegate_wire.kafka.messages import ErrorCode, MessageError
-from tidegate_wire.uplink.messages import AckError, Feature, Hello
-from tidegate_wire.uplink.receipts import CHECK_AGAIN
-
-MUST_CHECK: Final = AckError(
-    code=CHECK_AGAIN, reason="the core may have lost events, so the edge must check its receipts again", retriable=True
-)
+from tidegate_wire.uplink.messages import Feature, Hello
 
 TICK_S: Final = 0.25
 
@@ -44,8 +40,6 @@ PATIENCE_S: Final = 5.0
 STREAMS_KEPT_MAX: Final = 16
 NAME_CHARS_MAX: Final = 64
 """An edge with more streams, or with longer names, is held whichever stream is deleted."""
-
-_Key = tuple[str, int]
 
 _log = structlog.get_logger()
 
@@ -62,34 +56,19 @@ class Host:
     ask_for_report: Callable[[str], None]
 
 
-@dataclass(slots=True)
-class _Postponed:
-    """The edges whose receipts for a partition could not be checked."""
-
-    probe: Probe
-    is_urgent: bool
-    """Whether the partition was unavailable. Otherwise the bridge lacked a permission."""
-    edges: set[str] = field(default_factory=set)
-
-
 class RollbackFence:
     """Verifies partitions, and holds edges. `run` does so for idle partitions too."""
 
     def __init__(self, client: KafkaClient, lookup: BatchLookup, host: Host) -> None:
         self.edges = HeldEdges(is_behind_broker=host.roster is not None)
-        self.losses = 0
-        """How often a loss was noticed. A handshake that spans one is repeated."""
+        self.batches = NewestBatches(client.tenure)
         self._client = client
         self._lookup = lookup
         self._host = host
-        self._topic_ids: dict[str, str] = {}
-        self._newest: dict[_Key, Probe] = {}
-        self._verified: dict[_Key, Tenure] = {}
-        self._postponed: dict[_Key, _Postponed] = {}
         self._settled_at = -1
         """The client's `changes` when all partitions were last verified."""
         self._unsettled_s: float | None = None
-        self._verifying: dict[_Key, SharedRequest[None, None]] = {}
+        self._verifying: dict[Key, SharedRequest[None, None]] = {}
         self._all: SharedRequest[None, None] = SharedRequest(lambda _: self._verify_all())
 
     # --- what the bridge learns
@@ -97,7 +76,9 @@ class RollbackFence:
     def stored(self, batch: CheckedBatch, offset: int) -> None:
         """Note a batch that the cluster has acknowledged."""
         header = batch.header
-        self._note(Probe(batch.stream, batch.edge, batch.partition, header.producer_id, offset, header.base_sequence))
+        self.batches.note(
+            Probe(batch.stream, batch.edge, batch.partition, header.producer_id, offset, header.base_sequence)
+        )
 
     async def found(self, probe: Probe) -> None:
         """Note a receipt's batch. The cluster must have confirmed it, because an invented one would hold all edges.
@@ -105,15 +86,9 @@ class RollbackFence:
         Raises:
             TidegateError: the batch that it replaces can't be verified.
         """
-        known = self._newest.get((probe.stream, probe.partition))
-        if known is None or known.offset < probe.offset:
+        if self.batches.is_newer(probe):
             await self.verify(probe.stream, probe.partition)
-            self._note(probe._replace(is_owner=False))  # a rolled-back cluster may issue the producer id again
-
-    def _note(self, probe: Probe) -> None:
-        key = probe.stream, probe.partition
-        if key not in self._newest or self._newest[key].offset < probe.offset:
-            self._newest[key] = probe
+            self.batches.note(probe._replace(is_owner=False))  # a rolled-back cluster may issue the producer id again
 
     def greeted(self, hello: Hello, *, has_verdicts: bool) -> None:
         """Release an edge that has got its `Welcome`. The core may lack its last status report.
@@ -130,28 +105,10 @@ class RollbackFence:
         if was_held:
             self._host.ask_for_report(hello.edge)
 
-    def check_later(self, edge: str, probe: Probe, *, is_urgent: bool) -> None:
-        """Ask an edge for another handshake when this probe gets an answer. If that is urgent, its batches wait."""
-        key = probe.stream, probe.partition
-        postponed = self._postponed.setdefault(key, _Postponed(probe, is_urgent))
-        postponed.edges.add(edge)
-        postponed.is_urgent |= is_urgent
-        if probe.offset > postponed.probe.offset:  # retention answers an old probe, and would hold all these edges
-            postponed.probe = probe
-
     def note_topic_ids(self, topic_ids: Mapping[str, str | None]) -> None:
         """Compare the streams' topic ids with the known ones. None means that the stream does not exist."""
-        for stream, topic_id in topic_ids.items():
-            known = self._topic_ids.pop(stream, None)
-            if topic_id is not None:
-                self._topic_ids[stream] = topic_id
-            if known not in (None, topic_id):
-                for table in (self._newest, self._verified, self._postponed):
-                    for key in [key for key in table if key[0] == stream]:
-                        del table[key]
-                self._hold(
-                    stream, "the stream was deleted, or the cluster was restored without it", is_rolled_back=False
-                )
+        for stream in self.batches.note_topic_ids(topic_ids):
+            self._hold(stream, "the stream was deleted, or the cluster was restored without it", is_rolled_back=False)
 
     # --- what waits for it
 
@@ -168,20 +125,13 @@ class RollbackFence:
         """Whether a batch must be answered with `MUST_CHECK`, and not be produced."""
         return self.edges.refuses(batch.edge, batch.generation)
 
-    def is_verified(self, stream: str, partition: int) -> bool:
-        """Whether batches may be produced to the partition."""
-        key = stream, partition
-        if self._postponed and key in self._postponed and self._postponed[key].is_urgent:
-            return False
-        return key not in self._newest or self._verified.get(key, ()) == self._client.tenure(stream, partition)
-
     async def verify(self, stream: str, partition: int) -> None:
         """Verify a partition, and hold the edges if it has lost a batch.
 
         Raises:
             TidegateError: its leader does not answer.
         """
-        if not self.is_verified(*(key := (stream, partition))):
+        if not self.batches.is_verified(*(key := (stream, partition))):
             if key not in self._verifying:
                 self._verifying[key] = SharedRequest(lambda _: self._verify_one(key))
             await self._verifying[key].ask()
@@ -192,7 +142,7 @@ class RollbackFence:
         Raises:
             CoreUnreachable: no node answers.
         """
-        while self._newest and self._settled_at != self._client.changes:
+        while self.batches.newest and self._settled_at != self._client.changes:
             if self._unsettled_s is None:
                 self._unsettled_s = time.monotonic()
             if (left_s := self._unsettled_s + PATIENCE_S - time.monotonic()) <= 0:
@@ -236,25 +186,25 @@ class RollbackFence:
     async def _verify_if_changed(self) -> None:
         if not self._client.connections:
             self._unsettled_s = None
-        elif self._settled_at != self._client.changes or any(one.is_urgent for one in self._postponed.values()):
+        elif self._settled_at != self._client.changes or self.batches.postponed(is_urgent=True):
             await self._all.ask()
 
     async def _poll(self) -> None:
-        if streams := self._topic_ids.keys() | {stream for stream, _ in self._newest}:
+        if streams := self.batches.topic_ids.keys() | {stream for stream, _ in self.batches.newest}:
             await self._compare_topic_ids(streams)
             await self._client.refresh(streams)
-        if keys := [key for key, one in self._postponed.items() if not one.is_urgent]:
+        if keys := self.batches.postponed(is_urgent=False):
             await self._verify(keys)
 
     # --- verifying
 
-    async def _verify_one(self, key: _Key) -> None:
-        if not self.is_verified(*key):
+    async def _verify_one(self, key: Key) -> None:
+        if not self.batches.is_verified(*key):
             await self._verify([key])
 
     async def _verify_all(self) -> None:
         changes = self._client.changes
-        if keys := [key for key in {*self._newest, *self._postponed} if not self.is_verified(*key)]:
+        if keys := self.batches.unverified():
             await self._verify(keys)
         self._settled_at, self._unsettled_s = changes, None
 
@@ -262,58 +212,29 @@ class RollbackFence:
         names = list(streams)
         cluster = await self._client.describe_ids(names)
         gone = [name for name in names if cluster.error_of(name) is ErrorCode.unknown_topic_or_partition]
-        found = {name: cluster.topics[name].topic_id for name in names if name in cluster.topics}
-        for stream in {stream for stream, _ in (*self._newest, *self._postponed)}.intersection(gone):
-            self._topic_ids.setdefault(stream, "")  # it was deleted before the bridge learned its id
-        self.note_topic_ids({**found, **dict.fromkeys(gone)})
-        for stream, partition in list(self._newest):
-            if stream in found and partition >= len(cluster.topics[stream].partitions):
-                self._rolled_back(stream, f"partition {partition} no longer exists")
-                return
+        found = {name: cluster.topics[name] for name in names if name in cluster.topics}
+        self.batches.note_missing(gone)
+        self.note_topic_ids({name: topic.topic_id for name, topic in found.items()} | dict.fromkeys(gone))
+        if lost := self.batches.note_partition_counts({name: len(topic.partitions) for name, topic in found.items()}):
+            self._hold(lost.stream, f"partition {lost.partition} no longer exists", is_rolled_back=True)
 
-    async def _verify(self, keys: list[_Key]) -> None:
-        tenures = {key: self._client.tenure(*key) for key in keys}
-        newest = {key: self._newest[key] for key in keys if key in self._newest}
-        postponed = {key: self._postponed[key] for key in keys if key in self._postponed}
-        awaited = {key: one.probe for key, one in postponed.items()}
-        probes = [*newest.values(), *awaited.values()]
-        losses = self.losses
-        found = dict(zip(probes, await self._lookup.find_all(probes), strict=True))
-        if doubted := {probe.stream for probe, one in found.items() if not _is_present(one)}:
+    async def _verify(self, keys: list[Key]) -> None:
+        lookup = self.batches.begin(keys)
+        probes = lookup.probes()
+        answers = dict(zip(probes, await self._lookup.find_all(probes), strict=True))
+        if doubted := doubted_streams(answers):
             await self._compare_topic_ids(doubted)
-        for key, probe in newest.items():
-            location, tenure = found[probe], tenures[key]
-            if isinstance(location, CoreUnreachable) or self.losses != losses:
-                continue
-            if isinstance(location, Location) and location.place is Place.LOST:
-                self._rolled_back(key[0], f"partition {key[1]} has lost the batch at offset {probe.offset}")
-            elif tenure is not None:
-                self._verified[key] = tenure
-        for key, one in postponed.items():
-            location = found[awaited[key]]
-            is_answered = isinstance(location, Location) and (one.is_urgent or location.place is not Place.UNSEEN)
-            if is_answered and self._postponed.get(key) is one:
-                self.edges.hold(self._postponed.pop(key).edges)
-            elif not isinstance(location, CoreUnreachable):
-                one.is_urgent = False
-        for location in found.values():
-            if isinstance(location, CoreUnreachable) and self.losses == losses:
-                raise location
-
-    def _rolled_back(self, stream: str, reason: str) -> None:
-        """The handshakes that follow check the other partitions, and prove new batches."""
-        self._newest.clear()
-        self._verified.clear()
-        self._hold(stream, reason, is_rolled_back=True)
+        if lost := self.batches.note_answers(lookup, answers):
+            reason = f"partition {lost.partition} has lost the batch at offset {lost.offset}"
+            self._hold(lost.stream, reason, is_rolled_back=True)
+        self.edges.hold(self.batches.take_checkable_edges(lookup, answers))
+        for answer in answers.values():
+            if isinstance(answer, CoreUnreachable) and self.batches.losses == lookup.losses:
+                raise answer
 
     def _hold(self, stream: str, reason: str, *, is_rolled_back: bool) -> None:
-        self.losses += 1
         self.edges.meet(self._host.roster.with_receipts() if self._host.roster else ())
         edges = self.edges.writers_of(None if is_rolled_back else stream)
         self.edges.hold(edges)
         _log.warning("core_lost_events", stream=stream, reason=reason, edges_to_check=len(edges))
         self._host.on_loss(is_rolled_back)
-
-
-def _is_present(location: Location | TidegateError) -> bool:
-    return isinstance(location, Location) and location.place is Place.PRESENT
