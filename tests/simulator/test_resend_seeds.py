@@ -11,8 +11,8 @@ from tests.simulator.invariants import Violation
 from tests.simulator.resend_seeds import ACCOUNTED, COMPLETE, ONCE, TRUE_LOSS, run_resend_seed
 from tidegate_edge.event_log.recovery import epochs
 from tidegate_edge.event_log.resend import repair
+from tidegate_edge.uplink import missing_events
 from tidegate_edge.uplink.checks import Checks
-from tidegate_edge.uplink.repairs import Repairs
 
 pytestmark = pytest.mark.slow
 
@@ -34,7 +34,7 @@ def events_that_the_core_has_are_resent_too():
 
 
 def kept_events_are_reported_as_lost():
-    return patch.object(Repairs, "_kept", lambda *_: 0)
+    return patch.object(missing_events, "count_kept", lambda *_: 0)
 
 
 MUTANTS = {

@@ -356,7 +356,7 @@ class Committer:
             return
         state.file_bytes, state.free_bytes = state.file_bytes + grown_bytes, max(0, state.free_bytes - grown_bytes)
         self._unmeasured_bytes += grown_bytes
-        is_near_limit = state.log_bytes + 4 * _UNMEASURED_BYTES_MAX >= self.room.bytes_max
+        is_near_limit = state.log_bytes + 4 * _UNMEASURED_BYTES_MAX >= self.room.bytes_max()
         if draft.has_swept or is_near_limit or self._unmeasured_bytes >= _UNMEASURED_BYTES_MAX:
             with self._if_possible():
                 state.file_bytes, state.free_bytes = used_bytes(self._connection, state.page_bytes)

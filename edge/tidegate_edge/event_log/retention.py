@@ -11,7 +11,6 @@ import heapq
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from itertools import groupby
 from typing import Final, NamedTuple
 
 from tidegate_edge.event_log.changes import Change
@@ -24,7 +23,6 @@ from tidegate_edge.event_log.sparkplug import Births, birth_topic
 from tidegate_edge.event_log.state import LossReason, StreamState
 from tidegate_edge.event_log.storage import runs
 from tidegate_edge.event_log.transaction import Transaction
-from tidegate_edge.stream_policy import PRIORITY_MAX
 from tidegate_wire.identifiers import EventSequence
 from tidegate_wire.uplink.event import LOSS_STREAM
 
@@ -164,15 +162,13 @@ class Retention:
             if size_bytes is not None and limits.drops(name) and self._stream_bytes(name) >= size_bytes:
                 self._drop_overdue([name])
                 self._shrink(self._stream_limit(name, size_bytes), [name], is_last_resort=True)
-        if transaction.state.kept_events and transaction.used_bytes() >= room.bytes_max:
+        if transaction.state.kept_events and transaction.used_bytes() >= room.bytes_max():
             give_way(transaction, STEPS_MAX * STEP_BYTES)
         if not self._is_full(room):
             return True
         transaction.free(at_once=True)
         self._drop_overdue(limits.policies)
-        arriving = {event.stream for event in events}
-        priority_max = max((limits.policy(name).priority for name in arriving), default=PRIORITY_MAX)
-        classes = self._droppable(priority_max)
+        classes = room.droppable(transaction.state, {event.stream for event in events})
         for limit in self._log_limits(room):
             for names in classes:
                 if not self._shrink(self._limit_of(limit, room, names[0]), names, is_last_resort=names is classes[-1]):
@@ -199,15 +195,6 @@ class Retention:
                 oldest = next((one for one in positions if not birth_topic(one.rows.bodies[one.at])), None)
                 if oldest is not None and self._age_ms(oldest) > age_ms_max + _OVERDUE_MS:
                     self.drop_expired(name)
-
-    def _droppable(self, priority_max: int) -> list[list[str]]:
-        """The streams that may lose events, grouped by priority, the lowest first."""
-        limits = self._transaction.limits
-        ranked = sorted(
-            (limits.policy(one.name).priority, one.name) for one in self._unsent() if limits.drops(one.name)
-        )
-        classes = groupby(ranked, lambda pair: pair[0])
-        return [[name for _, name in pairs] for priority, pairs in classes if priority <= priority_max]
 
     def _shrink(self, limit: _Limit, names: Sequence[str], *, is_last_resort: bool) -> bool:
         """Drop the oldest events of these streams until the limit holds. Returns False if that takes more steps."""
@@ -242,11 +229,11 @@ class Retention:
         if limits.backlog_events_max is not None and state.new_events >= limits.backlog_events_max:
             return True
         # Without events the log is never full, or refused batches could block it for good.
-        return self._transaction.used_bytes() >= room.bytes_max and state.events > 0 and not state.kept_events
+        return self._transaction.used_bytes() >= room.bytes_max() and state.events > 0 and not state.kept_events
 
     def _log_limits(self, room: Room) -> Iterator[_Limit]:
         state, limits = self._transaction.state, self._transaction.limits
-        size_bytes = room.bytes_max
+        size_bytes = room.bytes_max()
         if not state.kept_events:
             yield _Limit(
                 size_bytes, True, self._margin_bytes(size_bytes), self._transaction.used_bytes, self._all_unsent_bytes
@@ -262,7 +249,7 @@ class Retention:
         """Return a limit of the log as it applies to a stream's priority."""
         if not (rank := room.rank(stream)):
             return limit
-        share = room.share_bytes if limit.is_bytes else room.share_events
+        share = room.share_bytes() if limit.is_bytes else room.share_events()
 
         def own() -> int:
             peers = room.peers(self._transaction.state, stream)

@@ -11,9 +11,12 @@ group would hold up the other streams, so the log takes every group, and its cal
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import groupby
+from operator import itemgetter
 from typing import Final, Literal
 
 from tidegate_edge.event_log.state import LogLimits, LogState, LogStats, StreamState
+from tidegate_edge.stream_policy import PRIORITY_MAX
 from tidegate_wire.uplink.event import LOSS_STREAM
 
 Blocked = Literal["", "backlog_full", "disk_full", "disk_failed"]
@@ -45,23 +48,20 @@ class Room:
         self.disk_bytes_max: int | None = None
         """While the disk is short of space, the size within which the log has to stay."""
 
-    @property
     def bytes_max(self) -> int:
-        """The size at which the oldest events of the lowest priority are dropped."""
+        """Return the size at which the oldest events of the lowest priority are dropped."""
         limit_bytes = self._limits.backlog_bytes_max
         if self.disk_bytes_max is None:
             return limit_bytes
         return min(limit_bytes, max(self.disk_bytes_max, DISK_SHARE_BYTES))
 
-    @property
     def share_bytes(self) -> int:
-        """The bytes that each higher priority has for itself."""
+        """Return the bytes that each higher priority has for itself."""
         share_bytes = self._limits.backlog_bytes_max // SHARE_PART
         return share_bytes if self.disk_bytes_max is None else min(share_bytes, DISK_SHARE_BYTES)
 
-    @property
     def share_events(self) -> int:
-        """The events that each higher priority has for itself, if their number is limited."""
+        """Return the events that each higher priority has for itself, if their number is limited."""
         return -(-(self._limits.backlog_events_max or 0) // SHARE_PART)
 
     def rank(self, stream: str) -> int:
@@ -71,6 +71,15 @@ class Room:
     def peers(self, stats: LogStats, stream: str) -> list[StreamState]:
         """Return the streams that have the same priority as this one, including itself."""
         return [stats.streams[name] for name, one in self._priorities.items() if one == self._priorities[stream]]
+
+    def droppable(self, stats: LogStats, arriving: Iterable[str]) -> list[list[str]]:
+        """Return the streams that may lose events for the arriving ones, grouped by priority, the lowest first."""
+        limits = self._limits
+        priority_max = max((limits.policy(name).priority for name in arriving), default=PRIORITY_MAX)
+        unsent = [name for name, stream in stats.streams.items() if stream.unbatched and name != LOSS_STREAM]
+        ranked = sorted((limits.policy(name).priority, name) for name in unsent if limits.drops(name))
+        classes = groupby(ranked, itemgetter(0))
+        return [[name for _, name in pairs] for priority, pairs in classes if priority <= priority_max]
 
     def needs_size(self, stream: str) -> bool:
         """Whether the stream's bytes have to be counted."""
@@ -103,12 +112,12 @@ class Room:
         droppable = [stats.streams[name] for name in self._priorities if limits.drops(name) and self.rank(name) <= rank]
         spare = [(one, bool(self.rank(one.name))) for one in droppable if one.unbatched]
         if limits.backlog_events_max is not None:
-            share = self.share_events
+            share = self.share_events()
             events = stats.new_events - sum(max(0, one.unbatched - has_share * share) for one, has_share in spare)
             has_own = rank and sum(one.new_events for one in peers) < share
             if events >= limits.backlog_events_max + rank * share and not has_own:
                 return "backlog_full"
-        share = self.share_bytes
+        share = self.share_bytes()
         if stats.kept_events:  # they give way first
             return ""
         if rank and sum(one.size_bytes for one in peers if one.events) < share:

@@ -1,22 +1,20 @@
-"""Works out which events the core has lost, decides whether to resend them now, and has the event log do it."""
+"""Decides whether to resend the events that the core has lost (see `missing_events`), and has the event log do it."""
 
 from __future__ import annotations
 
 import time
 from collections import deque
 from collections.abc import Iterable, Sequence
-from functools import partial
-from itertools import pairwise
+from dataclasses import dataclass
 from typing import Final
 
 import structlog
 
 from tidegate_edge.event_log import EventLog, Rows
 from tidegate_edge.event_log.recovery.epochs import STEP_EVENTS_MAX, covered
-from tidegate_edge.event_log.resend.receipts import INHERITED, NO_RECEIPTS, Former, Mark, Receipts, Trail
+from tidegate_edge.event_log.resend.receipts import NO_RECEIPTS, Receipts
 from tidegate_edge.event_log.resend.repair import (
     ForgetReceipts,
-    Loss,
     Release,
     Resend,
     ResendWithheld,
@@ -25,7 +23,9 @@ from tidegate_edge.event_log.resend.repair import (
     Withhold,
 )
 from tidegate_edge.event_log.resend.repair_state import Missing
+from tidegate_edge.event_log.state import StreamState
 from tidegate_edge.uplink.checks import Finding
+from tidegate_edge.uplink.missing_events import find_loss, find_regained
 from tidegate_wire.errors import RefusedError
 from tidegate_wire.uplink.commands import Command
 from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get, strings, to_json
@@ -40,6 +40,33 @@ _SAMPLE_EVENTS: Final = 256
 _READ_BYTES_MAX: Final = 4 * 1024 * 1024
 
 log = structlog.get_logger()
+
+
+@dataclass(frozen=True, slots=True)
+class _Events:
+    """The `missing_events.Events` of one stream."""
+
+    event_log: EventLog
+    name: str
+
+    def state(self) -> StreamState:
+        return self.event_log.stats.streams[self.name]
+
+    async def sequences(self, span: Delivered, earlier: Sequence[Delivered], *, with_backlog: bool) -> list[int]:
+        def own(rows: Rows) -> tuple[set[int], int]:
+            return covered(rows, [span]) - covered(rows, earlier), rows.sequences[-1]
+
+        found: list[int] = []
+        for read in (self.event_log.read_kept, self.event_log.read)[: 1 + with_backlog]:
+            first = span.first
+            while first <= span.last and (
+                part := await read(
+                    self.name, first, span.last, own, rows_max=STEP_EVENTS_MAX, bytes_max=_READ_BYTES_MAX
+                )
+            ):
+                found += part[0]
+                first = part[1] + 1
+        return sorted(found)
 
 
 class Repairs:
@@ -74,7 +101,7 @@ class Repairs:
             await self._take_loss(name, finding)
         elif not repair.has_steps:
             receipts = self.receipts(name)
-            regained = await self._regained(name, receipts.former, receipts.trails, finding)
+            regained = await find_regained(receipts.former, receipts.trails, finding, _Events(self._log, name))
             await self._log.change(ResendWithheld(name, regained))
         is_rewound = self._log.stats.streams[name].repair.rewinding is not None
         while self._log.stats.streams[name].repair.rewinding is not None:
@@ -87,33 +114,10 @@ class Repairs:
 
     async def _take_loss(self, name: str, finding: Finding) -> None:
         receipts = self._log.stats.streams[name].receipts
-        left: list[Trail] = []
-        parts: list[tuple[Missing, int]] = []
-        for at, trail in enumerate(receipts.trails):
-            held = finding.held.get((trail.producer_id, trail.partition), trail.records)
-            if held >= trail.records:
-                left.append(trail)
-                continue
-            held = max(held, trail.marks[0].records)
-            start, end = trail.around(held)
-            low, high = await self._last_held(name, receipts.trails[: at + 1], start, end, held)
-            if (shorter := trail.cut(held, high)) is not None:
-                left.append(shorter)
-            last = trail.marks[-1].sequence
-            is_own = trail.device_partitions != INHERITED
-            missing = Missing(low + 1, last, trail.records - held, start.received_ms, low + 1 if is_own else last + 1)
-            marks = [Mark(held, low), *(one for one in trail.marks if one.records > held)]
-            parts.append((missing, self._kept(name, marks) if is_own else 0))
-        if not parts:  # only batches that had not been settled, and that are in the backlog again
+        if (found := await find_loss(receipts, finding, _Events(self._log, name))) is None:
             return
-        missing, kept = _joined([one for one, _ in parts]), sum(count for _, count in parts)
-        lost = [trail for trail in receipts.trails if trail not in left]
-        remaining = receipts.with_trails(tuple(left))
-        remaining = remaining._replace(former=receipts.former.adding(receipts.place, lost))
-        regained = await self._regained(name, receipts.former, left, finding)
-        if receipts.unproven_last and not (left or regained.trails):
-            missing = missing._replace(first=1, from_ms=0, resend_from=1, is_counted=False)
-            remaining = remaining._replace(unproven_last=0)
+        loss, kept = found
+        missing = loss.missing
         reason = await self._reason_to_withhold(name, finding.cause, missing, kept) if kept else ""
         log.warning(
             "uplink.core_lost_events",
@@ -128,65 +132,7 @@ class Repairs:
         log.warning(
             "uplink.sequence_lost", stream=name, producer_id=receipts.trails[-1].producer_id, reason=finding.cause
         )
-        loss = Loss(finding.cause, missing, remaining, regained)
         await self._log.change(Withhold(name, loss, kept, reason) if reason else Resend(name, loss, rewinds=kept > 0))
-
-    async def _regained(self, name: str, former: Former, left: Sequence[Trail], finding: Finding) -> Former:
-        """Return the former trails of which the core now has more than the receipts say, as far as it has them."""
-        known = {trail[:2]: trail.records for trail in left}
-        regained: list[Trail] = []
-        for trail in former.trails:
-            held = finding.former_held.get(trail[:2], 0)
-            if held >= trail.records > known.get(trail[:2], 0):
-                regained.append(trail)
-            elif trail.records > held > known.get(trail[:2], trail.marks[0].records):
-                others = [one for one in (*left, *regained) if one[:2] != trail[:2]]
-                start, end = trail.around(held)
-                low, high = await self._last_held(name, [*others, trail], start, end, held, is_rewound=True)
-                # The edge skips these events. So if it can't count them, it resends some that the core may have.
-                regained += filter(None, [trail.cut(held, high) if low == high else trail.cut(*start[:2])])
-        return Former(former.place, tuple(regained))
-
-    async def _last_held(
-        self, name: str, trails: Sequence[Trail], start: Mark, end: Mark, held: int, *, is_rewound: bool = False
-    ) -> tuple[int, int]:
-        """Return the lowest and highest sequence at which the last trail's first `held` records can end.
-
-        The two differ if events between the marks are no longer kept, and so can't be counted. With `is_rewound`,
-        some of them may be in the backlog.
-        """
-        wanted, trail = end.records - held, trails[-1]
-        if held == start.records:
-            return start.sequence, start.sequence
-        if trail.device_partitions == INHERITED:
-            return start.sequence, end.sequence
-        if end.sequence - start.sequence == end.records - start.records:
-            return end.sequence - wanted, end.sequence - wanted
-        others = [one.span for one in trails[:-1] if one.device_partitions != INHERITED]
-        own = partial(_own_sequences, trail.span, [one for one in others if one.last > start.sequence])
-        last = high = end.sequence
-        while last > (floor := max(start.sequence, self._log.stats.streams[name].first_delivered - 1)):
-            first = max(floor, last - STEP_EVENTS_MAX) + 1
-            found: list[int] = []
-            for read in (self._log.read_kept, self._log.read)[: 1 + is_rewound]:
-                following = first
-                while following <= last and (
-                    part := await read(name, following, last, own, rows_max=STEP_EVENTS_MAX, bytes_max=_READ_BYTES_MAX)
-                ):
-                    found, following = sorted(found + part[0]), part[1] + 1
-            if len(found) >= wanted:
-                return found[-wanted] - 1, found[-wanted] - 1
-            wanted, last, high = wanted - len(found), first - 1, found[0] - 1 if found else high
-        return start.sequence, high
-
-    def _kept(self, name: str, marks: Sequence[Mark]) -> int:
-        """Estimate, without reading them, how many of the records between the marks are kept. 0 is certain."""
-        stream = self._log.stats.streams[name]
-        kept = 0
-        for start, end in pairwise(marks if stream.kept_events else ()):
-            records, span = end.records - start.records, max(1, end.sequence - start.sequence)
-            kept += -(-records * min(span, max(0, end.sequence + 1 - stream.first_delivered)) // span)
-        return kept
 
     async def _reason_to_withhold(self, name: str, cause: str, missing: Missing, kept: int) -> str:
         stream, now_s = self._log.stats.streams[name], time.monotonic()
@@ -229,22 +175,6 @@ async def release_resends(event_log: EventLog, command: Command) -> bytes:
         name: sum(one.events for one in streams[name].current_repair.withheld) for name in chosen if name in left_out
     }
     return to_json({"events": {name: count for name, count in counts.items() if count}, "withheld": withheld})
-
-
-def _joined(parts: Sequence[Missing]) -> Missing:
-    return Missing(
-        first=min(one.first for one in parts),
-        last=(last := max(one.last for one in parts)),
-        events=sum(one.events for one in parts),
-        from_ms=min(one.from_ms for one in parts),
-        resend_from=min((one.resend_from for one in parts if one.resend_from <= one.last), default=last + 1),
-        is_inherited=any(one.resend_from > one.last for one in parts),
-    )
-
-
-def _own_sequences(span: Delivered, earlier: Sequence[Delivered], rows: Rows) -> tuple[list[int], int]:
-    """Return the sequences of the rows that belong to a trail, and the last sequence of all rows."""
-    return sorted(covered(rows, [span]) - covered(rows, earlier)), rows.sequences[-1]
 
 
 def _mean_bytes(rows: Rows) -> int:

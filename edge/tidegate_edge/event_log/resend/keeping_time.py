@@ -3,6 +3,9 @@
 The keeping time advances only when the core confirms that it has the stream's events (ADR 0054). So nothing expires
 during an outage. The next confirmation counts only a limited part of the outage, because no backup was made meanwhile.
 That part lets the events of a site expire that connects only once a day.
+
+For example, events are kept for 72 hours. They have been kept for 10 hours when an outage of a week begins. The
+confirmation after the outage counts for a third of 72 hours, so their age is then 34 hours, and they stay for 38 more.
 """
 
 from __future__ import annotations
@@ -30,9 +33,16 @@ class KeepingTime(NamedTuple):
     def confirmed(self, time_ms: int) -> KeepingTime:
         """Return the state after a confirmation."""
         marks = self.marks
-        if (paused_ms := time_ms - self.confirmed_ms - self._counted_ms_max) > 0:
+        if (paused_ms := time_ms - self.confirmed_ms - self._counted_ms_max()) > 0:
             marks = tuple((max(ms, min(ms, self.confirmed_ms) + paused_ms), end) for ms, end in marks)
         return KeepingTime(self.keep_ms, marks, max(time_ms, self.confirmed_ms))
+
+    def needs_mark(self, now_ms: int, first: int, end: int) -> bool:
+        """Whether a mark is due for the kept events from the sequence `first` to before `end`."""
+        if not self.marks:
+            return first < end
+        marked_ms, marked_end = self.marks[-1]
+        return marked_end < end and now_ms - marked_ms >= self.keep_ms // MARKS
 
     def marked(self, now_ms: int, end: int) -> KeepingTime:
         """Add a mark. If there are too many, the newest one is replaced, so that its events stay longer."""
@@ -40,17 +50,15 @@ class KeepingTime(NamedTuple):
 
     def is_far_ahead_of(self, saved_ms: int) -> bool:
         """Whether the confirmation must be saved, because the time since `saved_ms` would soon look like an outage."""
-        return self.confirmed_ms - saved_ms >= self._counted_ms_max // 2
+        return self.confirmed_ms - saved_ms >= self._counted_ms_max() // 2
 
     def needs_confirmation(self, now_ms: int) -> bool:
         """Whether it is worth a handshake to let the time advance."""
         return self.keep_ms > 0 and now_ms - self.confirmed_ms >= self.keep_ms // _IDLE_CHECKS
 
-    @property
     def expired_before(self) -> int:
-        """The sequence before which the events' time is over."""
+        """Return the sequence before which the events' time is over."""
         return max((end for ms, end in self.marks if self.confirmed_ms - ms >= self.keep_ms), default=0)
 
-    @property
     def _counted_ms_max(self) -> int:
         return max(self.keep_ms // _CONFIRMATIONS_MIN, _COUNTED_MS_MIN)

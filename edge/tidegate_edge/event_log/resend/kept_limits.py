@@ -1,6 +1,6 @@
-"""Decides when kept events (see `kept`) are deleted: when their time is over, and when anything else needs the space.
+"""Deletes kept events (see `kept`) when their time is over, and when anything else needs the space.
 
-`keeping_time` measures their time. The log's maintenance deletes them in steps between commits.
+`keeping_time` and `kept_space` decide that. The log's maintenance deletes the events in steps between commits.
 """
 
 from __future__ import annotations
@@ -8,12 +8,11 @@ from __future__ import annotations
 from typing import Final
 
 from tidegate_edge.event_log.clock.backlog_clock import BacklogClock
-from tidegate_edge.event_log.resend import kept
+from tidegate_edge.event_log.resend import kept, kept_space
 from tidegate_edge.event_log.resend.keeping_time import MARKS, KeepingTime
 from tidegate_edge.event_log.state import LogLimits, LogState, StreamState
 from tidegate_edge.event_log.storage import runs
 from tidegate_edge.event_log.transaction import Transaction
-from tidegate_wire.uplink.event import LOSS_STREAM
 
 _MIB: Final = 1024 * 1024
 
@@ -24,15 +23,6 @@ KEPT_CHECK_S_MIN: Final = 1.0
 KEPT_CHECK_S_MAX: Final = 10.0
 """How often an idle edge checks the disk's free space and the kept events' age. The check does not touch the disk."""
 
-_DISK_LEFT_BYTES: Final = 4 * 1024 * _MIB
-"""Kept events leave this much free in addition to `disk_free_bytes_min`, but from a tenth to a quarter of the disk.
-
-Alerts begin below a tenth. Of the remaining space they take half, so that a backup of the log fits beside it.
-"""
-
-_MARGIN_PART: Final = 16
-_MARGIN_BYTES_MAX: Final = 32 * _MIB
-"""Kept events leave this part of `backlog_bytes_max` to the next commit, up to this size."""
 _RETURNED_BYTES: Final = 6 * _MIB
 """The log keeps fewer bytes of free pages than this for its next events."""
 _SAVE_INTERVAL_MS: Final = 3_600_000
@@ -46,9 +36,6 @@ class KeptLimits:
         self._limits = limits
         self._clock = clock
         self._opened_ms = clock.now_ms()
-        self._log_bytes_max = limits.backlog_bytes_max - min(
-            limits.backlog_bytes_max // _MARGIN_PART, _MARGIN_BYTES_MAX
-        )
         self._disk_share_bytes = limits.backlog_bytes_max
         """How much of the disk the kept events may use."""
         self.bytes_max: int | None = None
@@ -71,9 +58,8 @@ class KeptLimits:
 
     def note_disk(self, state: LogState, free_bytes: int, disk_bytes: int) -> None:
         """Note the free space and the size of the log's file system."""
-        left_bytes = self._limits.disk_free_bytes_min + min(max(disk_bytes // 10, _DISK_LEFT_BYTES), disk_bytes // 4)
         kept_bytes = state.kept_bytes
-        self._disk_share_bytes = max(0, (free_bytes + state.free_bytes + kept_bytes - left_bytes) // 2)
+        self._disk_share_bytes = kept_space.disk_share_bytes(state, self._limits, free_bytes, disk_bytes)
         if kept_bytes > self._disk_share_bytes:
             self._owes_space = True
         elif kept_bytes + state.free_bytes <= self._disk_share_bytes or state.free_bytes < _RETURNED_BYTES:
@@ -105,7 +91,8 @@ class KeptLimits:
         if (excess_bytes := self._excess_bytes(state)) > 0:
             # Deleting more than the excess saves a step after every commit.
             extra_bytes = min(state.kept_bytes // MARKS, STEP_BYTES)
-            step_bytes = STEP_BYTES + min(max(0, state.log_bytes - self._log_bytes_max), _MARGIN_BYTES_MAX)
+            over_bytes = max(0, state.log_bytes - kept_space.log_bytes_max(self._limits))
+            step_bytes = STEP_BYTES + min(over_bytes, kept_space.MARGIN_BYTES_MAX)
             give_way(transaction, min(excess_bytes + extra_bytes, step_bytes))
             return False
         left_bytes = STEP_BYTES
@@ -128,16 +115,7 @@ class KeptLimits:
         self._is_postponed = True
 
     def _excess_bytes(self, state: LogState) -> int:
-        if not state.kept_events:
-            return 0
-        bytes_max = self._disk_share_bytes if self.bytes_max is None else min(self.bytes_max, self._disk_share_bytes)
-        return max(state.log_bytes - self._log_bytes_max, max(1, state.kept_bytes) - bytes_max)
-
-    def _needs_mark(self, stream: StreamState, now_ms: int) -> bool:
-        if not stream.delivery_marks:
-            return stream.first_delivered < stream.first_kept
-        marked_ms, end = stream.delivery_marks[-1]
-        return end < stream.first_kept and now_ms - marked_ms >= self._keep_ms(stream) // MARKS
+        return kept_space.excess_bytes(state, self._limits, self._disk_share_bytes, self.bytes_max)
 
     def _time(self, stream: StreamState) -> KeepingTime:
         saved = KeepingTime(self._keep_ms(stream), stream.delivery_marks, stream.confirmed_ms)
@@ -145,32 +123,22 @@ class KeptLimits:
 
     def _time_to_save(self, stream: StreamState, now_ms: int) -> KeepingTime | None:
         time = self._time(stream)
-        if self._needs_mark(stream, now_ms):
+        if time.needs_mark(now_ms, stream.first_delivered, stream.first_kept):
             return time.marked(now_ms, stream.first_kept)
         return time if time.is_far_ahead_of(stream.confirmed_ms) else None
 
     def _expired_before(self, stream: StreamState) -> int:
-        return self._time(stream).expired_before if self._keep_ms(stream) else runs.UNLIMITED
+        return self._time(stream).expired_before() if self._keep_ms(stream) else runs.UNLIMITED
 
     def _keep_ms(self, stream: StreamState) -> int:
         return self._limits.policy(stream.name).keep_delivered_ms
 
 
 def give_way(transaction: Transaction, size_bytes: int) -> None:
-    """Delete about this many bytes of kept events: those of the lowest priority first, and among those the oldest.
-
-    Loss records are small, and go last.
-    """
+    """Delete about this many bytes of kept events."""
     transaction.free(at_once=True)
-    state = transaction.state
-
-    def order(stream: StreamState) -> tuple[bool, int, int, int]:
-        marks = [ms for ms, end in stream.delivery_marks if end > stream.first_delivered]
-        priority = transaction.limits.policy(stream.name).priority
-        return stream.name == LOSS_STREAM, priority, min(marks, default=2**62), -stream.kept_events
-
-    for known in sorted((one for one in state.streams.values() if one.kept_events), key=order):
-        stream = transaction.stream(known.name)
+    for name in kept_space.giving_way(transaction.state, transaction.limits):
+        stream = transaction.stream(name)
         size_bytes -= kept.forget(transaction.connection, stream, runs.UNLIMITED, size_bytes)
         if size_bytes <= 0:
             break
