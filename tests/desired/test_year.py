@@ -23,7 +23,7 @@ from tidegate_wire.uplink.device_accounts import Account
 HOUR_MS, DAY_MS = 3_600_000, 86_400_000
 LINKS, RINGS = ("lte", "fibre"), ("canary", "stable")
 SITES_MAX = 25
-SEEDS = range(*map(int, os.environ.get("TIDEGATE_FLEET_SEEDS", "0-2").split("-")))
+SEEDS = range(*map(int, os.environ.get("TIDEGATE_FLEET_SEEDS", "0-3").split("-")))
 
 
 class Year:
@@ -196,20 +196,20 @@ class Year:
 
     def restore_server(self):
         """The changes since the backup were kept with it, so nobody has to do anything."""
-        if self.server_backup:
-            self.check("before a restore")
-            cards = {site: edge.card for site, edge in self.gateway.edges.items() if edge.online}
-            self.gateway.restore(self.server_backup, with_later_folder=True)
-            self.unseen |= self.labels.keys() - cards.keys()
-            self.gateway.publish(everything=True)
-            self.gateway.run(HOUR_MS)
-            assert {site: self.gateway.edges[site].card for site in cards} == cards
+        self.check("before a restore")
+        cards = {site: edge.card for site, edge in self.gateway.edges.items() if edge.online}
+        self.gateway.restore(self.server_backup, with_later_folder=True)
+        self.unseen |= self.labels.keys() - cards.keys()
+        self.gateway.publish(everything=True)
+        self.gateway.run(HOUR_MS)
+        assert {site: self.gateway.edges[site].card for site in cards} == cards
 
     def play(self):
         for _ in range(6):
             self.join()
         self.apply("all", EVERY_SITE)
         self.upgrade("all", EVERY_SITE)
+        self.back_up_server()
         weights = {
             **dict.fromkeys((self.relabel, self.disconnect, self.add_account, self.reconnect), 10),
             **dict.fromkeys((self.join, self.replace_card, self.apply, self.remove_account, self.restart_bridge), 6),
@@ -226,6 +226,7 @@ class Year:
             self.gateway.run(self.chance.choice([2_000, 6_000, 40_000, 100_000, HOUR_MS, 6 * DAY_MS]))
             if self.chance.random() < 0.05:
                 self.check(f"after {self.done.total()} events")
+        self.restore_server()  # it is rare, so a year may have had none
         for site in self.labels:
             self.gateway.set_online(site, online=True)
         self.check("at the end")

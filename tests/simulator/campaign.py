@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from dataclasses import dataclass
 from itertools import islice
-from typing import Final
+from typing import Any, Final
 
 from tests.simulator.cluster_seeds import run_cluster_seed, run_groups_seed, run_voters_seed
 from tests.simulator.edge_seeds import run_edge_seed
@@ -44,6 +44,15 @@ class Failure:
 def replay_command(level: str, seed: int) -> str:
     """What to type to see a run again."""
     return f"python -m tests.simulator --level {level} --seed {seed} -v"
+
+
+def run_seed(level: str, seed: int) -> Any:
+    """Run a seed in a test. A failure shows the command that replays it."""
+    try:
+        return LEVELS[level](seed, None)
+    except AssertionError as error:
+        error.add_note(f"to see it again: {replay_command(level, seed)}")
+        raise
 
 
 def run_one(level: str, seed: int) -> Failure | None:

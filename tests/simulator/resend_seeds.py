@@ -6,6 +6,7 @@ import asyncio
 import json
 import time
 from collections import Counter, defaultdict
+from collections.abc import Callable
 from itertools import count, pairwise
 from random import Random
 from typing import Final, NamedTuple
@@ -67,6 +68,14 @@ FAULTS: Final = (
 _ROUTINE: Final = frozenset({"log_recovered", "logs_opened", "offsets_jumped", "topic_created", "core_connected"})
 
 
+class _Rollback(NamedTuple):
+    """A state to which the core can return."""
+
+    kind: str
+    made_s: float
+    apply: Callable[[], None]
+
+
 class _Stored(NamedTuple):
     stream: str
     received_ms: int
@@ -112,6 +121,8 @@ class Run:
         self._sequences: dict[int, int] = {}
         """The sequence with which each event was last sent."""
         self._rollbacks, self._edge_backups = [], []
+        self._returns: list[tuple[float, float]] = []
+        """For each rollback, the time to which the core returned, and when."""
         self._forgotten: set[int] = set()
         """The events that a restored edge no longer knows of."""
         self._excused: set[int] = set()
@@ -181,8 +192,8 @@ class Run:
         self.site.set_weather(weather)
 
     def _back_up(self):
-        kind = self._chance.choice(("snapshot", "back_up"))
-        self._rollbacks.append((f"{kind} of {self._loop.time():.0f} s", getattr(self.server, kind)()))
+        kind, make = self._chance.choice((("a snapshot", self.server.snapshot), ("a backup", self.server.back_up)))
+        self._rollbacks.append(_Rollback(kind, self._loop.time(), make()))
         if self._unaware:  # the manual allows duplicates from a backup of a restored edge that has not caught up
             return
         file = self._base / f"edge-backup-{len(self._edge_backups)}"
@@ -201,6 +212,7 @@ class Run:
             await server.kill_core()
             await server.start_core()
         elif fault in ("edge crash", "edge restart"):
+            self._note_resend("edge stops")
             await site.stop(is_crash=fault == "edge crash")
             await site.start()
         elif fault in ("edge restore", "rollback with the edge"):
@@ -211,6 +223,12 @@ class Run:
                 await self._until_noticed()
                 await (self._roll_back() if fault.startswith("rollback") else self._fault("edge crash"))
 
+    def _note_resend(self, fault):
+        """Note if a fault does interrupt a resend. In an outage, one that is planned to do so does not."""
+        repairs = [stream.repair for stream in self.site.agent.running.log.stats.streams.values()]
+        if any(repair.waiting or repair.has_steps for repair in repairs):
+            self.note(f"{fault} while the edge resends")
+
     async def _until_noticed(self):
         noticed, end_s = self.happened["uplink.core_lost_events"], self._loop.time() + 20
         while self.happened["uplink.core_lost_events"] == noticed and self._loop.time() < end_s:  # noqa: ASYNC110
@@ -220,16 +238,21 @@ class Run:
     async def _roll_back(self):
         chance, server = self._chance, self.server
         if chance.random() < 0.15:
-            self._rollbacks = [("nothing", server.wipe)]
+            self._rollbacks = [_Rollback("an empty disk", self._loop.time(), server.wipe)]
         for _ in range(0 if self._revisits else min(chance.randrange(3), len(self._rollbacks) - 1)):
             self._rollbacks.pop()
-        name, roll_back = chance.choice(self._rollbacks[-3:]) if self._revisits else self._rollbacks[-1]
-        with_bridge = name == "nothing" or chance.random() < 0.5  # a bridge exits if it finds another cluster
-        self.note("core returns", f"to {name}{', and the bridge restarts' * with_bridge}")
+        rollback = chance.choice(self._rollbacks[-3:]) if self._revisits else self._rollbacks[-1]
+        with_bridge = rollback.kind == "an empty disk" or chance.random() < 0.5  # a bridge exits in another cluster
+        self.note(f"core returns to {rollback.kind}", f"of {rollback.made_s:.0f} s")
+        self.note("bridge restarts with the core" if with_bridge else "bridge outlives the core")
+        if any(to_s < rollback.made_s < at_s for to_s, at_s in self._returns):
+            self.note("core returns to a newer state after an older one")
+        self._returns.append((rollback.made_s, self._loop.time()))
+        self._note_resend("core returns")
         if with_bridge:
             await server.kill_bridge()
         await server.kill_core()
-        roll_back()
+        rollback.apply()
         await asyncio.sleep(chance.uniform(0, 3))
         await server.start_core()
         self._times, self._reports_read = {}, 0
@@ -243,6 +266,7 @@ class Run:
         file, known = self._edge_backups[-1]
         if any(stream.repair.withheld for stream in self.site.agent.running.log.stats.streams.values()):
             self.note("release", "because the edge's backup may have the withheld events in its backlog")
+        self._note_resend("edge is restored")
         await self.site.stop(is_crash=True)
         await asyncio.sleep(3)
         self._forgotten |= self._stored.keys() - known
@@ -261,6 +285,7 @@ class Run:
             return
         if events := json.loads(await self.site.run(self.site.agent.handlers[RESEND_HANDLER](command)))["events"]:
             self.note("release", events)
+            self.note("operator releases withheld events")
 
     async def _drain(self):
         quiet_s, end_s = 0, self._loop.time() + SETTLE_S_MAX

@@ -8,9 +8,9 @@ from contextlib import AbstractContextManager
 import pytest
 
 from tests.simulator import mutants
-from tests.simulator.campaign import replay_command
+from tests.simulator.campaign import run_seed
 from tests.simulator.cluster_restores import run_restores_seed
-from tests.simulator.cluster_seeds import Plan, run_cluster_seed, run_voters_seed
+from tests.simulator.cluster_seeds import Plan, run_cluster_seed
 from tests.simulator.invariants import Violation
 
 SEEDS = 5
@@ -40,35 +40,23 @@ def plan_of(fault: str, rounds: int = 2) -> Plan:
     return Plan(nodes=nodes, voters=3, rounds=rounds, partitions=2, damages_disks=True, only=(fault,))
 
 
-def _run(seed: int) -> None:
-    try:
-        run_cluster_seed(seed)
-    except AssertionError as error:
-        error.add_note(f"to see it again: {replay_command('cluster', seed)}")
-        raise
-
-
 @pytest.mark.parametrize("first", range(0, SEEDS, SEEDS_OF_A_TEST))
 def test_a_cluster_keeps_its_promises(first: int) -> None:
     for seed in range(first, first + SEEDS_OF_A_TEST):
-        _run(seed)
+        run_seed("cluster", seed)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, VOTERS_SEEDS, SEEDS_OF_A_TEST))
 def test_a_cluster_keeps_its_promises_while_its_voters_change(first: int) -> None:
     for seed in range(first, first + SEEDS_OF_A_TEST):
-        try:
-            run_voters_seed(seed)
-        except AssertionError as error:
-            error.add_note(f"to see it again: {replay_command('voters', seed)}")
-            raise
+        run_seed("voters", seed)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", ONCE_BROKEN)
 def test_what_was_broken_once_is_not_broken_again(seed: int) -> None:
-    _run(seed)
+    run_seed("cluster", seed)
 
 
 @pytest.mark.long

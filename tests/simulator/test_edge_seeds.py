@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from unittest.mock import AsyncMock, patch
 
 import pytest
 
-from tests.simulator.campaign import replay_command
-from tests.simulator.edge_seeds import ACCOUNTED, ALARMS_PASS, LAST_VALUE, ONCE_IN_ORDER, run_edge_seed
+from tests.simulator.campaign import run_seed
+from tests.simulator.edge_seeds import (
+    ACCOUNTED,
+    ALARMS_PASS,
+    LAST_VALUE,
+    ONCE_IN_ORDER,
+    UNUSABLE,
+    USABLE,
+    run_edge_seed,
+)
 from tests.simulator.invariants import Violation
 from tidegate_broker.connections.waiting import WaitingEvents
 from tidegate_edge.devices.broker_store import BrokerStore
@@ -18,6 +27,13 @@ from tidegate_edge.uplink.window import Window
 pytestmark = pytest.mark.slow
 
 SEEDS_MAX = 40
+SEEDS = range(10)
+SCENARIOS = {
+    *("crash", "power cut", "clean stop", "clock step", "hub reconnects", "event_log.appends_wait"),
+    *(f"link {weather.name}" for weather in (*USABLE, *UNUSABLE)),
+    *("loss backlog full", "loss expired", "loss rate limit"),
+}
+"""What must happen in at least one of the seeds."""
 
 
 def all_streams_wait_for_the_last_one_to_get_a_producer_id():
@@ -61,13 +77,9 @@ MUTANTS = {
 }
 
 
-@pytest.mark.parametrize("seed", range(4))
-def test_alarms_pass_last_values_arrive_and_every_message_is_accounted_for(seed) -> None:
-    try:
-        run_edge_seed(seed)
-    except AssertionError as error:
-        error.add_note(f"to see it again: {replay_command('edge', seed)}")
-        raise
+def test_alarms_pass_last_values_arrive_and_every_message_is_accounted_for() -> None:
+    happened = sum((run_seed("edge", seed).happened for seed in SEEDS), Counter())
+    assert SCENARIOS - happened.keys() == set()
 
 
 @pytest.mark.long

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.simulator import mutants
-from tests.simulator.campaign import replay_command
+from tests.simulator.campaign import run_seed
 from tests.simulator.cluster_seeds import run_groups_seed
 from tests.simulator.invariants import Violation
 
@@ -22,11 +22,7 @@ def test_no_partition_has_two_owners_whatever_happens() -> None:
         "zombie's commit refused",
     }
     for seed in range(SEEDS_MAX):
-        try:
-            missing -= run_groups_seed(seed).happened.keys()
-        except AssertionError as error:
-            error.add_note(f"to see it again: {replay_command('groups', seed)}")
-            raise
+        missing -= run_seed("groups", seed).happened.keys()
         if not missing:
             return
     pytest.fail(f"in {SEEDS_MAX} seeds there was no {missing}")

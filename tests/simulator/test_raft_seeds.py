@@ -8,9 +8,9 @@ from contextlib import AbstractContextManager
 import pytest
 
 from tests.simulator import mutants
-from tests.simulator.campaign import replay_command
+from tests.simulator.campaign import run_seed
 from tests.simulator.invariants import Violation
-from tests.simulator.raft_seeds import run_raft_seed, run_raft_voters_seed
+from tests.simulator.raft_seeds import run_raft_seed
 
 SEEDS = 40
 VOTERS_SEEDS = 20
@@ -23,11 +23,7 @@ MUTANT_SEEDS_MAX = 400
 @pytest.mark.parametrize("first", range(0, SEEDS, SEEDS_OF_A_TEST))
 def test_raft_keeps_its_promises(first: int) -> None:
     for seed in range(first, first + SEEDS_OF_A_TEST):
-        try:
-            run_raft_seed(seed)
-        except AssertionError as error:
-            error.add_note(f"to see it again: {replay_command('raft', seed)}")
-            raise
+        run_seed("raft", seed)
 
 
 def test_the_same_seed_does_the_same_again() -> None:
@@ -47,11 +43,7 @@ def test_seeds_are_worth_their_time() -> None:
 @pytest.mark.parametrize("first", range(0, VOTERS_SEEDS, SEEDS_OF_A_TEST))
 def test_raft_keeps_its_promises_while_voters_change_and_lose_their_disks(first: int) -> None:
     for seed in range(first, first + SEEDS_OF_A_TEST):
-        try:
-            run_raft_voters_seed(seed)
-        except AssertionError as error:
-            error.add_note(f"to see it again: {replay_command('raft-voters', seed)}")
-            raise
+        run_seed("raft-voters", seed)
 
 
 @pytest.mark.slow

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from unittest.mock import patch
 
 import pytest
 
-from tests.simulator.campaign import replay_command
+from tests.simulator.campaign import run_seed
 from tests.simulator.invariants import Violation
 from tests.simulator.resend_seeds import ACCOUNTED, COMPLETE, ONCE, TRUE_LOSS, run_resend_seed
 from tidegate_edge.event_log.recovery import epochs
@@ -17,7 +18,35 @@ from tidegate_edge.uplink.checks import Checks
 pytestmark = pytest.mark.slow
 
 SEEDS_MAX = 20
-LONG_SEEDS = (*range(1, 8), 26, 104, 1074, 1124, 1410, 1416)
+SCENARIOS = {
+    (0, 2, 3): {
+        "core returns to a snapshot",
+        "core returns to a backup",
+        "bridge outlives the core",
+        "bridge restarts with the core",
+    },
+    (1, 5, 7): {
+        "core returns to an empty disk",
+        "edge restore",
+        "rollback with the edge",
+        "core crash",
+        "bridge crash",
+        "event_log.appends_wait",
+        "events in loss records",
+    },
+    (4, 104): {"core returns to a newer state after an older one"},
+    (6, 11, 26): {
+        "core returns while the edge resends",
+        "edge stops while the edge resends",
+        "edge is restored while the edge resends",
+    },
+    (1074, 1124, 1410, 1416): {"operator releases withheld events"},
+}
+"""The fixed seeds, and what must happen in at least one seed of each group.
+
+A seed fixes the faults, but the product's timing decides whether one interrupts a resend. So at least two seeds of a
+group reach each such scenario. `python -m tests.simulator --level resend --seed N` prints what happens in a seed.
+"""
 
 
 def verdicts_are_ignored():
@@ -45,14 +74,10 @@ MUTANTS = {
 }
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in LONG_SEEDS)])
-def test_every_acknowledged_event_is_in_the_stream_once_or_in_a_loss_record(seed) -> None:
-    try:
-        run = run_resend_seed(seed)
-    except AssertionError as error:
-        error.add_note(f"to see it again: {replay_command('resend', seed)}")
-        raise
-    assert run.happened["core_ready"] > 1
+@pytest.mark.parametrize("seeds", SCENARIOS, ids=lambda seeds: "-".join(map(str, seeds)))
+def test_every_acknowledged_event_is_in_the_stream_once_or_in_a_loss_record(seeds) -> None:
+    happened = sum((run_seed("resend", seed).happened for seed in seeds), Counter())
+    assert SCENARIOS[seeds] - happened.keys() == set()
 
 
 @pytest.mark.long
