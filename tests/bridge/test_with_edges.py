@@ -65,12 +65,16 @@ async def test_an_edge_reports_often_only_while_it_is_watched_and_counts_its_byt
 async def test_a_consumers_request_gets_a_brief_report_and_starts_no_watch(site):
     await site.bridge()
     async with site.edge():
-        seen = [await site.report(lambda report: report.watched is False)]
-        async with asyncio.timeout(TIMEOUT_S):
-            while not any(one.brief and one.complete_ms for one in seen):  # a full report that is due answers too
-                await site.write(WATCHES_STREAM, "tracker", Watch(edges=(EDGE, "unknown"), brief=True).encode())
-                await asyncio.sleep(0.2)
-                seen = list(map(StatusReport.decode, await site.values(EDGES_STREAM)))
+        await site.report(lambda report: report.watched is False)
+
+        async def ask():
+            await site.write(WATCHES_STREAM, "tracker", Watch(edges=(EDGE, "unknown"), brief=True).encode())
+            return list(map(StatusReport.decode, await site.values(EDGES_STREAM)))
+
+        def has_brief(reports):  # a full report that is due answers too, so the request is repeated
+            return any(report.brief and report.complete_ms for report in reports)
+
+        seen = await until(ask, "a brief report arrives", TIMEOUT_S, every_s=0.2, holds=has_brief)
         assert not any(one.watched for one in seen)
 
 

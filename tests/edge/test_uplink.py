@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import random
 from pathlib import Path
@@ -191,14 +190,14 @@ async def test_the_edge_waits_for_a_broker_that_comes_later(tmp_path: Path) -> N
 
 
 async def until_connected(bridge: ScriptedBridge) -> None:
-    for _ in range(200):
+    async def connects():
         try:
             await bridge.__aenter__()
         except BrokerUnreachable:
-            await asyncio.sleep(0.02)
-        else:
-            return
-    raise AssertionError("the broker does not listen")
+            return False
+        return True
+
+    await until(connects, "the broker listens", every_s=0.02)
 
 
 async def test_presence_says_online_with_the_backlog_and_offline_at_the_end(tmp_path: Path, broker: int) -> None:

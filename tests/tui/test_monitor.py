@@ -11,6 +11,7 @@ import pytest
 from textual.pilot import Pilot
 from textual.widgets import Input
 
+from tests.support.waiting import until
 from tests.tui import pictures
 from tests.tui.driving import ROOMY, SMALL, feed_of, monitor, screen_text
 from tidegate_admin.observe.state.model import Freshness, LinkState, Source
@@ -208,12 +209,12 @@ def told(app: MonitorApp) -> list[str]:
     return [note.message for note in app._notifications]
 
 
-async def shown_within_a_moment(pilot: Pilot[None], app: MonitorApp, text: str) -> None:
-    for _ in range(100):
+async def until_shown(pilot: Pilot[None], app: MonitorApp, text: str) -> None:
+    async def is_shown():
         await pilot.pause(0.02)
-        if text in " ".join(screen_text(app).split()) or text in " ".join(told(app)):
-            return
-    raise AssertionError(f"{text!r} is not on the screen:\n{screen_text(app)}")
+        return text in " ".join(screen_text(app).split()) or text in " ".join(told(app))
+
+    await until(is_shown, f"the screen shows {text!r}", every_s=0, show=lambda: screen_text(app))
 
 
 async def test_e_exports_what_the_filter_lets_through_as_jsonl(tmp_path: Path) -> None:
@@ -226,7 +227,7 @@ async def test_e_exports_what_the_filter_lets_through_as_jsonl(tmp_path: Path) -
         await pilot.pause()
         app.screen.query_one(Input).value = str(file)
         await pilot.press("enter")
-        await shown_within_a_moment(pilot, app, "3 rows written to")
+        await until_shown(pilot, app, "3 rows written to")
     rows = [json.loads(line) for line in file.read_text().splitlines()]
     assert [row["edge"] for row in rows] == ["oslo-3", "oslo-1", "oslo-2"]
     assert rows[0]["backlog_events"] == 12_410
@@ -241,7 +242,7 @@ async def test_e_exports_csv_in_which_no_name_is_a_formula(tmp_path: Path) -> No
         await pilot.pause()
         app.screen.query_one(Input).value = str(file)
         await pilot.press("enter")
-        await shown_within_a_moment(pilot, app, "2 rows written to")
+        await until_shown(pilot, app, "2 rows written to")
     with file.open(newline="") as lines:
         assert [row["edge"] for row in csv.DictReader(lines)] == ["'=cmd()", "plain"]
 
@@ -256,7 +257,7 @@ async def test_an_export_never_overwrites_a_file_and_says_so(tmp_path: Path, mon
         await pilot.pause()
         app.screen.query_one(Input).value = file.name
         await pilot.press("enter")
-        await shown_within_a_moment(pilot, app, "already exists")
+        await until_shown(pilot, app, "already exists")
     assert file.read_text() == "mine"
 
 
@@ -295,7 +296,7 @@ async def test_ages_grow_while_no_picture_comes() -> None:
         await pilot.pause()
         assert "stale" not in screen_text(app)
         clock[0] += 60_000
-        await shown_within_a_moment(pilot, app, "cluster 1 min ago, stale")
+        await until_shown(pilot, app, "cluster 1 min ago, stale")
 
 
 @pytest.mark.slow
@@ -336,9 +337,9 @@ async def test_without_write_the_keys_that_change_something_say_why_they_do_not(
     app = monitor(pictures.healthy_picture())
     async with app.run_test(size=ROOMY) as pilot:
         await pilot.press("4", "r")
-        await shown_within_a_moment(pilot, app, "start it with --write")
+        await until_shown(pilot, app, "start it with --write")
         await pilot.press("3", "enter", "m")
-        await shown_within_a_moment(pilot, app, "To move the leader of events-0")
+        await until_shown(pilot, app, "To move the leader of events-0")
     assert feed_of(app).changes == []
 
 
@@ -347,16 +348,16 @@ async def test_a_leader_moves_only_after_its_name_is_typed() -> None:
     app = monitor(pictures.healthy_picture(), write=True)
     async with app.run_test(size=ROOMY) as pilot:
         await pilot.press("3", "enter", "down", "m")
-        await shown_within_a_moment(pilot, app, "New leader of events-1")
+        await until_shown(pilot, app, "New leader of events-1")
         await pilot.press("enter")
-        await shown_within_a_moment(pilot, app, "Type events-1 and press Enter")
+        await until_shown(pilot, app, "Type events-1 and press Enter")
         await type_text(pilot, "events")
         await pilot.press("enter")
-        await shown_within_a_moment(pilot, app, "The name does not match")
+        await until_shown(pilot, app, "The name does not match")
         assert feed_of(app).changes == []
         await type_text(pilot, "-1")
         await pilot.press("enter")
-        await shown_within_a_moment(pilot, app, "node 1 leads events-1 now")
+        await until_shown(pilot, app, "node 1 leads events-1 now")
     assert feed_of(app).changes == [("move", "events", "1", "1")]
 
 
@@ -365,12 +366,12 @@ async def test_an_empty_groups_offsets_are_reset_only_after_its_name_is_typed() 
     app = monitor(replace(pictures.healthy_picture(), groups=(empty,)), write=True)
     async with app.run_test(size=ROOMY) as pilot:
         await pilot.press("4", "r")
-        await shown_within_a_moment(pilot, app, "events to its start")
+        await until_shown(pilot, app, "events to its start")
         await pilot.press("enter")
-        await shown_within_a_moment(pilot, app, "Type reports and press Enter")
+        await until_shown(pilot, app, "Type reports and press Enter")
         await type_text(pilot, "reports")
         await pilot.press("enter")
-        await shown_within_a_moment(pilot, app, "group reports reads events from its start now")
+        await until_shown(pilot, app, "group reports reads events from its start now")
     assert feed_of(app).changes == [("reset", "reports", "events", "earliest")]
 
 
@@ -378,7 +379,7 @@ async def test_a_group_that_is_read_is_not_reset() -> None:
     app = monitor(pictures.healthy_picture(), write=True)
     async with app.run_test(size=ROOMY) as pilot:
         await pilot.press("4", "r")
-        await shown_within_a_moment(pilot, app, "has 3 members. Stop its consumers first")
+        await until_shown(pilot, app, "has 3 members. Stop its consumers first")
     assert feed_of(app).changes == []
 
 
@@ -387,12 +388,12 @@ async def test_what_the_cluster_refuses_is_shown_with_its_reason() -> None:
     feed_of(app).refusal = "node 2 is not in sync"
     async with app.run_test(size=ROOMY) as pilot:
         await pilot.press("3", "enter", "m")
-        await shown_within_a_moment(pilot, app, "New leader of")
+        await until_shown(pilot, app, "New leader of")
         await pilot.press("enter")
-        await shown_within_a_moment(pilot, app, "Type events-0")
+        await until_shown(pilot, app, "Type events-0")
         await type_text(pilot, "events-0")
         await pilot.press("enter")
-        await shown_within_a_moment(pilot, app, "node 2 is not in sync")
+        await until_shown(pilot, app, "node 2 is not in sync")
 
 
 @pytest.mark.slow

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from typing import Any
 
@@ -11,6 +10,7 @@ from textual.command import CommandList
 from textual.pilot import Pilot
 from textual.widgets import Input
 
+from tests.support.waiting import until
 from tests.tui import pictures
 from tests.tui.driving import ROOMY, SMALL, monitor
 
@@ -98,10 +98,8 @@ def test_colours_are_left_out_where_no_color_is_set(snap_compare: Snap, monkeypa
 def test_someone_opens_the_palette_and_looks_for_a_theme(snap_compare: Snap) -> None:
     async def look(pilot: Pilot[Any]) -> None:
         await pilot.press("ctrl+p", *"high")
-        deadline = asyncio.get_running_loop().time() + 20
-        while pilot.app.screen.query_one(CommandList).option_count != 1:
-            assert asyncio.get_running_loop().time() < deadline
-            await pilot.pause(0.05)
+        await until(lambda: pilot.app.screen.query_one(CommandList).option_count == 1, every_s=0.05)
+        await pilot.pause()
         pilot.app.screen.query_one(Input).cursor_blink = False
         await pilot.pause()
 

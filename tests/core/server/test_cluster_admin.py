@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from uuid import UUID
 
 import pytest
 
 from tests.core.server.harness import ClusterNodes, RawClient, batch_of, running_cluster, seconds, values_of
+from tests.support.waiting import until
 from tidegate_core.cluster.replication.election.vote_store import VoteJournal
 from tidegate_core.cluster_node import VOTES_NAME
 from tidegate_core.front import connection
@@ -23,17 +24,6 @@ from tidegate_wire.kafka.messages import ErrorCode
 METADATA = "__cluster_metadata"
 TOPIC, SET = 2, 0
 PREFERRED, UNCLEAN = 0, 1
-
-T = TypeVar("T")
-
-
-async def eventually(look: Callable[[], Awaitable[T | None]]) -> T:
-    async with asyncio.timeout(20):
-        while True:
-            found = await look()
-            if found is not None:
-                return found
-            await asyncio.sleep(0.02)
 
 
 class Admin:
@@ -75,17 +65,14 @@ class Admin:
     async def everywhere(self, name: str) -> None:
         """Every node knows the topic's leaders."""
 
-        async def known() -> bool | None:
+        async def known() -> bool:
             topics = [await self.topic(name, node_id) for node_id in self.clients]
-            return (
-                all(
-                    topic.error_code is ErrorCode.none and all(part.leader_id > 0 for part in topic.partitions)
-                    for topic in topics
-                )
-                or None
+            return all(
+                topic.error_code is ErrorCode.none and all(part.leader_id > 0 for part in topic.partitions)
+                for topic in topics
             )
 
-        await eventually(known)
+        await until(known, every_s=0.02)
 
     async def leader_of(self, name: str, index: int = 0) -> int:
         """Whom all nodes take for the leader."""
@@ -97,7 +84,7 @@ class Admin:
                 said.add(int(partitions[index].leader_id) if index < len(partitions) else -1)
             return said.pop() if len(said) == 1 and -1 not in said else None
 
-        return await eventually(agreed)
+        return await until(agreed, every_s=0.02)
 
 
 @pytest.fixture
@@ -109,11 +96,11 @@ async def admin(tmp_path: Path) -> AsyncIterator[Admin]:
             for node_id, address in nodes.addresses.items()
         }
 
-        async def acquainted() -> bool | None:
+        async def acquainted() -> bool:
             told = [await client.ask(Api.METADATA, 12, topics=[]) for client in clients.values()]
-            return all(len(answer.brokers) == len(clients) for answer in told) or None
+            return all(len(answer.brokers) == len(clients) for answer in told)
 
-        await eventually(acquainted)
+        await until(acquainted, every_s=0.02)
         yield Admin(nodes, clients)
 
 
@@ -141,11 +128,11 @@ async def test_a_node_that_is_gone_is_named_no_more_unless_fenced_ones_are_asked
         brokers = (await client.ask(Api.METADATA, 12, topics=[])).brokers
         return {broker.node_id: broker.port for broker in brokers}
 
-    async def is_left_out() -> bool | None:
+    async def is_left_out() -> bool:
         told = [await named(client) for client in admin.clients.values()]
-        return all(3 not in nodes for nodes in told) or None
+        return all(3 not in nodes for nodes in told)
 
-    await eventually(is_left_out)
+    await until(is_left_out, every_s=0.02)
     for client in admin.clients.values():
         assert (await named(client)) == {1: names[1], 2: names[2]}
         described = (await client.ask(Api.DESCRIBE_CLUSTER, 2, include_fenced_brokers=False)).brokers
@@ -159,11 +146,11 @@ async def test_a_node_that_is_gone_is_named_no_more_unless_fenced_ones_are_asked
     ]
     await admin.nodes.start(3)
 
-    async def is_back() -> bool | None:
+    async def is_back() -> bool:
         told = [await named(client) for client in admin.clients.values()]
-        return all(nodes == names for nodes in told) or None
+        return all(nodes == names for nodes in told)
 
-    await eventually(is_back)
+    await until(is_back, every_s=0.02)
     assert await admin.leader_of("alone", 1) == 3
 
 
@@ -177,13 +164,10 @@ async def test_the_votes_on_a_deleted_topic_are_forgotten_and_those_on_others_ar
     topics = [{"name": "deleted"}]
     await (await admin.follower()).ask(Api.DELETE_TOPICS, 6, topics=topics, timeout=seconds(10))
 
-    async def are_forgotten() -> bool | None:
-        return (
-            all(voted_on(tmp_path / str(node_id) / "data") == {METADATA_TOPIC_ID, kept} for node_id in admin.clients)
-            or None
-        )
+    async def are_forgotten() -> bool:
+        return all(voted_on(tmp_path / str(node_id) / "data") == {METADATA_TOPIC_ID, kept} for node_id in admin.clients)
 
-    await eventually(are_forgotten)
+    await until(are_forgotten, every_s=0.02)
 
 
 def voted_on(data_dir: Path) -> set[UUID]:
@@ -287,7 +271,7 @@ async def test_topics_are_changed_and_deleted_through_any_node(admin: Admin) -> 
     altered = await client.ask(Api.INCREMENTAL_ALTER_CONFIGS, 1, resources=[resource])
     assert altered.responses[0].error_code is ErrorCode.none
 
-    async def seen() -> bool | None:
+    async def seen() -> bool:
         response = await client.ask(
             Api.DESCRIBE_CONFIGS,
             4,
@@ -297,20 +281,20 @@ async def test_topics_are_changed_and_deleted_through_any_node(admin: Admin) -> 
         configs = {config.name: config for config in response.results[0].configs}
         assert configs["min.insync.replicas"].value == "2"
         assert "majority" in configs["min.insync.replicas"].documentation
-        return configs["retention.ms"].value == "60000" or None
+        return configs["retention.ms"].value == "60000"
 
-    await eventually(seen)
+    await until(seen, every_s=0.02)
     await admin.leader_of("t", 2)
     topic = await admin.topic("t")
     assert [len(part.replica_nodes) for part in topic.partitions] == [2, 2, 2]
     deleted = await client.ask(Api.DELETE_TOPICS, 6, topics=[{"name": None, "topic_id": created.topic_id}])
     assert (deleted.responses[0].error_code, deleted.responses[0].name) == (ErrorCode.none, "t")
 
-    async def gone() -> bool | None:
+    async def gone() -> bool:
         codes = {(await admin.topic("t", node_id)).error_code for node_id in admin.clients}
-        return codes == {ErrorCode.unknown_topic_or_partition} or None
+        return codes == {ErrorCode.unknown_topic_or_partition}
 
-    await eventually(gone)
+    await until(gone, every_s=0.02)
     again = await client.ask(Api.DELETE_TOPICS, 6, topics=[{"name": "t"}])
     assert again.responses[0].error_code is ErrorCode.unknown_topic_or_partition
 
@@ -362,11 +346,11 @@ async def test_records_that_a_replica_in_step_may_still_have_are_not_told_delete
     leader = await admin.leader_of("t")
     await admin[leader].produce("t", batch_of(b"a", b"b"))
 
-    async def in_sync() -> bool | None:
+    async def in_sync() -> bool:
         (part,) = (await admin.topic("t", leader)).partitions
-        return set(part.isr_nodes) == {1, 2, 3} or None
+        return set(part.isr_nodes) == {1, 2, 3}
 
-    await eventually(in_sync)
+    await until(in_sync, every_s=0.02)
     await admin.nodes.stop(next(node_id for node_id in admin.clients if node_id != leader))
     parts = [{"partition_index": 0, "offset": -1}]
     response = await admin[leader].ask(
@@ -421,7 +405,7 @@ async def test_a_partition_moves_with_its_records_while_it_is_written(admin: Adm
         is_there = part.replica_nodes == (2, 3) and set(part.isr_nodes) == {2, 3} and part.leader_id in (2, 3)
         return int(part.leader_id) if is_there and not await moves(client) else None
 
-    leader = await eventually(arrived)
+    leader = await until(arrived, every_s=0.02)
     fetched = await admin[leader].fetch("t", 0)
     assert values_of(fetched.records) == [b"%d" % number for number in range(20)]
     assert (await admin[leader].produce("t", batch_of(b"more"))).error_code is ErrorCode.none
@@ -452,10 +436,10 @@ async def test_a_move_that_waits_for_a_dead_node_is_told_and_taken_back(admin: A
     assert await reassign(client, None) is ErrorCode.none
     assert await moves(client) == []
 
-    async def back() -> bool | None:
-        return (await admin.topic("t", controller)).partitions[0].replica_nodes == (controller, other) or None
+    async def back() -> bool:
+        return (await admin.topic("t", controller)).partitions[0].replica_nodes == (controller, other)
 
-    await eventually(back)
+    await until(back, every_s=0.02)
 
 
 async def elect(client: RawClient, kind: int = PREFERRED, topics: Any = None) -> Any:
@@ -469,20 +453,20 @@ async def test_the_preferred_leader_is_elected_wherever_the_partition_is_led(adm
     wanted = [{"topic": "t", "partitions": (0, 7)}]
     assert await reassign(client, (2, 3, 1)) is ErrorCode.none
 
-    async def reordered() -> bool | None:
+    async def reordered() -> bool:
         has_moved = (await admin.topic("t")).partitions[0].replica_nodes == (2, 3, 1)
-        return (has_moved and not await moves(client)) or None
+        return has_moved and not await moves(client)
 
-    await eventually(reordered)
+    await until(reordered, every_s=0.02)
     response = await elect(client, topics=wanted)
     known, unknown = response.replica_election_results[0].partition_result
     assert known.error_code in (ErrorCode.none, ErrorCode.election_not_needed)
     assert unknown.error_code is ErrorCode.unknown_topic_or_partition
 
-    async def elected() -> bool | None:
-        return await admin.leader_of("t") == 2 or None
+    async def elected() -> bool:
+        return await admin.leader_of("t") == 2
 
-    await eventually(elected)
+    await until(elected, every_s=0.02)
     response = await elect(client, topics=[{"topic": "t", "partitions": (0,)}])
     assert response.replica_election_results[0].partition_result[0].error_code is ErrorCode.election_not_needed
     assert (await elect(client)).replica_election_results == ()
@@ -496,13 +480,13 @@ async def test_a_reader_of_an_epoch_that_this_log_had_is_told_that_all_that_is_c
     before = (await admin.topic("t", first)).partitions[0].leader_epoch
     assert await reassign(admin[first], (2, 3, 1)) is ErrorCode.none
 
-    async def elected() -> bool | None:
+    async def elected() -> bool:
         if await moves(admin[first]):
-            return None
+            return False
         await elect(admin[first], topics=[{"topic": "t", "partitions": (0,)}])
-        return await admin.leader_of("t") == 2 or None
+        return await admin.leader_of("t") == 2
 
-    await eventually(elected)
+    await until(elected, every_s=0.02)
     await admin[2].produce("t", batch_of(b"c"))
     after = (await admin.topic("t", 2)).partitions[0].leader_epoch
     assert after > before
@@ -554,25 +538,25 @@ async def test_without_a_majority_changes_are_refused_and_what_is_known_is_told(
 async def test_a_node_that_hears_no_controller_turns_clients_away_until_it_hears_one(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as nodes:
 
-        async def answers(node_id: int, api: Api, **fields: Any) -> bool | None:
-            """None: it closes the connection."""
+        async def answers(node_id: int, api: Api, **fields: Any) -> bool:
+            """Whether the node answers, and does not close the connection."""
             try:
                 async with RawClient.connect(nodes.addresses[node_id]) as client:
                     await client.ask(api, **fields)
             except (OSError, asyncio.IncompleteReadError):
-                return None
+                return False
             return True
 
-        async def turns_away() -> bool | None:
-            return True if await answers(1, Api.METADATA, topics=[]) is None else None
+        async def turns_away() -> bool:
+            return not await answers(1, Api.METADATA, topics=[])
 
         await nodes.stop(2)
         await nodes.stop(3)
-        await eventually(turns_away)
+        await until(turns_away, every_s=0.02)
         for api in (Api.API_VERSIONS, Api.DESCRIBE_CLUSTER, Api.LIST_GROUPS):
-            assert await answers(1, api) is None, f"{api.name}: it leads nothing"
+            assert not await answers(1, api), f"{api.name}: it leads nothing"
         await nodes.start(2)
-        assert await eventually(lambda: answers(1, Api.METADATA, topics=[]))
+        await until(lambda: answers(1, Api.METADATA, topics=[]), every_s=0.02)
 
 
 @pytest.mark.slow
@@ -595,7 +579,7 @@ async def test_a_starting_node_denies_no_topic_before_it_has_the_metadata(
 
         async with asyncio.TaskGroup() as starting:
             starting.create_task(nodes.start(1))
-            reader, writer = await eventually(connect), await eventually(connect)
+            reader, writer = await until(connect, every_s=0.02), await until(connect, every_s=0.02)
             await asyncio.sleep(0.3)  # until its logs are open, a node answers nobody in any case
             listed = starting.create_task(reader.ask(Api.METADATA, 12, topics=None))
             produced = starting.create_task(writer.produce("t", batch_of(b"x")))
@@ -614,15 +598,15 @@ async def test_a_node_that_is_cut_off_serves_what_it_leads(tmp_path: Path) -> No
         await nodes.stop(2)
         await nodes.stop(3)
 
-        async def turns_away() -> bool | None:
+        async def turns_away() -> bool:
             try:
                 async with RawClient.connect(nodes.addresses[1]) as other:
                     await other.ask(Api.METADATA, topics=[{"name": "t"}])
             except (OSError, asyncio.IncompleteReadError):
                 return True
-            return None
+            return False
 
-        await eventually(turns_away)
+        await until(turns_away, every_s=0.02)
         assert (await client.produce("t", batch_of(b"x"))).error_code is ErrorCode.none
         assert values_of((await client.fetch("t", 0)).records) == [b"x"]
 

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from textual.pilot import Pilot
 
+from tests.support.waiting import until
 from tests.tui.pictures import CORE, NOW_MS, healthy_picture, now_ms, outage_picture
 from tests.tui.tail.scripted import HOSTILE, ScriptedFeed, event, readings, trace_of
 from tidegate.event import Event
@@ -45,8 +46,8 @@ def looked_at(
         if events:
             assert isinstance(screen, TailScreen)
             feed.give(events)
-            while screen.drawn_events != len(events):
-                await pilot.pause(0.02)
+            await until(lambda: screen.drawn_events == len(events), "the events are drawn", 300)
+            await pilot.pause()
         for key in keys:
             await pilot.press(key)
             await pilot.pause()
