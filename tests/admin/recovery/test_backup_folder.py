@@ -70,7 +70,7 @@ def test_backups_without_a_history_are_summarized_with_their_cas(tmp_path):
     old, damaged, new = write_backup(tmp_path, 1), write_backup(tmp_path, 2), write_backup(tmp_path, 3, history="A")
     (damaged.path / "files.tar").write_bytes(b"")
     (old.path / "later-files.77").touch()
-    found = [(summary.trusted_cas, summary.change_orders) for summary in history.summarize([old, damaged, new])]
+    found = [(summary.trusted_cas, summary.revisions) for summary in history.summarize([old, damaged, new])]
     assert found == [(b"ca", [77]), (None, []), (b"ca", [])]
 
 

@@ -9,10 +9,10 @@ from tidegate_admin.recovery.backup import selection
 from tidegate_admin.recovery.backup.selection import Place, Summary
 
 
-def backup(name, cluster_id="ours", trusted_cas=b"ca", change_orders=()):
+def backup(name, cluster_id="ours", trusted_cas=b"ca", revisions=()):
     """`A2` is the second backup of history A. `-2` has no history, as one of version 0.3.0."""
     place = Place() if name[0] == "-" else Place(name[0], int(name[1:]))
-    return Summary(Path(name), place, cluster_id, trusted_cas, change_orders)
+    return Summary(Path(name), place, cluster_id, trusted_cas, revisions)
 
 
 def backups(names):
@@ -23,9 +23,9 @@ def names(paths):
     return " ".join(map(str, paths))
 
 
-def deleted(older, new, keep, needed="", forgotten_order=None):
+def deleted(older, new, keep, needed="", lost_revision=None):
     needed = set(map(Path, needed.split()))
-    return names(selection.surplus(older, backup(new), keep=keep, needed=needed, forgotten_order=forgotten_order))
+    return names(selection.surplus(older, backup(new), keep=keep, needed=needed, lost_revision=lost_revision))
 
 
 @pytest.mark.parametrize(
@@ -68,7 +68,7 @@ SUCCESSIONS = {
 
 @pytest.mark.parametrize(("old", "new", "is_replaced"), SUCCESSIONS.values(), ids=SUCCESSIONS)
 def test_a_backup_replaces_only_one_that_it_continues(old, new, is_replaced):
-    assert selection.surplus([old], new, keep=1, needed=(), forgotten_order=None) == ([old.path] if is_replaced else [])
+    assert selection.surplus([old], new, keep=1, needed=(), lost_revision=None) == ([old.path] if is_replaced else [])
 
 
 @pytest.mark.parametrize(("keep", "expected"), [(1, "A1 A2 A3"), (2, "A1 A2"), (3, "A1"), (4, ""), (5, ""), (9, "")])
@@ -82,8 +82,8 @@ def test_a_backup_with_a_needed_dump_stays_and_counts_towards_keep():
 
 
 def test_a_backup_with_changes_that_the_server_lacks_stays_in_addition_to_keep():
-    older = [backup("A1", change_orders=[70, 60]), backup("A2", change_orders=[80]), backup("A3")]
-    assert deleted(older, "A4", keep=2, forgotten_order=60) == "A2"
+    older = [backup("A1", revisions=[70, 60]), backup("A2", revisions=[80]), backup("A3")]
+    assert deleted(older, "A4", keep=2, lost_revision=60) == "A2"
     assert deleted(older, "A4", keep=2) == "A1 A2"
 
 
@@ -103,7 +103,7 @@ def test_no_backup_is_deleted_whose_events_the_new_one_lacks(seed):
         remembered, keep = selection.place_after(last, f"history {day}"), chance.randint(1, 4)
         new = Summary(Path(str(day)), remembered, cluster_id, b"ca", ())
         events_in[new.path] = events
-        surplus = selection.surplus(folder, new, keep=keep, needed=(), forgotten_order=None)
+        surplus = selection.surplus(folder, new, keep=keep, needed=(), lost_revision=None)
         assert all(events_in[path] < events for path in surplus)
         folder = [*(older for older in folder if older.path not in surplus), new]
         numbers = [kept.place.number for kept in folder if kept.place.history == remembered.history]

@@ -6,11 +6,13 @@ import pytest
 
 from tests.admin.install.server_files import alerts, folder, new, server  # noqa: F401 # fixtures
 from tests.support.server import Machine, file_stamps
+from tidegate_admin.install import systemd
 from tidegate_admin.install.server.layout import ServerLayout
 from tidegate_admin.recovery.backup.last import LastBackup, Standby
 from tidegate_admin.recovery.backup.takeover import await_sites, check_may_write, is_own_backup, settle
 from tidegate_admin.trust.ca.inventory import Inventory
 from tidegate_runtime.awaited_sites import AwaitedSites
+from tidegate_runtime.readiness import WORKING
 from tidegate_wire.errors import RefusedError
 
 
@@ -18,13 +20,13 @@ def connect(machine, site):
     AwaitedSites(machine.root / "var/lib/tidegate/bridge-tls").greeted(site)
 
 
-def put_on_standby(machine, folder):
+def put_on_standby(machine, folder, *, rejoins_cluster=False):
     """Leave the files that a restore from this folder leaves."""
     layout, backup = ServerLayout(machine.root), str(folder / "gw-20260301T020000Z")
     for needed in (layout.etc, machine.root / "var/lib/tidegate/bridge-tls"):
         needed.mkdir(parents=True, exist_ok=True)
     await_sites(layout)
-    LastBackup(path=backup, standby=Standby(backup, 0, rejoins_cluster=False)).write(layout.etc)
+    LastBackup(path=backup, standby=Standby(backup, 0, rejoins_cluster)).write(layout.etc)
     return layout
 
 
@@ -35,6 +37,13 @@ def test_a_site_that_connected_before_a_restore_does_not_end_its_standby(new, fo
     assert (settle(layout) is not None, is_own_backup(layout, folder / "gw-20260302T020000Z")) == (True, False)
     connect(new, "plant-1")
     assert (settle(layout), is_own_backup(layout, folder / "gw-20260302T020000Z")) == (None, True)
+
+
+def test_a_working_core_ends_the_standby_only_of_a_node_that_rejoins_its_cluster(folder, tmp_path, monkeypatch):
+    machine = Machine(tmp_path)
+    for rejoins_cluster, status, goes_on in ((False, WORKING, True), (True, "", True), (True, WORKING, False)):
+        monkeypatch.setattr(systemd, "systemctl", lambda *_, status=status: f"StatusText={status}")
+        assert (settle(put_on_standby(machine, folder, rejoins_cluster=rejoins_cluster)) is not None) is goes_on
 
 
 def test_a_server_on_standby_adds_nothing_to_the_old_folder_or_to_a_copy(new, folder, tmp_path):

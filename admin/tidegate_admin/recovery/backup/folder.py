@@ -4,7 +4,7 @@ FOLDER/HOST-TIME/server-backup.json   the manifest, which is written last
 FOLDER/HOST-TIME/files.tar            settings, certificates, the CA's folder, and what the services have learned
 FOLDER/HOST-TIME/node-N/              the core node's data, as `tidegate cluster backup` writes it
 FOLDER/HOST-TIME/database-N/          a PostgreSQL database (see `database/dumps.py`)
-FOLDER/HOST-TIME/later-files.ORDER    the newest version of those files (see `changes.py` and `later.py`)
+FOLDER/HOST-TIME/later-files.ORDER    a change set: those files at the revision ORDER (see `change_sets.py`)
 """
 
 from __future__ import annotations
@@ -64,10 +64,10 @@ class Manifest:
     """The `order` of the server's newest backup in the same folder when this one was made."""
     history: str = ""
     number: int = 0
-    """These two say which earlier backups this one continues (see `selection.py`)."""
+    """The id of its history, and its number there. They show which backups it may replace (see `selection.py`)."""
     forgotten_order: int = 0
     forgotten_folder: str = ""
-    """If the server was rolled back, these two name the newer changes that its files lack (see `last.Forgotten`)."""
+    """If the server was rolled back, these two are the revision that it has lost, and the folder that has it."""
     dumped_sinks: Sequence[str] = ()
     """The sinks whose database was dumped into this backup."""
     failed_sinks: Sequence[str] = ()
@@ -80,7 +80,7 @@ class Manifest:
 
     @property
     def files_order(self) -> int:
-        """Sorts the backup's files among the server's changes."""
+        """The revision of the backup's own files. It is below a lost revision, so that a restore prefers that one."""
         return self.forgotten_order - 1 if self.forgotten_order else self.order
 
     @property

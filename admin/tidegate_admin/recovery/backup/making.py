@@ -213,7 +213,7 @@ def _back_up(
     notices += notices_about(earlier, new)
     needed = dumps.added(made.path)
     replace(LastBackup.read(layout.etc), losses=dumps.losses).write(layout.etc)
-    deleted = selection.surplus(earlier, new, keep=keep, needed=needed, forgotten_order=lacks.order if lacks else None)
+    deleted = selection.surplus(earlier, new, keep=keep, needed=needed, lost_revision=lacks.order if lacks else None)
     for path in deleted:  # a half-deleted backup must not look like a complete one
         shutil.rmtree(path.rename(staging))
     dumps.trim_to_budget()

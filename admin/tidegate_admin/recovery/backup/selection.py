@@ -49,8 +49,8 @@ class Summary(NamedTuple):
     """It is empty if the server has no core node, or if the manifest of the node's data is damaged."""
     trusted_cas: bytes | None
     """The server's CA certificates, or None if they are unknown. They identify a backup that has no other id."""
-    change_orders: Collection[int]
-    """The orders of the operator's later changes that are stored in this backup (see `changes.py`)."""
+    revisions: Collection[int]
+    """The revisions of the change sets that are stored with this backup (see `revisions.py`)."""
 
 
 def place_to_continue(remembered: Place, in_folder: Iterable[Place]) -> Place:
@@ -86,18 +86,18 @@ def is_predecessor(old: Summary, new: Summary) -> bool:
 
 
 def surplus(
-    older: Sequence[Summary], new: Summary, *, keep: int, needed: Collection[Path], forgotten_order: int | None
+    older: Sequence[Summary], new: Summary, *, keep: int, needed: Collection[Path], lost_revision: int | None
 ) -> list[Path]:
     """Return the backups to delete once `new` is complete, so that `keep` of its history remain, including itself.
 
     Two kinds of predecessor stay although they are the oldest. The `needed` ones have a database dump that no newer
-    backup replaces. They count towards `keep`, so a newer backup goes in their place. The others have the changes with
-    `forgotten_order`, which this server lacks because it was rolled back. They stay in addition to `keep`.
+    backup replaces. They count towards `keep`, so a newer backup goes in their place. The others have the
+    `lost_revision`, which this server lacks because it was rolled back. They stay in addition to `keep`.
     """
     continued = [backup for backup in older if is_predecessor(backup, new)]
     excess = max(0, len(continued) + 1 - keep)
     oldest = [backup for backup in continued if backup.path not in needed][:excess]
-    return [backup.path for backup in oldest if forgotten_order not in backup.change_orders]
+    return [backup.path for backup in oldest if lost_revision not in backup.revisions]
 
 
 def is_doubtful(older: Sequence[Summary], new: Summary, *, has_events: bool) -> bool:

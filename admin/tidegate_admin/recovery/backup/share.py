@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, Final
 
 LATER_FILES: Final = "later-files."
-"""The start of the name of a backup's later files. Their order follows."""
+"""The start of a change set's file name. Its revision follows, which this module calls its order."""
 _WAITING_MAX: Final = 16
 """How many processes may be stuck on a share that does not even let them be killed."""
 _WRITE_S_MAX: Final = 300
@@ -47,15 +47,15 @@ class Share:
         self._ask("read", math.ceil(self._timeout_s))
 
     def look(self) -> tuple[bool, int, int]:
-        """Return whether this backup has the CA's key, and the order of its later files, or 0.
+        """Return whether this backup has the CA's key, and the revision of its change set, or 0.
 
-        The third value is the highest such order of this and the server's newer backups.
+        The third value is the highest such revision of this and the server's newer backups.
         """
         has_ca_key, own, newest = self._ask("look", math.ceil(self._timeout_s))
         return has_ca_key, own, newest
 
     def write(self, order: int, content: bytes) -> None:
-        """Replace this backup's later files. After a timeout, the write goes on for a few minutes."""
+        """Replace this backup's change set. After a timeout, the write goes on for a few minutes."""
         self._ask(str(order), _WRITE_S_MAX, content)
 
     def _ask(self, what: str, lifetime_s: int, content: bytes = b"") -> Any:
@@ -83,7 +83,7 @@ def run_folder(root: Path) -> Path:
 
 
 def orders_in(backup: Path) -> list[int]:
-    """Return the orders of a backup's later files, highest first."""
+    """Return the revisions of a backup's change sets, highest first."""
     endings = (file.name.removeprefix(LATER_FILES) for file in backup.glob(f"{LATER_FILES}*"))
     return sorted((int(ending) for ending in endings if ending.isdecimal()), reverse=True)
 
@@ -110,9 +110,9 @@ def _look(backup: Path) -> tuple[bool, int, int]:
 
 
 def _write(backup: Path, order: int) -> None:
-    """Store the standard input as the backup's later files, and delete the older ones.
+    """Store the standard input as the backup's change set, and delete the older ones.
 
-    Each order has its own name, so a write that was stuck for a long time replaces no newer one.
+    Each revision has its own name, so a write that was stuck for a long time replaces no newer one.
     """
     descriptor, partial = tempfile.mkstemp(prefix=f"{LATER_FILES}{order}.", dir=backup)
     try:
@@ -130,7 +130,7 @@ def _write(backup: Path, order: int) -> None:
 
 
 def superseded(names: Iterable[str], newest_order: int) -> list[str]:
-    """Return those names of later files, complete or partial, that are older than the newest complete one."""
+    """Return those names of change sets, complete or partial, that are older than the newest complete one."""
     return [name for name in names if (order := name.split(".")[1]).isdecimal() and int(order) < newest_order]
 
 
