@@ -240,6 +240,57 @@ def test_no_condition_is_written_as_a_multiplication() -> None:
     assert found == [], "write `text if condition else ...`, or an if statement"
 
 
+MAY_POLL = {
+    "tests/support/waiting.py": "it has the loops that all others use",
+    "tests/simulator/": "it waits in virtual time",
+    "tests/containers/daemon.py": "it is a script that imports nothing from the tests",
+    "tests/core/log/crash_child.py": "it retries as a producer does, until it is killed",
+    "tests/core/replication/test_peers.py": "it checks one channel for as long as another one is busy",
+}
+
+
+def _calls_sleep(statement: ast.stmt) -> bool:
+    return isinstance(statement, ast.Expr) and bool(
+        re.match(r"(await )?[\w.]*\b(sleep|pause)\(", ast.unparse(statement))
+    )
+
+
+def _polls(loop: ast.While) -> bool:
+    """Whether a loop sleeps, and does nothing else, has a deadline, or repeats an attempt until one succeeds."""
+    statements = [node for node in ast.walk(loop) if isinstance(node, ast.stmt)]
+    only_waits = all(_calls_sleep(node) or isinstance(node, ast.Assert) for node in loop.body)
+    retries = ast.unparse(loop.test) == "True" and any(isinstance(node, ast.Break | ast.Return) for node in statements)
+    return any(map(_calls_sleep, statements)) and (only_waits or retries or "deadline" in ast.unparse(loop))
+
+
+def _polling_loops(source: str) -> list[int]:
+    nodes = ast.walk(ast.parse(source)) if "while " in source and re.search("sleep|pause", source) else ()
+    return [node.lineno for node in nodes if isinstance(node, ast.While) and _polls(node)]
+
+
+@pytest.mark.parametrize(
+    ("source", "lines"),
+    [
+        ("while not ready(): await asyncio.sleep(1)", [1]),
+        ("while True:\n if ready(): break\n time.sleep(1)", [1]),
+        ("while not rows and now() < deadline: time.sleep(1); rows = read()", [1]),
+        ("while running: publish(); time.sleep(1)", []),
+    ],
+)
+def test_a_polling_loop_is_told_from_one_that_makes_load(source, lines) -> None:
+    assert _polling_loops(source) == lines
+
+
+def test_no_test_has_a_polling_loop_of_its_own() -> None:
+    found = [
+        f"{name}:{line}"
+        for path in sorted(ROOT.glob("tests/**/*.py"))
+        if not (name := str(path.relative_to(ROOT))).startswith(tuple(MAY_POLL))
+        for line in _polling_loops(path.read_text("utf-8"))
+    ]
+    assert found == [], "use wait_until or until from tests/support/waiting.py"
+
+
 def test_every_file_that_a_page_names_is_there() -> None:
     text = "".join(page.read_text(encoding="utf-8") for page in (ROOT / "ARCHITECTURE.md", *ROOT.glob("docs/**/*.md")))
     named = set(

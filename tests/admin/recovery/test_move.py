@@ -1,6 +1,5 @@
 """`tidegate cluster move` between two cores: what it carries, what it refuses, and what an interruption leaves."""
 
-import asyncio
 import json
 import time
 from contextlib import AsyncExitStack, aclosing, closing
@@ -200,8 +199,7 @@ async def test_a_bridge_blocks_a_move_and_stays_off_the_old_cluster_until_that_i
     a, stage, address = clusters.a, Stage(clusters.stages["a"].directory / "bridges"), clusters.addresses["a"]
     stage.directory.mkdir()
     await stage.bridge(address, bridge_id="bridge-1")
-    while not await clusters.read(a, "tidegate.bridges"):  # noqa: ASYNC110
-        await asyncio.sleep(0.05)
+    await until(lambda: clusters.read(a, "tidegate.bridges"), "the bridge has reported", 300, every_s=0.05)
     with pytest.raises(RefusedError, match="running on the old cluster: bridge-1; stop"):
         await clusters.move()
     await stage.close()
