@@ -287,23 +287,24 @@ async def test_tables_of_0_4_0_are_converted_in_place_with_all_that_their_user_h
 
 
 @pytest.mark.parametrize(
-    ("addition", "reason"),
+    ("addition", "reason", "steps_before"),
     [
-        ("CREATE UNIQUE INDEX ON readings (id)", "unique constraint"),
-        ("CREATE MATERIALIZED VIEW mine AS TABLE readings", "materialized view mine depends on it"),
-        ("CREATE FUNCTION mine() RETURNS SETOF readings LANGUAGE sql AS 'TABLE readings'", "function mine()"),
-        ("CREATE TABLE notes (t timestamptz, i text, FOREIGN KEY (t, i) REFERENCES readings)", "foreign key"),
-        ("CREATE PUBLICATION mine FOR TABLE readings", "logical replication"),
+        *(("CREATE UNIQUE INDEX ON readings (id)", "unique constraint", steps) for steps in (0, 2)),
+        ("CREATE MATERIALIZED VIEW mine AS TABLE readings", "materialized view mine depends on it", 0),
+        ("CREATE FUNCTION mine() RETURNS SETOF readings LANGUAGE sql AS 'TABLE readings'", "function mine()", 0),
+        ("CREATE TABLE notes (t timestamptz, i text, FOREIGN KEY (t, i) REFERENCES readings)", "foreign key", 0),
+        *(("CREATE PUBLICATION mine FOR TABLE readings", "logical replication", steps) for steps in (0, 2)),
         (
             """CREATE FUNCTION fix() RETURNS trigger LANGUAGE plpgsql
             AS 'BEGIN NEW.event_time := now(); RETURN new; END';
             CREATE TRIGGER fix BEFORE INSERT ON readings FOR EACH ROW EXECUTE FUNCTION fix()""",
             "sets event_time",
+            0,
         ),
     ],
 )
-@pytest.mark.parametrize("steps_before", [0, 2])
 async def test_a_table_stays_plain_and_whole_if_partitions_would_break_something(dsn, addition, reason, steps_before):
+    """Each step finds an obstacle in one of two ways: by a check of the catalog, or because the swap fails."""
     await store(dsn, history([1, -9]), partition_tables=False)
     query(dsn, AUDIT.format("INSERT"))
     for statement in [CONVERT] * steps_before + [addition]:
