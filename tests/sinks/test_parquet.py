@@ -80,8 +80,9 @@ async def test_a_failure_at_any_write_leaves_each_event_once(tmp_path, monkeypat
     monkeypatch.setattr(Folder, "write", failing_write)
     with pytest.raises(TargetUnavailableError):
         await target.write(batch_of(events[10:20]))
-    assert select(tmp_path) in (numbered(10), numbered(20))
+    assert (written := select(tmp_path)) in (numbered(10), numbered(20))
     target, offset = await resumed(tmp_path) if restarts else (target, 10)
+    assert select(tmp_path) == written, "a complete file is never emptied"
     await target.write(batch_of(events[offset:]))
     assert select(tmp_path) == numbered(30)
 

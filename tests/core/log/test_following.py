@@ -561,6 +561,22 @@ async def test_retention_is_the_leaders(tmp_path: Path) -> None:
         assert partition.log_start_offset == 4
 
 
+async def test_deleted_segments_stay_until_a_checkpoint_and_a_committed_snapshot_cover_them(tmp_path: Path) -> None:
+    async with replica(tmp_path / "p", LogConfig(segment_bytes=500)) as partition:
+        take(partition, *(stamped(make_batch(values(1, 400)), number) for number in range(6)))
+        log = partition.log
+        partition.set_high_watermark(Offset(3))
+        partition.delete_before(Offset(3))
+        log.remove_deleted(Offset(6))
+        assert log.segments[0].base_offset == 0, "there is no checkpoint"
+        await checkpoint(partition)
+        partition.remove_deleted()
+        assert log.segments[0].base_offset == 0, "a truncation may remove the only snapshot"
+        partition.set_high_watermark(Offset(6))
+        partition.remove_deleted()
+        assert log.segments[0].base_offset == 3
+
+
 async def test_compaction_leaves_what_is_not_committed_and_says_which_tombstones_it_took(tmp_path: Path) -> None:
     config = LogConfig(
         cleanup_policy=frozenset({"compact"}),
