@@ -216,7 +216,7 @@ async def test_a_core_that_was_put_back_gets_its_events_again_and_none_counts_tw
             shutil.move(tmp_path / "copy", gateway.data_dir("core"))
             gateway.start("core")
             await see(feed, lambda seen: seen.repair is not None and seen.repair.returned == 40, SETTLED_S)
-            await asyncio.to_thread(publish, 1)
+            await publish(1)
             picture = await see(feed, lambda seen: _row(seen).read_to == 71 and _row(seen).compared, SETTLED_S)
             row = _row(picture)
             # If the offsets have jumped by the time that the audit starts again, it begins with the resent events.
