@@ -52,17 +52,18 @@ class Backup:
             "`tidegate status` shows the progress, and which events stay missing",
             "records from other producers are not recovered; offsets jump ahead, so that none is used twice",
         ]
-        return [*lines, *self.offset_lines, *filter(None, [self.clock_warning()])]
+        warning = self.clock_warning()
+        return [*lines, *self.offset_lines, *([f"warning: {warning}"] if warning else [])]
 
     def clock_warning(self) -> str:
         """Return a warning if this machine's clock is before the backup or long after it, or else an empty string."""
         newest = max(self._copies, key=lambda copy: copy.time_ms)
         if is_plausible(now_ms := time.time_ns() // 1_000_000, newest.time_ms):
             days = (now_ms - newest.time_ms) // 86_400_000
-            text = f"warning: the backup is {days:,} days old by this machine's clock; if it is not, set the clock"
+            text = f"the backup is {days:,} days old by this machine's clock; if it is not, set the clock"
             return text if days > _USUAL_AGE_DAYS_MAX else ""
         return (
-            f"warning: this machine's clock does not fit the backup's time, {newest.moment}; set the clock before "
+            f"this machine's clock does not fit the backup's time, {newest.moment}; set the clock before "
             "the core starts, because new offsets are derived from it, and could be lower than those of an earlier "
             "restore"
         )

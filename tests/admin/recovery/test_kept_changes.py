@@ -196,3 +196,19 @@ def test_a_recovery_opens_no_bridge_while_the_backup_is_not_mounted(server, fold
     roll_back(server, folder, tmp_path)
     folder.rename(tmp_path / "unmounted")
     assert "mount its disk, and run this again" in server.run("site", "sync", "--recover").stderr
+
+
+def test_changes_are_not_kept_while_the_servers_files_could_not_be_restored(server, folder, tmp_path):
+    def warning():
+        (notice,) = keep_changes(ServerLayout(server.root), timeout_s=120)
+        return notice.text
+
+    server.must("server", "backup", folder)
+    (pki := server.etc / "pki").rename(tmp_path / "pki")
+    pki.symlink_to(tmp_path / "unmounted")
+    assert warning().startswith(f"the CA's folder {pki} is gone, so later changes are not kept with the backup; mount")
+
+    pki.unlink()
+    (tmp_path / "pki").rename(pki)
+    ServerLayout(server.root).installation("bridge").settings().tls_key.unlink()
+    assert "a removed device or reader, because the server's own files are damaged: " in warning()

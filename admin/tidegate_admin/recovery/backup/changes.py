@@ -36,12 +36,13 @@ from typing import Final
 from tidegate_admin.install.server.layout import LEARNED_STATE, ServerLayout
 from tidegate_admin.notices import Notice
 from tidegate_admin.recovery.backup.database.coverage import update_coverage
+from tidegate_admin.recovery.backup.errors import LostCaError, UnrestorableError
 from tidegate_admin.recovery.backup.last import Forgotten, KeptChanges, LastBackup, Problem
 from tidegate_admin.recovery.backup.share import Share, ShareHangsError, run_folder
 from tidegate_admin.recovery.backup.takeover import settle
-from tidegate_admin.trust.ca.folder import LOST_CA_HINT, CaFolder
+from tidegate_admin.trust.ca.folder import CaFolder
 from tidegate_runtime.enrolment import RECOVER_HINT
-from tidegate_wire.errors import IntegrityError, RefusedError, TidegateError, UnreachableError
+from tidegate_wire.errors import RefusedError, TidegateError, UnreachableError
 
 TIMEOUT_S: Final = 4.0
 """How long a command waits for the share."""
@@ -210,10 +211,10 @@ def _bring_up_to_date(layout: ServerLayout, kept: KeptChanges, path: str, timeou
         if kept.orders[path] != kept.order:
             text += ", and the latest changes are not with the backup yet"
         return Problem("hangs", text, "check the file server; changes are written to it once it answers again")
+    except LostCaError as error:
+        return Problem("changes", f"{error.reason}, so later changes are not kept with the backup", error.hint)
     except TidegateError as error:
-        reason = str(error).removeprefix("no backup was made, because ")
-        if error.hint == LOST_CA_HINT:
-            return Problem("changes", f"{reason}, so later changes are not kept with the backup", LOST_CA_HINT)
+        reason = error.reason if isinstance(error, UnrestorableError) else str(error)
         return Problem("changes", f"{lacks}, because {reason}", "repair that, and then make a new backup")
     except OSError as error:
         if kept.orders[path] != kept.order:
@@ -227,7 +228,7 @@ def _packed(layout: ServerLayout, kept: KeptChanges, backup: Path, *, with_ca_ke
 
     has_ca = CaFolder(layout.pki).has_ca
     if kept.backup_with_ca == str(backup) and not has_ca:
-        raise IntegrityError(f"the CA's folder {layout.pki} is gone", hint=LOST_CA_HINT)
+        raise LostCaError(f"the CA's folder {layout.pki} is gone")
     kept.backup_with_ca = str(backup) if has_ca else ""
     return own_files(layout, kept.order, with_ca_key=with_ca_key).encode()
 

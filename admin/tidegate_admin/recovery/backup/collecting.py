@@ -12,16 +12,17 @@ from typing import Any, Final
 from tidegate_admin.install.installation import SECRETS
 from tidegate_admin.install.server.layout import LEARNED_STATE, ServerLayout
 from tidegate_admin.notices import Notice
+from tidegate_admin.recovery.backup.errors import LostCaError, UnrestorableError
 from tidegate_admin.recovery.backup.folder import Entry
 from tidegate_admin.recovery.backup.last import KeptChanges, LastBackup
 from tidegate_admin.recovery.backup.schedule import Schedule
 from tidegate_admin.recovery.backup.takeover import marker_files
 from tidegate_admin.trust.ca.check import check_folder
-from tidegate_admin.trust.ca.folder import LOST_CA_HINT, CaFolder
+from tidegate_admin.trust.ca.folder import CaFolder
 from tidegate_admin.trust.ca.inventory import Inventory
 from tidegate_runtime.files import TEXT_BYTES_MAX
 from tidegate_runtime.kafka_client.client_files import ClientProperties
-from tidegate_wire.errors import ConfigError, IntegrityError
+from tidegate_wire.errors import ConfigError
 
 _NO_INPUTS: Final = frozenset({"data_dir", "ready_file"})
 _NEEDED_FILES: Final = (*SECRETS, "tls_certificate", "tls_authorities")
@@ -67,15 +68,15 @@ def _check_restorable(layout: ServerLayout, settings: Mapping[str, Mapping[str, 
     """Running services don't notice a lost file, so backups without it would replace all those that have it."""
     needed = [values[name] for values in settings.values() for name in _NEEDED_FILES if values.get(name)]
     if layout.pki.is_symlink() and not CaFolder(layout.pki).has_ca:  # a lost volume comes back empty
-        raise IntegrityError(f"no backup was made, because the CA in {layout.pki} is missing", hint=LOST_CA_HINT)
+        raise LostCaError(f"the CA in {layout.pki} is missing")
     problems = [f"{path} is missing" for path in needed if path.is_relative_to(layout.root) and not path.exists()]
     try:
         check_folder(layout.pki)
     except ConfigError as error:
         problems.append(str(error))
     if problems:
-        raise IntegrityError(
-            f"no backup was made, because the server's own files are damaged: {problems[0]}",
+        raise UnrestorableError(
+            f"the server's own files are damaged: {problems[0]}",
             hint="repair the file, or take it from files.tar in an earlier backup; "
             "`tidegate cluster backup` copies the events meanwhile",
         )

@@ -131,7 +131,7 @@ def restore_server(
 
             unpacking.state_directory(layout.root, "core", rollback)
             if warning := Backup(backup.path).clock_warning():
-                restored.notices.append(Notice("warning", warning.removeprefix("warning: ")))
+                restored.notices.append(Notice("warning", warning))
             joined = sorted(combined.new_nodes | unpacking.read_amendment(unpacking.LATER_NODES, backup))
             node = restore_node(
                 layout.installation("core"),
