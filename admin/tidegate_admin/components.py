@@ -80,7 +80,7 @@ COMPONENTS: Final = (
         summary="Copy events into PostgreSQL or TimescaleDB, exactly once.",
         examples=(
             "tidegate sink postgres --core 127.0.0.1:9092 --dsn postgresql://tidegate@127.0.0.1/sensors",
-            "tidegate sink postgres --config /etc/tidegate/sink-postgres.toml --stream events --table readings",
+            "tidegate sink postgres --config {etc}/sink-postgres.toml --stream events --table readings",
         ),
     ),
     Component(
@@ -105,7 +105,7 @@ COMPONENTS: Final = (
         package="tidegate_alarms",
         settings_name="AlarmSettings",
         summary="Raise alarms by rules, and send notifications.",
-        examples=("tidegate alarms --config alarms.toml", "sudo tidegate alarms install alarms.toml"),
+        examples=("tidegate alarms --config alarms.toml", "{sudo}tidegate alarms install alarms.toml"),
     ),
 )
 

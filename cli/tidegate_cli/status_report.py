@@ -16,7 +16,6 @@ from tidegate_admin.observe.state.upgrades import upgrade_progress
 from tidegate_admin.recovery.backup.report import BackupReport
 from tidegate_admin.units import age, number_of, size, span
 from tidegate_cli.commands.terminal import number, printable, table
-from tidegate_runtime.hints import reworded
 
 ROWS_MAX: Final = 3
 ALERTS_MAX: Final = 4
@@ -40,8 +39,8 @@ def to_text(
     edges = worst_edges(edges, len(edges) if everything else ROWS_MAX)
     groups = sorted(snapshot.groups, key=lambda group: -(group.lag_events or 0))
     groups = groups if everything else [group for group in groups if group.lag_events][:ROWS_MAX]
-    summary = _summary(snapshot, cluster) + ([("backup", reworded(backup.summary(snapshot.now_ms)))] if backup else [])
-    summary += [("note", printable(reworded(text))) for text in (backup.notes(snapshot.now_ms) if backup else ())]
+    summary = _summary(snapshot, cluster) + ([("backup", backup.summary(snapshot.now_ms))] if backup else [])
+    summary += [("note", printable(text)) for text in (backup.notes(snapshot.now_ms) if backup else ())]
     if notes[1:] and not everything:
         notes = [f"{notes[0]} (--all lists the notes of {len(notes):,} streams)"]
     if texts := under_way(snapshot.differences, everything=everything):
@@ -163,7 +162,7 @@ def to_fields(snapshot: Snapshot, backup: BackupReport | None = None) -> dict[st
             "time_ms": backup.last.time_ms or None,
             "path": backup.last.path,
             "daily": backup.is_daily,
-            "notes": list(map(reworded, backup.notes(snapshot.now_ms))),
+            "notes": backup.notes(snapshot.now_ms),
         },
         "differences": [
             {"site": one.site, "subject": one.subject, "state": one.state, "reason": one.reason}

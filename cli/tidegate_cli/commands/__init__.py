@@ -77,14 +77,14 @@ the module's `FUNCTION_HELP`, or else its `HELP`.
 """
 
 _SERVICE: Final = {
-    "install": ("machine.install", "Install and start the systemd service."),
-    "uninstall": ("machine.uninstall", "Remove the systemd service and keep the data."),
+    "install": ("machine.install", "Install and start {the_service}."),
+    "uninstall": ("machine.uninstall", "Remove {the_service} and keep the data."),
 }
 _SINK_SERVICE: Final = {name: (f"{function}_sink", summary) for name, (function, summary) in _SERVICE.items()}
 COMPONENT_COMMANDS: Final[Mapping[str, Mapping[str, tuple[str, str]]]] = {
     "core": _SERVICE,
     "sink-postgres": {**_SINK_SERVICE, "install": ("machine.install_postgres", _SERVICE["install"][1])},
-    "alarms": {**_SERVICE, "install": ("machine.install_alarms", "Install the systemd service, or replace its rules.")},
+    "alarms": {**_SERVICE, "install": ("machine.install_alarms", "Install {the_service}, or replace its rules.")},
     "bridge": {**_SERVICE, "forget": ("bridge_forget.forget", "Stop reporting a bridge that was removed.")},
     "edge": {
         "join": ("edge_join.join", "Enrol this machine as a site, using a join token."),

@@ -19,6 +19,7 @@ from tidegate_cli.commands import alarms_mutes
 from tidegate_cli.commands.components import add_component_command
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.notices import show_notices
+from tidegate_runtime.hints import as_root, check_running
 from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
 
 if TYPE_CHECKING:
@@ -40,7 +41,7 @@ arrived, and names each period that it could not judge.
 
 TEST_HELP: Final = """\b
 Examples:
-  sudo tidegate alarms test
+  {sudo}tidegate alarms test
   tidegate alarms test --config alarms.toml
 
 Send a test message to each destination. If all confirm it, call heartbeat_url once. The exit code is 3 if a destination
@@ -122,7 +123,8 @@ def _test(call: ComponentCall) -> None:
 
     notifiers = notifiers_of((settings := _settings(_with_destinations(call))).notify, settings.zone)
     if not notifiers and not settings.heartbeat_url:
-        hint = "without --config, this tests the installed ones, which `sudo tidegate alarms install --notify URL` sets"
+        install = as_root("tidegate alarms install --notify URL")
+        hint = f"without --config, this tests the installed ones, which `{install}` sets"
         raise ConfigError("these settings have no destination to test", hint=hint)
     failures = []
     for notifier in notifiers:
@@ -160,7 +162,7 @@ def _list(call: ComponentCall, *, since: str, as_json: bool) -> None:
     alarms, is_running = asyncio.run(list_alarms(settings := _settings(call), _time(since) if since else None))
     _print(*asyncio.run(mark_muted(settings, alarms)), as_json=as_json)
     if not is_running:
-        hint = "run `systemctl status tidegate-alarms`, or install it with `sudo tidegate alarms install`"
+        hint = f"{check_running('alarms')}, or install it with `{as_root('tidegate alarms install')}`"
         raise UnreachableError("the alarm service is not running, so alarms may be missing", hint=hint)
     if not alarms:
         say("No alarm is open.")

@@ -48,7 +48,7 @@ Check that all nodes answer, all partitions have a leader and all replicas are i
 RESTART_HELP = """\b
 Examples:
   tidegate cluster restart --core 127.0.0.1:9092
-  tidegate cluster restart --core 127.0.0.1:9092 --command 'ssh {host} sudo systemctl restart tidegate-core'
+  tidegate cluster restart --core 127.0.0.1:9092 --command 'ssh {host} {restart} tidegate-core'
 
 Do a rolling restart. The command names a node for you to restart (or runs --command), waits until that node has stopped
 and caught up again, and then names the next. The controller is restarted last.

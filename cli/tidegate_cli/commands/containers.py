@@ -17,6 +17,7 @@ from tidegate_cli.commands.kept_changes import Keeping
 from tidegate_cli.commands.machine import SYSTEM, Root, parse_settings, prepare_root
 from tidegate_cli.commands.notices import show_notices
 from tidegate_runtime.container import is_container
+from tidegate_runtime.hints import as_root
 from tidegate_wire.errors import ConfigError
 
 SERVICE_HELP = """\b
@@ -174,5 +175,6 @@ def _component_of(name: str) -> Component:
 
 def _require_container() -> None:
     if not is_container():
-        hint = "on this machine, run `sudo tidegate server install`, or see `tidegate manual install/containers`"
+        install = as_root("tidegate server install")
+        hint = f"on this machine, run `{install}`, or see `tidegate manual install/containers`"
         raise ConfigError("this command is for the containers of a gateway", hint=hint)

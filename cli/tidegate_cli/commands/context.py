@@ -79,7 +79,7 @@ Remove a context. The cluster and your own files stay. Credentials that `tidegat
 EXPORT_HELP = """\b
 Examples:
   tidegate context export prod > prod.json
-  sudo tidegate context export | tidegate context import
+  {sudo}tidegate context export | tidegate context import
 
 Print a context together with its credentials, for `tidegate context import`. Keep the output secret: whoever has it has
 the context's rights on the cluster. It does not contain the CA's key.
@@ -97,7 +97,7 @@ after its certificate has been renewed.
 Name = Annotated[str, typer.Argument(help="The context's name.", show_default=False)]
 OptionalName = Annotated[str | None, typer.Argument(help="The context's name; by default, the current one.")]
 Json = Annotated[bool, typer.Option("--json", help="Print one JSON object.")]
-System = Annotated[bool, typer.Option("--system", help="Change the machine's contexts, in /etc/tidegate.")]
+System = Annotated[bool, typer.Option("--system", help="Change the machine's contexts, in {etc}.")]
 Use = Annotated[bool, typer.Option("--use", help="Make it the current context.")]
 Force = Annotated[bool, typer.Option("--force", help="Replace a different context of this name.")]
 

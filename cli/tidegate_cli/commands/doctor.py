@@ -38,7 +38,7 @@ directory and whether its disk really syncs, the clock, ports and resource limit
 and real Kafka requests.
 
 If you name a component, its settings determine what is checked. Otherwise the options and the current context do. A
-component without any option means the one that is installed in /etc/tidegate.
+component without any option means the one that is installed in {etc}.
 
 \b
 The exit code is that of the first check that failed:

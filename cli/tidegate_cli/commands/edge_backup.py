@@ -12,7 +12,7 @@ from tidegate_cli.commands.failures import say
 
 BACKUP_HELP = """\b
 Examples:
-  sudo tidegate edge backup /mnt/usb/plant-7.db
+  {sudo}tidegate edge backup /mnt/usb/plant-7.db
   tidegate edge backup plant-7.db --data-dir ./edge
 
 Copy the edge's event log into one file. The edge may be running or stopped.
@@ -20,7 +20,7 @@ Copy the edge's event log into one file. The edge may be running or stopped.
 
 RESTORE_HELP = """\b
 Examples:
-  sudo tidegate edge restore /mnt/usb/plant-7.db
+  {sudo}tidegate edge restore /mnt/usb/plant-7.db
 
 Restore the edge's event log from a backup. Stop the edge first.
 """

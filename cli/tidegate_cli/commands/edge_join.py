@@ -25,10 +25,10 @@ if TYPE_CHECKING:
 
 JOIN_HELP = """\b
 Examples:
-  sudo tidegate edge join TOKEN
-  sudo tidegate edge join TOKEN --set listen=0.0.0.0:1883
-  sudo tidegate edge join --token-file plant-1.token --proxy http://plant-1@proxy.example:3128
-  sudo tidegate edge join --token-file tidegate-token --root /mnt/card
+  {sudo}tidegate edge join TOKEN
+  {sudo}tidegate edge join TOKEN --set listen=0.0.0.0:1883
+  {sudo}tidegate edge join --token-file plant-1.token --proxy http://plant-1@proxy.example:3128
+  {sudo}tidegate edge join --token-file tidegate-token --root /mnt/card
 
 Enrol this machine as a site, with a token from `tidegate site add` or `tidegate site token`. The command generates a
 key, has a bridge sign its certificate, writes the settings, runs `doctor`, installs and starts the service, and sends a

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 import typer
 
-from tidegate_runtime.hints import reworded
+from tidegate_runtime.hints import by_platform
 from tidegate_runtime.observability.journal import is_journal, with_priority
 from tidegate_wire.errors import TidegateError
 
@@ -36,7 +36,6 @@ USAGE_ERROR: Final[type[Any]] = next(kind for kind in typer.BadParameter.__mro__
 
 def say(line: str) -> None:
     """Print a message on stderr. Stdout is reserved for data."""
-    line = reworded(line)
     typer.echo(with_priority(line, line.partition(":")[0]) if is_journal() else line, err=True)
 
 
@@ -119,7 +118,8 @@ def failures_reported(*, is_debug: Callable[[], bool]) -> Iterator[None]:
             traceback.print_exception(error, file=sys.stderr)
         say(f"error: {error}")
         if error.errno == errno.ENOSPC:
-            say("hint: `df -h` shows the disk; free 100 MB, such as with `sudo apt clean`, and repeat the command")
+            how = by_platform(packages=", such as with `sudo apt clean`", container=" on the host")
+            say(f"hint: `df -h` shows the disk; free 100 MB{how}, and repeat the command")
         raise typer.Exit(1) from None
     except (TidegateError, BaseExceptionGroup) as error:
         failure = _first_failure(error)

@@ -18,7 +18,7 @@ from tidegate_admin.units import format_duration
 from tidegate_cli.commands.failures import failures_reported
 from tidegate_cli.commands.kept_changes import changes_kept
 from tidegate_cli.commands.platforms import check_platform
-from tidegate_runtime.hints import reworded
+from tidegate_runtime.hints import as_root, backup_command, by_platform, restore_command, settings_folder
 
 HELP_FLAGS: Final = ("-h", "--help")
 
@@ -81,6 +81,8 @@ EXTRAS: Final = {
 """The extras that a command needs, by its first words. A command imports their packages only when it runs."""
 
 _DEBUG: Final = "tidegate.debug"
+_BACKUPS: Final = "/mnt/backup"
+"""The folder in the examples."""
 
 
 def _note_debug(context: typer.Context, is_given: bool) -> None:
@@ -132,7 +134,7 @@ def _write_parameters(parameters: list[Any], context: Any, formatter: Any) -> No
     for parameter in parameters:
         if row := parameter.get_help_record(context):
             usual = "Arguments" if parameter.param_type_name == "argument" else "Options"
-            words, default = reworded(row[1]), getattr(parameter, "default", None)
+            words, default = _filled_in(row[1]), getattr(parameter, "default", None)
             if isinstance(default, int | float) and parameter.metavar == DURATION:
                 words = words.replace(f"default: {default}", f"default: {format_duration(round(default * 1000))}")
             sections[getattr(parameter, "rich_help_panel", None) or usual].append((row[0], words))
@@ -150,15 +152,38 @@ def successor_of(words: Sequence[str]) -> str | None:
     return None
 
 
-def _with_reworded_help(keywords: dict[str, Any]) -> dict[str, Any]:
-    return keywords | {name: reworded(keywords[name]) for name in ("help", "short_help") if keywords.get(name)}
+def _filled_in(text: str) -> str:
+    """Fill in the actions of a help text. The texts are constants, so they have placeholders in place of calls."""
+    if "{" not in text:
+        return text
+    drill = f"{restore_command(_BACKUPS)} --drill"
+    actions = {
+        "{sudo}": as_root(""),
+        "{etc}": settings_folder(),
+        "{backup}": backup_command(_BACKUPS),
+        "{daily_backup}": backup_command(_BACKUPS, daily=True),
+        "{restore}": restore_command(_BACKUPS),
+        "{drill}": by_platform(packages=drill, container=drill, compose="docker compose run --rm drill"),
+        "{restart}": by_platform(packages="sudo systemctl restart", container="docker restart"),
+        "{the_service}": by_platform(packages="the systemd service", container="the service"),
+        "{a_service}": by_platform(packages="a systemd service that runs at every boot", container="the service"),
+        "{uninstall_it}": by_platform(packages="remove its systemd unit", container="uninstall it"),
+        "{repository}": by_platform(packages="apt repository", container="package repository"),
+    }
+    for placeholder, words in actions.items():
+        text = text.replace(placeholder, words)
+    return text
+
+
+def _with_help_filled_in(keywords: dict[str, Any]) -> dict[str, Any]:
+    return keywords | {name: _filled_in(keywords[name]) for name in ("help", "short_help") if keywords.get(name)}
 
 
 class Command(TyperCommand):
     """A command that does something."""
 
     def __init__(self, *arguments: Any, **keywords: Any) -> None:
-        super().__init__(*arguments, **_with_reworded_help(keywords))
+        super().__init__(*arguments, **_with_help_filled_in(keywords))
         self.params.append(_debug_option())
 
     def invoke(self, ctx: Any) -> Any:
@@ -175,7 +200,7 @@ class Group(TyperGroup):
     """A command with subcommands. Some groups, such as `tidegate edge`, also do something by themselves."""
 
     def __init__(self, *arguments: Any, **keywords: Any) -> None:
-        super().__init__(*arguments, **_with_reworded_help(keywords))
+        super().__init__(*arguments, **_with_help_filled_in(keywords))
         if self.invoke_without_command:
             self.params.append(_debug_option())
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from tidegate_cli.commands.failures import say
 from tidegate_runtime.container import is_container
-from tidegate_runtime.hints import reworded
+from tidegate_runtime.hints import as_root
 
 
 def join_line(arguments: str) -> str:
     """Return the command with which a site joins."""
-    return f"{reworded('sudo tidegate edge join')} {arguments}"
+    return as_root(f"tidegate edge join {arguments}")
 
 
 def explain_join_line() -> None:

@@ -17,6 +17,7 @@ from tidegate_cli.commands.kept_changes import Keeping
 from tidegate_cli.commands.notices import show_notices
 from tidegate_runtime.container_volume import volume
 from tidegate_runtime.files import STDIN, read_text
+from tidegate_runtime.hints import as_root, no_service_manager, service_started
 from tidegate_wire.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -24,10 +25,10 @@ if TYPE_CHECKING:
 
 INSTALL_HELP = """\b
 Examples:
-  sudo tidegate {component} install
-  sudo tidegate {component} install --set metrics_listen=0.0.0.0:9100
+  {sudo}tidegate {component} install
+  {sudo}tidegate {component} install --set metrics_listen=0.0.0.0:9100
 
-Install and start a systemd service that runs at every boot, with the settings in /etc/tidegate/{component}.toml.
+Install and start {a_service}, with the settings in {etc}/{component}.toml.
 After you upgrade the package, run this command again to update the unit and restart the service. Data is not changed.
 The command succeeds only once the service works. `--set NAME=` removes a setting.
 """
@@ -47,11 +48,11 @@ the sink waits a day before it deletes. --yes skips both the question and the wa
 
 INSTALL_ALARMS_HELP = """\b
 Examples:
-  sudo tidegate alarms install --notify https://ops.example/alarms
-  sudo tidegate alarms install alarms.toml
-  sudo tidegate alarms install --set metrics_listen=127.0.0.1:9107
+  {sudo}tidegate alarms install --notify https://ops.example/alarms
+  {sudo}tidegate alarms install alarms.toml
+  {sudo}tidegate alarms install --set metrics_listen=127.0.0.1:9107
 
-Check the file, copy it to /etc/tidegate/alarms.toml, and start a systemd service that runs at every boot. Run the
+Check the file, copy it to {etc}/alarms.toml, and start {a_service}. Run the
 command again after you change the file. The installed settings for the cluster, the login, the metrics and the log
 are then kept. Without a file, all installed settings and rules are kept. `--set NAME=` removes a setting.
 
@@ -63,9 +64,9 @@ Unless the settings have a login, the service reads from the current context's c
 
 UNINSTALL_HELP = UNINSTALL_SINK_HELP = """\b
 Examples:
-  sudo tidegate {component} uninstall
+  {sudo}tidegate {component} uninstall
 
-Stop the service and remove its systemd unit. Settings and data are kept.
+Stop the service and {uninstall_it}. Settings and data are kept.
 """
 
 MONITORING_HELP = """\b
@@ -207,7 +208,9 @@ def monitoring(
 def prepare_root(context: typer.Context, root: Path) -> Path:
     """Return the absolute root to install into. Raises `ConfigError` if it is the system's and the user is not root."""
     if root == SYSTEM and os.geteuid() != 0:
-        raise ConfigError("only root may change the services of this machine", hint=f"sudo {context.command_path} ...")
+        raise ConfigError(
+            "only root may change the services of this machine", hint=as_root(f"{context.command_path} ...")
+        )
     os.umask(0o022)  # the services run as other users, who have to read the settings and certificates
     return root.absolute()
 
@@ -243,11 +246,11 @@ def start_service(installation: Installation) -> bool:
         installation.start()
         show_notices(warnings := installation.confirm_work())
         if not warnings:
-            say(f"{installation.unit.stem} is running, and starts at every boot")
+            say(service_started(installation.unit.stem))
     elif installation.is_image:
         say(f"{installation.unit.stem} starts when {installation.root} boots")
     else:
-        say(f"systemd is not running here; start it with: {shlex.join(installation.command)}")
+        say(f"{no_service_manager()}; start it with: {shlex.join(installation.command)}")
     return installation.is_managed
 
 

@@ -28,6 +28,7 @@ from tidegate_cli.mapping_options import (
     options_of,
     parse_entry,
 )
+from tidegate_runtime.hints import as_root, settings_folder
 from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
 
 if TYPE_CHECKING:
@@ -332,9 +333,8 @@ def _show_changes(changes: Sequence[Change], *, as_json: bool, site: str = "", t
         only = [word for topic in topics for word in ("--topic", topic)] if can_name else []
         only += ["--site", site] if site and site.isprintable() else []
         say("this applies to new events; to apply it to those in PostgreSQL too, run this with each sink's settings:")
-        say(
-            f"  sudo tidegate sink postgres remap --config /etc/tidegate/sink-postgres.toml {shlex.join(only)}".rstrip()
-        )
+        remap = as_root(f"tidegate sink postgres remap --config {settings_folder()}/sink-postgres.toml")
+        say(f"  {remap} {shlex.join(only)}".rstrip())
 
 
 def _try(

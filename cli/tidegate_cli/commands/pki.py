@@ -31,7 +31,7 @@ Examples:
   tidegate pki issue core-1 --dir ./pki --role node --host core-1.example --host 10.0.0.1
   tidegate pki issue plant-7 --dir ./pki --role edge
   tidegate pki show ./pki/plant-7.crt
-  sudo tidegate pki rotate
+  {sudo}tidegate pki rotate
 
 Create a certificate authority (CA), and issue TLS certificates for components, devices and consumers.
 """
@@ -60,7 +60,7 @@ without access rules. Nodes and bridges renew their certificates automatically.
 SHOW_HELP = """\b
 Examples:
   tidegate pki show ./pki/plant-7.crt
-  tidegate pki show /etc/tidegate/tls/core-1.crt --json
+  tidegate pki show {etc}/tls/core-1.crt --json
 
 Print a certificate's name, role, hosts, issuer and validity period.
 """

@@ -23,6 +23,7 @@ from tidegate_cli.commands.rollouts import Channel, Wait, cluster_of, finished, 
 from tidegate_cli.commands.selection import AllSites, LabelsDir, SelectLabels, Sites, selection_of
 from tidegate_cli.commands.terminal import printable
 from tidegate_cli.commands.tls_options import Core, with_login
+from tidegate_runtime.hints import as_root
 from tidegate_runtime.signals import run_until_stopped
 from tidegate_wire.errors import ConfigError, RefusedError, TidegateError, UnreachableError
 
@@ -53,7 +54,6 @@ RestoreWait = Annotated[
 
 _LINES_MAX: Final = 20
 _PROGRESS_INTERVAL_S: Final = 5.0
-_GOES_ON: Final = "the sites resend by themselves, and `sudo tidegate status` shows what came back"
 
 
 @with_login
@@ -163,7 +163,7 @@ def follow_resends(root: Path, wait_s: float) -> None:
     if ended and ended[0] is not None:
         _show_result(ended[0])
     else:
-        say(f"it is not known yet which events are missing; {_GOES_ON}")
+        say(f"it is not known yet which events are missing; {_goes_on()}")
 
 
 def _show_result(repair: RepairView) -> None:
@@ -174,12 +174,16 @@ def _show_result(repair: RepairView) -> None:
     for loss in repair.missing[:_LINES_MAX]:
         say(printable(f"missing: {missing_text(loss)}"))
     if more := repair.missing[_LINES_MAX:]:
-        say(f"missing: {number_of(len(more), 'more ranges')}, which `sudo tidegate status --all` lists")
+        say(f"missing: {number_of(len(more), 'more ranges')}, which `{as_root('tidegate status --all')}` lists")
     for finding in (*withheld_events(repair), *unknown_sites(repair, _now_ms())):
         say(printable(f"{finding.text} {finding.hint}"))
     if repair.waiting or repair.checked + len(repair.unchecked) < repair.sites:
-        say(f"this is not final; {_GOES_ON}")
+        say(f"this is not final; {_goes_on()}")
 
 
 def _now_ms() -> int:
     return time.time_ns() // 1_000_000
+
+
+def _goes_on() -> str:
+    return f"the sites resend by themselves, and `{as_root('tidegate status')}` shows what came back"

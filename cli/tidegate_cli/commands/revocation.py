@@ -34,7 +34,7 @@ For a device that logs in with a password, use `tidegate device remove`.
 
 SERVER_HELP = f"""\b
 Examples:
-  sudo tidegate server revoke core-2
+  {{sudo}}tidegate server revoke core-2
 
 Lock out a core node or a bridge whose token or key has leaked. {_EFFECT}
 

@@ -17,6 +17,7 @@ from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.framework import command_group
 from tidegate_cli.commands.machine import SYSTEM, Root, parse_settings, prepare_root
 from tidegate_cli.commands.notices import show_notices
+from tidegate_runtime.hints import as_root, backup_command, no_service_manager
 from tidegate_wire.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -24,20 +25,20 @@ if TYPE_CHECKING:
 
 HELP = """\b
 Examples:
-  sudo tidegate server install --host gw.example.com
-  sudo tidegate server add node --host core-2.example.com
-  sudo tidegate server remove core-2
-  sudo tidegate server backup /mnt/backup --daily
+  {sudo}tidegate server install --host gw.example.com
+  {sudo}tidegate server add node --host core-2.example.com
+  {sudo}tidegate server remove core-2
+  {daily_backup}
 
 Set up, add, remove, back up and restore the servers of a secured gateway.
 """
 
 INSTALL_HELP = """\b
 Examples:
-  sudo tidegate server install --host gw.example.com
-  sudo tidegate server install --host gw.example.com --client-properties client.properties
-  sudo tidegate server install --host gw.example.com --port 443
-  sudo tidegate server install --host iot.example.org --host gw.example.com
+  {sudo}tidegate server install --host gw.example.com
+  {sudo}tidegate server install --host gw.example.com --client-properties client.properties
+  {sudo}tidegate server install --host gw.example.com --port 443
+  {sudo}tidegate server install --host iot.example.org --host gw.example.com
 
 Create a certificate authority (CA), and install and start a core node and a bridge with TLS. Only the sites and readers
 that you add can connect. If anything fails, the command undoes its changes.
@@ -50,7 +51,7 @@ If the core's data is gone, the command refuses: run `tidegate server restore`, 
 
 UNINSTALL_HELP = """\b
 Examples:
-  sudo tidegate server uninstall
+  {sudo}tidegate server uninstall
 
 Stop and remove this machine's bridge, core node, sinks, alarm service and daily backup. The settings, the CA and the
 data are kept.
@@ -179,7 +180,7 @@ def _next_steps(server: Server) -> str:
     if server.services[0].is_managed:
         lines = [f"the gateway at {server.host} is ready; only the sites and readers that you add can connect"]
     else:
-        lines = ["systemd is not running here; start the gateway with:"]
+        lines = [f"{no_service_manager()}; start the gateway with:"]
         lines += [f"  {shlex.join(one.command)}" for one in server.services]
     ports = {name: " and ".join(map(str, numbers)) for name, numbers in server.public_ports.items()}
     for_others = "" if server.uses_kafka else f", and {ports['core']} for readers and operators"
@@ -189,12 +190,12 @@ def _next_steps(server: Server) -> str:
         for_sites += "" if server.is_new else f" (earlier sites keep {ports['bridge']})"
     lines += ["", "Next:", f"  Open TCP {for_sites}{for_others}."]
     if server.uses_kafka:
-        lines.append("  Check Kafka:    sudo tidegate doctor")
+        lines.append(f"  Check Kafka:    {as_root('tidegate doctor')}")
     first_steps = [
-        "  Store in SQL:   sudo tidegate sink postgres install --create-database",
-        "  Get alarms:     sudo tidegate alarms install --notify URL",
-        "  Add a site:     sudo tidegate site add plant-1 --device pump",
-        "  Add a reader:   sudo tidegate reader add dashboards --stream events",
-        "  Back it up:     sudo tidegate server backup /mnt/backup --daily",
+        f"  Store in SQL:   {as_root('tidegate sink postgres install --create-database')}",
+        f"  Get alarms:     {as_root('tidegate alarms install --notify URL')}",
+        f"  Add a site:     {as_root('tidegate site add plant-1 --device pump')}",
+        f"  Add a reader:   {as_root('tidegate reader add dashboards --stream events')}",
+        f"  Back it up:     {backup_command('/mnt/backup', daily=True)}",
     ]
     return "\n".join(lines + first_steps if server.is_new else lines)

@@ -17,6 +17,7 @@ from tidegate_cli.commands.machine import SYSTEM, Root, prepare_root
 from tidegate_cli.commands.notices import show_notices
 from tidegate_cli.commands.resends import RESTORE_WAIT_S, RestoreWait, follow_resends, show_revoked_sites
 from tidegate_cli.commands.server_growth import show_progress
+from tidegate_runtime.hints import as_root, backup_command, no_service_manager
 from tidegate_wire.errors import ConfigError, UnreachableError
 
 if TYPE_CHECKING:
@@ -28,8 +29,8 @@ _CHANGES_TIMEOUT_S: Final = 10.0
 
 BACKUP_HELP = """\b
 Examples:
-  sudo tidegate server backup /mnt/backup --daily
-  sudo tidegate server backup /mnt/backup --keep 3 --without-ca-key
+  {daily_backup}
+  {backup} --keep 3 --without-ca-key
 
 Copy everything that this server needs into a new folder inside FOLDER: the settings, the CA's folder, the current
 certificates, the sinks' logins, the core node's data, and the sinks' PostgreSQL databases on this machine. The services
@@ -40,7 +41,7 @@ out gives a warning, here and in `tidegate status`.
 
 CHANGES_HELP = """\b
 Examples:
-  sudo tidegate server backup-changes
+  {sudo}tidegate server backup-changes
 
 Write the current accounts, sites, settings, mappings and streams into the last backup, so that a restore undoes no
 change. Every command on the server does this by itself. For changes that come from elsewhere, such as a site that
@@ -49,10 +50,10 @@ joins, `server backup --daily` installs a timer that runs this every minute. Wit
 
 RESTORE_HELP = """\b
 Examples:
-  sudo tidegate server restore /mnt/backup
-  sudo tidegate server restore /mnt/backup --drill
-  sudo tidegate server restore /mnt/backup --only-database --replace
-  sudo tidegate server restore /mnt/backup --ca-key /mnt/usb/authority.key
+  {restore}
+  {drill}
+  {restore} --only-database --replace
+  {restore} --ca-key /mnt/usb/authority.key
 
 Make this machine the server that was backed up, from the newest backup in FOLDER or from the one that you name. The
 machine needs the old server's DNS name or IP address, and the old server must stay off. The command starts the
@@ -121,7 +122,7 @@ def back_up(
         elif is_in_containers(layout.root):
             say(f"the container admin repeats this every night, and keeps {keep} backups")
         else:
-            say(f"systemd is not running here, so {schedule.timer} is written but not started; use cron instead")
+            say(f"{no_service_manager()}, so {schedule.timer} is written but not started; use cron instead")
 
 
 @Keeping(afterwards=False)
@@ -133,7 +134,7 @@ def back_up_changes(context: typer.Context, *, root: Root = SYSTEM) -> None:
 
     layout = ServerLayout(prepare_root(context, root))
     if not LastBackup.read(layout.etc).path:
-        raise ConfigError("this server has no backup yet", hint="run `sudo tidegate server backup FOLDER --daily`")
+        raise ConfigError("this server has no backup yet", hint=f"run `{backup_command(daily=True)}`")
     if notices := keep_changes(layout, probe=True, timeout_s=_CHANGES_TIMEOUT_S):
         raise UnreachableError("\n".join(notice.text for notice in notices))
 
@@ -255,7 +256,7 @@ def show_restored(layout: ServerLayout, backup: ServerBackup, restored: Restored
     if restored.awaits_resends and not is_running:
         say(
             f"the backup lacks the events since {restored.since}; the sites resend those that they still have when "
-            "the services work, and `sudo tidegate status` shows what came back"
+            f"the services work, and `{as_root('tidegate status')}` shows what came back"
         )
     _conclude(restored.host, restored)
     if restored.awaits_resends and is_running:
@@ -270,6 +271,6 @@ def _conclude(host: str, restored: Restored) -> None:
     if restored.services[0].is_managed:
         say(f"{host} is restored; sites and readers reconnect by themselves")
         return
-    say(f"{host} is restored; systemd is not running here, so start these, and then run `tidegate site sync`:")
+    say(f"{host} is restored; {no_service_manager()}, so start these, and then run `tidegate site sync`:")
     for service in restored.services:
         say(f"  {shlex.join(service.command)}")

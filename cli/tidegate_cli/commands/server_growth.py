@@ -22,12 +22,12 @@ from tidegate_cli.commands.edge_join import TokenFile, read_token
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.machine import SYSTEM, Root, Values, parse_settings, prepare_root
 from tidegate_cli.commands.tls_options import with_ca_dir
-from tidegate_runtime.hints import reworded
+from tidegate_runtime.hints import as_root, no_service_manager, service_started
 
 ADD_HELP = """\b
 Examples:
-  sudo tidegate server add node --host core-2.example.com
-  sudo tidegate server add bridge --host bridge-2.example.com
+  {sudo}tidegate server add node --host core-2.example.com
+  {sudo}tidegate server add bridge --host bridge-2.example.com
 
 Print a one-time command with which another machine joins the gateway as a core node or a bridge. Keep it secret: anyone
 who has it can use it. Run this where the CA's folder is.
@@ -40,9 +40,9 @@ For a node that you set up by hand and that already runs, use `tidegate server r
 
 JOIN_HELP = """\b
 Examples:
-  sudo tidegate server join TOKEN
-  sudo tidegate server join --token-file core-2.token
-  sudo tidegate server join TOKEN --set metrics_listen=0.0.0.0:9103
+  {sudo}tidegate server join TOKEN
+  {sudo}tidegate server join --token-file core-2.token
+  {sudo}tidegate server join TOKEN --set metrics_listen=0.0.0.0:9103
 
 Install and start the core node or bridge that `tidegate server add` created the token for. With the third node, the
 metadata gets three voters and every stream gets three replicas. Edges learn of a new bridge by themselves.
@@ -87,7 +87,7 @@ def add(
     name, until = token.statement.name, time.strftime("%F %H:%M %Z", time.localtime(token.statement.expires_s))
     signer = ServerSigner(directory, token) if wait else None
     who = "this command" if wait else f"process {start_in_background(directory, token)}"
-    typer.echo(reworded(f"sudo tidegate server join {token.text}"))
+    typer.echo(as_root(f"tidegate server join {token.text}"))
     say(f"run that on {token.statement.hosts[0]} before {until}; {who} waits here to sign the certificate of {name}")
     if signer is not None:
         signer.run()
@@ -121,7 +121,7 @@ def join(
     if service.is_managed:
         show_progress(ServiceStarted(service.unit.stem))
     elif not is_node or not joining.is_node_running():
-        say(f"systemd is not running here; start it with: {shlex.join(service.command)}")
+        say(f"{no_service_manager()}; start it with: {shlex.join(service.command)}")
         if is_node:
             say("then run this command again, so that the node gets its vote and its replicas")
         return
@@ -137,6 +137,6 @@ def show_progress(event: Progress) -> None:
         case CaCreated(directory):
             say(f"created a certificate authority (CA) in {directory}")
         case ServiceStarted(unit):
-            say(f"{unit} is running, and starts at every boot")
+            say(service_started(unit))
         case NodeGrowing(step) | RestoreStep(step):
             say(step)

@@ -29,9 +29,9 @@ which also moves the partitions.
 
 REMOVE_HELP = """\b
 Examples:
-  sudo tidegate server remove core-3
-  sudo tidegate server remove bridge-2
-  sudo tidegate server remove old.example.com --plan
+  {sudo}tidegate server remove core-3
+  {sudo}tidegate server remove bridge-2
+  {sudo}tidegate server remove old.example.com --plan
   tidegate server remove 3 --core 127.0.0.1:9092
 
 Take a core node or a bridge out of the gateway, whether it is running or dead. A node's partitions and its vote move to

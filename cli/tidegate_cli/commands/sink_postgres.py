@@ -31,7 +31,7 @@ create tables. The SQL keeps existing rows, and may run more than once. This com
 
 RELOAD_HELP: Final = """\b
 Examples:
-  tidegate sink postgres reload --config /etc/tidegate/sink-postgres.toml
+  tidegate sink postgres reload --config {etc}/sink-postgres.toml
 
 Read the streams again from their start, add every event and value that the tables lack, and exit. No row is deleted,
 and nothing is counted twice. Give it the sink's settings. A sink that is running takes over part of the work.
@@ -40,8 +40,8 @@ To replace values that were read by other rules or under another mapping, use `r
 
 REMAP_HELP: Final = """\b
 Examples:
-  tidegate sink postgres remap --config /etc/tidegate/sink-postgres.toml --dry-run
-  tidegate sink postgres remap --config /etc/tidegate/sink-postgres.toml --topic 'kepware/#' --site plant-7
+  tidegate sink postgres remap --config {etc}/sink-postgres.toml --dry-run
+  tidegate sink postgres remap --config {etc}/sink-postgres.toml --topic 'kepware/#' --site plant-7
 
 Read the stored events again with today's rules and mappings, and replace their values, hourly summaries and problems.
 Use it after you change a mapping, and to repair what an earlier version misread. Give it the sink's settings. The sink
@@ -58,7 +58,7 @@ rows that is, and asks. Give it the sink's settings. For an installed sink, `ins
 
 RETRY_HELP: Final = """\b
 Examples:
-  tidegate sink postgres retry --config /etc/tidegate/sink-postgres.toml
+  tidegate sink postgres retry --config {etc}/sink-postgres.toml
 
 Try again to store the events that the sink has set aside. Give it the sink's settings. An event that is rejected again
 stays set aside, with the new reason, and the exit code is then 4.

@@ -109,7 +109,7 @@ With --uplink, each site is also online, silent, offline or unknown, as in `tide
 SYNC_HELP = """\b
 Examples:
   tidegate site sync
-  sudo tidegate site sync --recover
+  {sudo}tidegate site sync --recover
   tidegate site sync --keep plant-7
   tidegate site sync --bridge new-bridge.example:8884
 

@@ -32,7 +32,7 @@ Examples:
   tidegate site upgrade 0.3.1 --all --at-once 20
   tidegate site upgrade --cancel
 
-Have sites install a version of tidegate-edge from the apt repository that they were set up with. The new version is on
+Have sites install a version of tidegate-edge from the {repository} that they were set up with. The new version is on
 trial until it has accepted devices and reached the core. If it fails, the site rolls back by itself and reports why.
 
 The gateway starts with one site, sends each wave when the previous one has finished, and stops if a site fails. It goes

@@ -24,6 +24,7 @@ from tidegate_edge.uplink.link import FlowLimit, Meter
 from tidegate_edge.uplink.reports import ReportSchedule
 from tidegate_runtime.address import Address
 from tidegate_runtime.boot_clock import suspended_ms
+from tidegate_runtime.hints import set_clock
 from tidegate_runtime.kernel_clock import read_kernel_clock
 from tidegate_wire.mqtt.errors import ReasonCode
 from tidegate_wire.uplink.event import CLOCK_OFFSET_MS_MAX, CLOCK_UNSET
@@ -194,7 +195,9 @@ class Condition:
                 "uplink.clock_off",
                 offset_ms=offset_ms,
                 reason=f"this clock is {abs(offset_ms) / 1000:.0f} s {way} the bridge's, so event times may be wrong",
-                hint="check the bridge's clock" if _is_synchronized() else "timedatectl set-ntp true",
+                hint="check the bridge's clock"
+                if _is_synchronized()
+                else set_clock(packages="timedatectl set-ntp true"),
             )
         elif was_off and not self._is_clock_off:
             log.info("uplink.clock_right", offset_ms=offset_ms)

@@ -49,6 +49,7 @@ from typing import Any, Final
 
 from tidegate_runtime.address import Address
 from tidegate_runtime.enrolment.errors import NoConnectionError, StrangePeerError, decode_refusal
+from tidegate_runtime.hints import as_root
 from tidegate_runtime.proxy import IDLE_S_MIN, ProxyError, ProxyUrl, open_stream
 from tidegate_runtime.tls.identity import TlsFault, tls_failure, tls_fault
 from tidegate_wire.errors import UnreachableError
@@ -62,8 +63,6 @@ LOST_ROTATION: Final = (
 )
 """A reason why a bridge admits no edge. Neither waiting nor a sync of the site list removes it."""
 SYNC_HINT: Final = "run `tidegate site sync` where the CA's folder is"
-RECOVER_HINT: Final = "on the server that has the CA's folder, run `sudo tidegate site sync --recover`"
-"""What an operator is told if a bridge's site list is out of date. It works whatever was rolled back."""
 LIST_OUT_OF_DATE: Final = "the cluster's site list is out of date, so the bridge admits no edge"
 NEEDS_SYNC: Final = f"{LIST_OUT_OF_DATE}; {SYNC_HINT}"
 """Another reason why a bridge admits no edge.
@@ -143,3 +142,8 @@ async def _exchange(
     finally:
         writer.transport.abort()
     return line if line or loop.time() < idle_at_s else None
+
+
+def recover_hint() -> str:
+    """Return what to do if a bridge's site list is out of date. It works whatever was rolled back."""
+    return f"on the server that has the CA's folder, run `{as_root('tidegate site sync --recover')}`"

@@ -15,7 +15,6 @@ from typing import Literal, TextIO, cast
 
 from pydantic import BaseModel, Field
 
-from tidegate_runtime.hints import reworded
 from tidegate_runtime.imports import left_out
 from tidegate_runtime.observability.journal import is_journal, with_priority
 
@@ -69,7 +68,6 @@ def configure_logs(settings: LogSettings) -> None:
         structlog.contextvars.merge_contextvars,
         structlog.processors.add_log_level,
         structlog.processors.TimeStamper(fmt="iso", utc=True),
-        _reword_hints,
     ]
     structlog.configure(
         processors=[*common, *before_rendering, renderer],
@@ -86,13 +84,6 @@ def configure_logs(settings: LogSettings) -> None:
     )
     logging.basicConfig(handlers=[handler], level=max(level, logging.WARNING), force=True)
     logging.captureWarnings(True)
-
-
-def _reword_hints(_logger: WrappedLogger, _method: str, fields: EventDict) -> EventDict:
-    for name in ("hint", "remedy", "reason"):
-        if isinstance(text := fields.get(name), str):
-            fields[name] = reworded(text)
-    return fields
 
 
 def _for_journal(render: Processor, logger: WrappedLogger, method: str, fields: EventDict) -> str:

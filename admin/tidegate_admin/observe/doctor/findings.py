@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any, Final
 
-from tidegate_runtime.hints import reworded
 from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
 
 EXIT_SETTINGS: Final = ConfigError.exit_code
@@ -62,16 +61,14 @@ def ok(check: str, found: str) -> Finding:
 
 def warning(check: str, found: str, remedy: str) -> Finding:
     """Report a problem that does not stop the component."""
-    return Finding(check=check, verdict=CheckResult.WARNING, found=reworded(found), remedy=reworded(remedy))
+    return Finding(check=check, verdict=CheckResult.WARNING, found=found, remedy=remedy)
 
 
 def failed(check: str, found: str, remedy: str, exit_code: int = EXIT_REFUSED) -> Finding:
     """Report a problem that stops the component, or that loses events."""
-    return Finding(
-        check=check, verdict=CheckResult.FAILED, found=reworded(found), remedy=reworded(remedy), exit_code=exit_code
-    )
+    return Finding(check=check, verdict=CheckResult.FAILED, found=found, remedy=remedy, exit_code=exit_code)
 
 
 def skipped(check: str, found: str, remedy: str = "") -> Finding:
     """Report that a check could not be made."""
-    return Finding(check=check, verdict=CheckResult.SKIPPED, found=reworded(found), remedy=reworded(remedy))
+    return Finding(check=check, verdict=CheckResult.SKIPPED, found=found, remedy=remedy)

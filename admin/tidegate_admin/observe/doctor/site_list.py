@@ -12,7 +12,7 @@ from tidegate_admin.observe.doctor.mqtt import TIMEOUT_S
 from tidegate_admin.trust.ca.folder import CaFolder
 from tidegate_admin.trust.contexts.store import ContextFile
 from tidegate_runtime.address import Address
-from tidegate_runtime.enrolment import LIST_OUT_OF_DATE, NEEDS_SYNC, RECOVER_HINT, SYNC_HINT, ask
+from tidegate_runtime.enrolment import LIST_OUT_OF_DATE, NEEDS_SYNC, SYNC_HINT, ask, recover_hint
 from tidegate_runtime.tls.identity import TlsIdentity, TlsTrust
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.extras import install_command
@@ -44,7 +44,7 @@ def check_against_folder(directory: Path) -> list[Finding]:
     except (TidegateError, OSError) as error:
         return [skipped(_CHECK, " ".join(str(error).split()), getattr(error, "hint", ""))]
     if difference.needs_sync:
-        return [failed(_CHECK, difference.describe(), RECOVER_HINT if difference.closed_because else SYNC_HINT)]
+        return [failed(_CHECK, difference.describe(), recover_hint() if difference.closed_because else SYNC_HINT)]
     found = [warning(_CHECK, notice.text, SYNC_HINT) for notice in registry.notices]
     return found or [ok(_CHECK, f"the cluster has every join and revocation of {directory}")]
 
@@ -55,7 +55,7 @@ def check_own_gateway(core: str | None) -> list[Finding]:
         for context in ContextFile.of_machine().read().contexts.values():
             if core and context.ca_dir and context.covers(core):
                 if (registry := _registry(context.ca_dir)) and (difference := registry.compare()).closed_because:
-                    return [failed(_CHECK, difference.describe(), RECOVER_HINT)]
+                    return [failed(_CHECK, difference.describe(), recover_hint())]
                 break
     return []
 
@@ -71,7 +71,7 @@ def check_at_bridge(join_listen: Address, identity: TlsIdentity) -> list[Finding
         return []
     reason = str(answer.get("closed", ""))
     if reason == NEEDS_SYNC:
-        return [failed(_CHECK, LIST_OUT_OF_DATE, RECOVER_HINT)]
+        return [failed(_CHECK, LIST_OUT_OF_DATE, recover_hint())]
     if reason:
         return [warning(_CHECK, f"the bridge admits no edge: {reason}", "check that the bridge reaches the core")]
     return [ok(_CHECK, "the bridge has read it, and admits edges")]

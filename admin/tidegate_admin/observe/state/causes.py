@@ -29,7 +29,7 @@ from tidegate_admin.observe.state.sink_causes import (
 from tidegate_admin.trust.ca.revocations import REVOCATION_MS
 from tidegate_admin.units import age, count, number_of, size, span, when
 from tidegate_runtime import causes
-from tidegate_runtime.enrolment import NEEDS_SYNC, RECOVER_HINT
+from tidegate_runtime.enrolment import NEEDS_SYNC, recover_hint
 from tidegate_runtime.hints import (
     as_root,
     check_running,
@@ -208,7 +208,8 @@ def refusing_bridges(snapshot: Snapshot) -> Iterator[Finding]:
                 f"Bridge {bridge.name} refuses every site: the cluster's site list is out of date, probably because "
                 "the server or the core's data was rolled back or restored. The sites keep their events."
             )
-            yield Finding(causes.BRIDGE_CLOSED, subject, text, f"{RECOVER_HINT[0].upper()}{RECOVER_HINT[1:]}.")
+            hint = recover_hint()
+            yield Finding(causes.BRIDGE_CLOSED, subject, text, f"{hint[0].upper()}{hint[1:]}.")
         elif bridge.closed_because:
             text = f"Bridge {bridge.name} refuses every site: {bridge.closed_because}."
             yield Finding(causes.BRIDGE_CLOSED, subject, text, "" if "`" in bridge.closed_because else _at_bridge())

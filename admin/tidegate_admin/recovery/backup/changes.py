@@ -41,7 +41,8 @@ from tidegate_admin.recovery.backup.last import Forgotten, KeptChanges, LastBack
 from tidegate_admin.recovery.backup.share import Share, ShareHangsError, run_folder
 from tidegate_admin.recovery.backup.takeover import settle
 from tidegate_admin.trust.ca.folder import CaFolder
-from tidegate_runtime.enrolment import RECOVER_HINT
+from tidegate_runtime.enrolment import recover_hint
+from tidegate_runtime.hints import as_root
 from tidegate_wire.errors import RefusedError, TidegateError, UnreachableError
 
 TIMEOUT_S: Final = 4.0
@@ -92,7 +93,7 @@ def keep_changes(
         with _locked(run_folder(layout.root), timeout_s) as is_alone:
             if not is_alone:
                 text = "another command is still busy with the backup's folder, so changes are not with the backup yet"
-                return [Notice("warning", f"{text}; see `sudo tidegate status`")]
+                return [Notice("warning", f"{text}; see `{as_root('tidegate status')}`")]
             update_coverage(layout)
             standby, order = settle(layout), KeptChanges.read(layout.etc).order
             backups = LastBackup.read(layout.etc).paths
@@ -158,7 +159,7 @@ def _rolled_back(folder: str) -> Problem:
         _ROLLED_BACK,
         f"the backup in {folder} has newer accounts than this server, which was probably rolled back; removed devices, "
         "readers and sites may have access again, and new changes are not kept with the backup",
-        RECOVER_HINT,
+        recover_hint(),
     )
 
 
@@ -219,7 +220,8 @@ def _bring_up_to_date(layout: ServerLayout, kept: KeptChanges, path: str, timeou
     except OSError as error:
         if kept.orders[path] != kept.order:
             text = f"{lacks}, because {path} can't be written: {error}"
-            return Problem("changes", text, "mount its disk and run `sudo tidegate status`, or make a new backup now")
+            hint = f"mount its disk and run `{as_root('tidegate status')}`, or make a new backup now"
+            return Problem("changes", text, hint)
     return None
 
 

@@ -44,6 +44,7 @@ from tidegate_admin.recovery.backup.change_sets import (
 from tidegate_admin.recovery.backup.folder import Entry
 from tidegate_admin.recovery.backup.last import Forgotten
 from tidegate_admin.settings.quantities import in_numbers
+from tidegate_runtime.hints import as_root
 from tidegate_runtime.tls.certificates import pem_blocks
 from tidegate_runtime.toml_text import with_values
 from tidegate_wire.errors import TidegateError
@@ -68,7 +69,7 @@ _OF_EARLIER_VERSION: Final = Notice(
 )
 _HAS_LATEST: Final = "{file} has its latest changes; the version before them ends in .earlier"
 _AS_IN_BACKUP: Final = "{file} is as in the backup; its later version is beside it, ending in .later"
-_REMOVAL: Final = "the removal of tidegate-{name}; to repeat it, run `sudo tidegate {name} uninstall`"
+_REMOVAL: Final = "the removal of tidegate-{name}; to repeat it, run `{command}`"
 _SHORTER_RETENTION: Final = "the shorter retention of tidegate-{name}; to repeat it, run `{command} {options}`"
 _SHORTER_DEFAULT: Final = (
     "the shorter default retention of streams; to repeat it, write topic_defaults = {{{setting}}} into {file}, "
@@ -138,7 +139,7 @@ def combine(
         if name not in old.services:
             combined.earlier_settings[name] = None
         elif new.services and name not in new.services:
-            combined.not_repeated.append(_REMOVAL.format(name=name))
+            combined.not_repeated.append(_REMOVAL.format(name=name, command=as_root(f"tidegate {name} uninstall")))
         _combine_settings(layout, name, old, entries, combined)
     combined.entries += entries.values()
     if staying_services and "core" in staying_services:

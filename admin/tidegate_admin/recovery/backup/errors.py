@@ -7,7 +7,7 @@ IntegrityError
 
 from __future__ import annotations
 
-from tidegate_admin.trust.ca.folder import LOST_CA_HINT
+from tidegate_admin.trust.ca.folder import lost_ca_hint
 from tidegate_wire.errors import IntegrityError
 
 
@@ -23,4 +23,4 @@ class LostCaError(UnrestorableError):
     """The CA's folder is gone, or has come back empty."""
 
     def __init__(self, reason: str) -> None:
-        super().__init__(reason, hint=LOST_CA_HINT)
+        super().__init__(reason, hint=lost_ca_hint())

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Self
 from tidegate_admin.recovery.backup.selection import Place, newest_of_each_server, restore_candidates
 from tidegate_admin.units import size, utc
 from tidegate_runtime.files import replace_file
+from tidegate_runtime.hints import by_platform
 from tidegate_wire.errors import ConfigError, IntegrityError
 
 if TYPE_CHECKING:
@@ -237,7 +238,8 @@ def find_backup(path: Path, cluster_id: str = "") -> ServerBackup:
         IntegrityError: its manifest is damaged.
     """
     if not os.access(path, os.R_OK | os.X_OK):
-        raise ConfigError(f"{path} is not a folder that you may read", hint="mount the backup's disk, and use sudo")
+        how = by_platform(packages="use sudo", container="let the container's user read it")
+        raise ConfigError(f"{path} is not a folder that you may read", hint=f"mount the backup's disk, and {how}")
     if path.suffix != PARTIAL_SUFFIX and ((path / MANIFEST_NAME).exists() or (path / _FILES_NAME).exists()):
         return ServerBackup.open(path)
     complete = finished_backups(path)

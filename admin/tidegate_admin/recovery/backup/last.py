@@ -19,6 +19,7 @@ from tidegate_admin.service_names import ServiceName
 from tidegate_admin.trust.ca.folder import CA_CERTIFICATE
 from tidegate_runtime.disks.usage import BackupUsage, usage_in
 from tidegate_runtime.files import replace_file
+from tidegate_runtime.hints import as_root
 
 
 class Coverage(NamedTuple):
@@ -49,7 +50,7 @@ class Standby(NamedTuple):
         """Return the state and its remedy in words."""
         folder = str(Path(self.backup).parent)
         text = f"no site has connected since the restore, so this server writes neither changes nor backups to {folder}"
-        command = f"sudo tidegate server backup {shlex.quote(folder)} --take-over"
+        command = as_root(f"tidegate server backup {shlex.quote(folder)} --take-over")
         return text, f"that ends with the first site, or with `{command}` if the old server is gone for good"
 
 

@@ -33,6 +33,7 @@ from tidegate_admin.recovery.backup.last import Forgotten, KeptChanges, LastBack
 from tidegate_admin.recovery.backup.schedule import Schedule
 from tidegate_admin.recovery.backup.share import LATER_FILES, orders_in, run_folder, with_siblings
 from tidegate_runtime.files import replace_file
+from tidegate_runtime.hints import as_root
 from tidegate_wire.errors import ConfigError, IntegrityError, TidegateError
 
 
@@ -117,7 +118,7 @@ def files_to_recover(layout: ServerLayout, lost: Forgotten, backup_name: str) ->
     raise IntegrityError(
         f"the newer accounts in {folder} are missing, damaged, or those of another gateway; nothing was changed",
         hint="mount the backup's disk; if they are lost, repeat your removals since the snapshot, and run "
-        f"`sudo tidegate server backup {folder} --use-own-accounts`",
+        f"`{as_root('tidegate server backup')} {folder} --use-own-accounts`",
     )
 
 

@@ -24,6 +24,7 @@ from tidegate_admin.recovery.backup.overwriting import deleted_by_recovery, outd
 from tidegate_admin.recovery.backup.schedule import Schedule
 from tidegate_admin.recovery.backup.share import with_siblings
 from tidegate_admin.trust.ca.folder import CaFolder
+from tidegate_runtime.hints import no_service_manager, restart
 from tidegate_wire.errors import TidegateError, UnreachableError
 
 _NODE_TIMEOUT_S: Final = 90.0
@@ -115,7 +116,7 @@ def _update_node(layout: ServerLayout, data_dir: Path, notices: list[Notice], *,
         if time.monotonic() > deadline_s:
             raise UnreachableError(
                 f"the core node has not applied the newer readers and mappings within {_NODE_TIMEOUT_S:g} s",
-                hint="run `sudo systemctl restart tidegate-core`, and then this command again",
+                hint=f"{restart('core')}, and then this command again",
             )
         time.sleep(0.1)
 
@@ -123,7 +124,7 @@ def _update_node(layout: ServerLayout, data_dir: Path, notices: list[Notice], *,
 def _restart(service: Installation, notices: list[Notice]) -> None:
     """A sink that does not start must not keep the bridge closed."""
     if not service.is_managed:
-        text = f"systemd is not running here, so start or restart this yourself: {' '.join(service.command)}"
+        text = f"{no_service_manager()}, so start or restart this yourself: {' '.join(service.command)}"
         notices.append(Notice("warning", text))
         return
     try:

@@ -15,6 +15,7 @@ from tidegate_admin.trust.contexts.store import Context, ContextFile
 from tidegate_admin.trust.readers.rights import ALARMS_READER
 from tidegate_admin.units import age
 from tidegate_runtime.causes import BACKUP
+from tidegate_runtime.hints import backup_command, by_platform, the_log
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_wire.errors import ConfigError
 
@@ -37,7 +38,7 @@ class BackupReport:
     def summary(self, now_ms: int) -> str:
         """Return the line for the status screen."""
         if not self.last.path:
-            return "none yet; run `sudo tidegate server backup FOLDER --daily`"
+            return f"none yet; run `{backup_command(daily=True)}`"
         last = self.last
         text = f"{age(last.time_ms, now_ms)} ago, in {Path(last.path).parent}"
         if self.is_daily and last.daily_path not in ("", last.path):
@@ -68,12 +69,15 @@ class BackupReport:
     def _backup_problems(self, now_ms: int) -> list[Problem]:
         """Report a backup that has failed, predates a CA rotation, has no known age, or is overdue."""
         daily_ms = self.last.daily_time_ms or self.last.time_ms
-        hint = "Run `sudo tidegate server backup FOLDER`."
+        hint = f"Run `{backup_command()}`."
+        daily_now = by_platform(
+            packages="sudo systemctl start tidegate-backup", container="tidegate server backup /backups"
+        )
         if self.is_daily:
-            hint = "See `journalctl -u tidegate-backup`, then run `sudo systemctl start tidegate-backup`."
+            hint = f"See {the_log('backup')}, then run `{daily_now}`."
         if self.last.is_paused:
             kind, text = "failed", f"Backups are paused: {self.last.failure}"
-            then = "Run `sudo systemctl start tidegate-backup`, or wait for the night." if self.is_daily else hint
+            then = f"Run `{daily_now}`, or wait for the night." if self.is_daily else hint
             hint = f"That was at the last attempt. Free some space (`tidegate manual operate/disk-space`). {then}"
         elif self.last.failure:
             kind, text = "failed", f"The last backup failed: {self.last.failure}"
@@ -82,10 +86,11 @@ class BackupReport:
                 "outdated",
                 "The last backup is from before the CA changed, so sites would not accept its restore",
             )
-            hint = "Run `sudo tidegate server backup FOLDER`."
+            hint = f"Run `{backup_command()}`."
         elif max(daily_ms if self.is_daily else 0, self.last.time_ms) > now_ms + _CLOCK_SLACK_MS:
             kind, text = "unknown", "The age of the last backup is not known, because its date is in the future"
-            hint = "Check the clock with `timedatectl`, then run `sudo tidegate server backup FOLDER`."
+            clock = by_platform(packages="the clock with `timedatectl`", container="the clock of the container's host")
+            hint = f"Check {clock}, then run `{backup_command()}`."
         elif self.is_daily and not daily_ms:
             kind, text = "unknown", "The age of the daily backup is not known, because its record is missing or damaged"
         elif self.is_daily and now_ms - daily_ms > OVERDUE_MS:

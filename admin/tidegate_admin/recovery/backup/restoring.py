@@ -32,6 +32,7 @@ from tidegate_admin.service_names import ServiceName
 from tidegate_admin.trust.ca.folder import CaFolder
 from tidegate_admin.trust.ca.rotation import FolderRotation
 from tidegate_admin.trust.server.certificates import renew_expired
+from tidegate_runtime.hints import as_root
 from tidegate_runtime.tls.certificates import pem_blocks
 from tidegate_wire.errors import ConfigError, RefusedError, TidegateError
 
@@ -219,10 +220,10 @@ def _restore_files(
     unpacking.add_sites(layout, backup, rollback)
     if lost := unpacking.lost_revocations(layout, records):
         text = f"a CA that this backup lacks has revoked {', '.join(sorted(lost))}; they can connect until you run "
-        notices.append(Notice("warning", text + "`sudo tidegate site revoke NAME` for each"))
+        notices.append(Notice("warning", text + f"`{as_root('tidegate site revoke NAME')}` for each"))
     if (steps := rotation_steps(layout)) and steps[-1].introduces:
         text = "a CA rotation was under way, so both CAs are trusted; if you had retired the old "
-        notices.append(Notice("warning", text + "one, run `sudo tidegate pki rotate --retire` again"))
+        notices.append(Notice("warning", text + f"one, run `{as_root('tidegate pki rotate --retire')}` again"))
     return notices
 
 

@@ -17,6 +17,7 @@ from tidegate_admin.recovery.backup.overwriting import RestoredNode
 from tidegate_admin.trust.ca.folder import CaFolder
 from tidegate_admin.trust.ca.rotation import FolderRotation
 from tidegate_runtime.enrolment import LOST_ROTATION
+from tidegate_runtime.hints import as_root, log_hint
 from tidegate_runtime.tls.rotations import Step, read_steps
 from tidegate_wire.errors import ConfigError, RefusedError, TidegateError, UnreachableError
 
@@ -52,7 +53,7 @@ def open_bridge(layout: ServerLayout, host: str, notices: list[Notice], node: Re
     """Sync the site list of a restored bridge that runs. Raises `TidegateError` unless it then admits edges."""
     if rotation_steps(layout) and FolderRotation(layout.pki).has_new_key:
         text = "the site list can't be synced, because the old CA was retired after this backup"
-        raise RefusedError(text, hint="run `sudo tidegate pki rotate --retire` again")
+        raise RefusedError(text, hint=f"run `{as_root('tidegate pki rotate --retire')}` again")
     if record := ServerRecord.of_containers(layout.record):
         host = record.inner_host("bridge")
     join = public_address(host, dict(layout.installation("bridge").settings())["join_listen"], "join_listen")
@@ -62,11 +63,12 @@ def open_bridge(layout: ServerLayout, host: str, notices: list[Notice], node: Re
 
 
 def _admission_hint(layout: ServerLayout, node: RestoredNode | None) -> str:
+    sync = as_root("tidegate site sync")
     if node is not None and node.waits_for:
-        return f"restore or start the other nodes ({listed(node.waits_for)}), and then run `sudo tidegate site sync`"
+        return f"restore or start the other nodes ({listed(node.waits_for)}), and then run `{sync}`"
     if not os.access(key := CaFolder(layout.pki).ca.key, os.F_OK):
-        return f"put the CA's key at {key}, and run `sudo tidegate site sync`"
-    return "journalctl -u tidegate-bridge -u tidegate-core -n 40"
+        return f"put the CA's key at {key}, and run `{sync}`"
+    return log_hint("bridge", "core", lines=40)
 
 
 def rotation_steps(layout: ServerLayout) -> Sequence[Step]:

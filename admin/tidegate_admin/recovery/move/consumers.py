@@ -12,6 +12,7 @@ from tidegate.kafka_admin.jumps import read_bounds
 from tidegate_admin.fleet.sites.sync import some_names
 from tidegate_admin.recovery.move.cluster import Cluster
 from tidegate_admin.trust.readers.rights import ALARMS_READER, readers_in
+from tidegate_runtime.hints import as_root
 from tidegate_wire.errors import RefusedError
 from tidegate_wire.kafka.acls import Acl, AclFilter
 from tidegate_wire.kafka.offset_jumps import count_offsets
@@ -81,7 +82,7 @@ async def login_notes(old: Cluster, new: Cluster, *, is_former: bool) -> list[st
         words += [word for group in others for word in ("--group", group)]
         command = shlex.join(["tidegate", "reader", "add", reader.name, *words, "--renew"])
         if reader.name.partition(".")[0] == ALARMS_READER:
-            command = "sudo tidegate alarms install"
+            command = as_root("tidegate alarms install")
         notes.append(f"the reader {reader.name} has no login on the new cluster; after the switch, run `{command}`")
     if others_absent := absent - readers.keys():
         notes.append(f"{some_names(others_absent)} have ACLs only on the old cluster; `tidegate acl list` shows them")

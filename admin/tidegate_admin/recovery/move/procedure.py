@@ -25,6 +25,7 @@ from tidegate_admin.recovery.move.copy_rules import Side, kind_of
 from tidegate_admin.recovery.move.history import Destination, gateway_of, judge
 from tidegate_admin.trust.readers.grants import share_mappings
 from tidegate_runtime.enrolment.site_list import SiteList
+from tidegate_runtime.hints import stop_each
 from tidegate_wire.errors import ConfigError, IntegrityError, RefusedError
 from tidegate_wire.internal_streams import INTERNAL_STREAMS, Kind
 from tidegate_wire.moves import MOVES_POLL_S, MOVES_STREAM, MoveRecord, Step
@@ -169,7 +170,7 @@ class Move:
             if is_dry_run:
                 self._note(f"{problem}; stop them before the move")
             else:
-                obstacles.append(Obstacle(problem, "stop each with `sudo systemctl stop tidegate-bridge`"))
+                obstacles.append(Obstacle(problem, stop_each("bridge")))
         if on_old.crashed:
             self._note(
                 f"these bridges did not stop cleanly: {some_names(on_old.crashed)}; batches that they had in flight "

@@ -14,7 +14,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from tidegate_admin.trust.ca.folder import LOST_CA_HINT, CaFolder, KeyPair, is_ca_name
+from tidegate_admin.trust.ca.folder import CaFolder, KeyPair, is_ca_name, lost_ca_hint
 from tidegate_runtime.enrolment.cross_signing import for_clients
 from tidegate_runtime.enrolment.signing import SITE_CA_NAME, PublicKey, Signer, hosts_of, new_key, pem, read_pem, to_der
 from tidegate_runtime.enrolment.site_list import StoredSiteList
@@ -310,7 +310,7 @@ def read_authority(directory: Path) -> Signer:
         hint = f"if the CA's folder is elsewhere, name it with --dir; `tidegate pki init {directory}` makes a new CA"
         raise ConfigError(
             f"there is no CA in {directory}: {files.certificate} is missing",
-            hint=LOST_CA_HINT if directory.is_symlink() else hint,
+            hint=lost_ca_hint() if directory.is_symlink() else hint,
         )
     if not files.key.exists():
         raise ConfigError(

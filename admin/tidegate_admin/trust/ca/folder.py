@@ -34,9 +34,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from tidegate_runtime.files import replace_file
+from tidegate_runtime.hints import restore_command
 from tidegate_wire.errors import ConfigError
-
-LOST_CA_HINT: Final = "mount its disk or volume; if that is lost, run `sudo tidegate server restore FOLDER --replace`"
 
 CA_CERTIFICATE: Final = "authority.crt"
 """The name of the CA's certificate, in this folder and wherever it is copied to."""
@@ -269,3 +268,8 @@ class CaFolder:
 
 def _pair(certificate: Path) -> KeyPair:
     return KeyPair(certificate, certificate.with_suffix(".key"))
+
+
+def lost_ca_hint() -> str:
+    """Return what to do if the CA's folder is gone."""
+    return f"mount its disk or volume; if that is lost, run `{restore_command()} --replace`"

@@ -7,7 +7,6 @@ from enum import StrEnum
 from typing import Final
 
 from tidegate_runtime.causes import Cause, Severity
-from tidegate_runtime.hints import reworded
 
 
 class Health(StrEnum):
@@ -41,10 +40,6 @@ class Alert:
     hint: str = ""
     """The command that helps, in a sentence. It is empty if `text` has the command."""
     cause: Cause | None = None
-
-    def __post_init__(self) -> None:
-        for name in ("text", "hint"):  # the text may quote a service's error, with its hint
-            object.__setattr__(self, name, reworded(getattr(self, name)))
 
     @property
     def line(self) -> str:

@@ -18,6 +18,7 @@ from tidegate_admin.notices import Notice
 from tidegate_admin.recovery.backup.database.dumps import ARCHIVE_NAME, ROLES_NAME, Dump
 from tidegate_admin.recovery.backup.database.programs import UNLOGGED, Client, find_program, literal, quoted
 from tidegate_admin.recovery.backup.database.targets import Target, has_events, identity_of
+from tidegate_runtime.hints import as_root, by_platform
 from tidegate_wire.errors import RefusedError, TidegateError, UnreachableError
 
 _LATER: Final = "to restore the gateway first, add --without-database"
@@ -54,10 +55,11 @@ def plan_load(layout: ServerLayout, dump: Dump, sinks: Sequence[str], *, replace
     try:
         server = targets[0].connect()
     except TidegateError as error:
+        how = by_platform(packages=" (`sudo apt install postgresql`)", container="")
         raise UnreachableError(
             f"the backup has the database {record.name}, but this machine's PostgreSQL can't be reached: {error}; "
             f"{UNCHANGED}",
-            hint=f"install PostgreSQL {record.major_version} or later (`sudo apt install postgresql`), and start it at "
+            hint=f"install PostgreSQL {record.major_version} or later{how}, and start it at "
             f"port {targets[0].parameters['port']}; {_LATER}",
         ) from error
     database = server.on(record.name)
@@ -75,7 +77,7 @@ def _databases(server: Client) -> set[str]:
 
 def _keep_existing(dump: Dump, database: Client, targets: Sequence[Target], table: str) -> Notice:
     name = dump.record.name
-    command = f"`sudo tidegate server restore {shlex.quote(str(dump.path.parent))} --only-database --replace`"
+    command = f"`{as_root('tidegate server restore')} {shlex.quote(str(dump.path.parent))} --only-database --replace`"
     remedy = f"{command} sets it aside, and restores the one in the backup"
     if identity_of(database, targets) == dump.record.identity:
         return Notice("note", f"the database {name} has survived, and stays as it is; {remedy}")

@@ -18,6 +18,7 @@ from typing import IO, Any, Final, Self
 from psycopg import sql
 from psycopg.conninfo import make_conninfo
 
+from tidegate_runtime.hints import install_postgresql
 from tidegate_wire.errors import ConfigError, RefusedError
 
 ADMINISTRATOR: Final = "postgres"
@@ -43,7 +44,7 @@ def find_program(name: str, major_version: int = 0) -> Path:
         return Path(on_path)
     package = "postgresql" if name == "initdb" else "postgresql-client"
     wanted = f"{name} {major_version} or later" if major_version else name
-    raise ConfigError(f"PostgreSQL's program {wanted} is not installed", hint=f"run `sudo apt install {package}`")
+    raise ConfigError(f"PostgreSQL's program {wanted} is not installed", hint=install_postgresql(package))
 
 
 def as_user(name: str) -> dict[str, Any]:

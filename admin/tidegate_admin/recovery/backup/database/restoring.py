@@ -15,6 +15,7 @@ from tidegate_admin.recovery.backup.database.dumps import dumps_for
 from tidegate_admin.recovery.backup.database.selection import sinks_to_load
 from tidegate_admin.recovery.backup.folder import ServerBackup, finished_backups
 from tidegate_admin.units import size
+from tidegate_runtime.hints import as_root
 from tidegate_wire.errors import RefusedError, TidegateError
 
 if TYPE_CHECKING:
@@ -73,7 +74,7 @@ class Databases:
             try:
                 self.notices += load.run()
             except (TidegateError, OSError) as error:
-                command = f"sudo tidegate server restore {shlex.quote(str(load.dump.path.parent))} --only-database"
+                command = as_root(f"tidegate server restore {shlex.quote(str(load.dump.path.parent))} --only-database")
                 outcome = "it stays as it was" if load.sets_aside else "its sink is not started"
                 command += " --replace" if load.sets_aside else ""
                 hint = f"correct the cause, check that PostgreSQL's disk has room for {size(record.database_bytes)} "

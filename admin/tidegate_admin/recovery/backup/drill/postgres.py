@@ -19,6 +19,7 @@ from tidegate_admin.recovery.backup.database.programs import ADMINISTRATOR, as_u
 from tidegate_admin.recovery.backup.database.targets import HOST_VARIABLE, Target, tables_of
 from tidegate_admin.recovery.backup.drill.sandbox import Sandbox, run
 from tidegate_admin.units import number_of
+from tidegate_runtime.hints import install_postgresql
 from tidegate_wire.errors import ConfigError, IntegrityError, RefusedError
 
 _START_TIMEOUT_S: Final = 60.0
@@ -32,7 +33,7 @@ def start_servers(sandbox: Sandbox, dumps: Sequence[Dump]) -> None:
         try:
             user = {} if os.geteuid() else as_user(ADMINISTRATOR)
         except KeyError:
-            raise ConfigError(f"there is no user {ADMINISTRATOR}", hint="run `sudo apt install postgresql`") from None
+            raise ConfigError(f"there is no user {ADMINISTRATOR}", hint=install_postgresql("postgresql")) from None
         home.mkdir(mode=0o700)
         os.chown(home, user.get("user", -1), user.get("group", -1))
         run(initdb, f"--username={ADMINISTRATOR}", "--auth=trust", "--encoding=UTF8", "--no-sync", home, **user)

@@ -25,6 +25,7 @@ from tidegate_admin.recovery.backup.starting import open_bridge
 from tidegate_admin.trust.ca.inventory import Inventory
 from tidegate_admin.units import number_of, utc
 from tidegate_runtime.container import is_container
+from tidegate_runtime.hints import as_root
 from tidegate_wire.errors import IntegrityError, RefusedError, TidegateError
 
 _START_TIMEOUT_S: Final = 600.0
@@ -77,7 +78,7 @@ def _rehearse(backup: ServerBackup, ca_key: Path | None, *, with_database: bool)
     if with_database and (failed := set(backup.manifest.failed_sinks).intersection(sinks_to_cover(sandbox.layout))):
         raise IntegrityError(
             f"the database of {min(failed)} could not be dumped into this backup, so a restore would lack readings",
-            hint="`sudo tidegate status` on the server gives the reason",
+            hint=f"`{as_root('tidegate status')}` on the server gives the reason",
         )
 
 
