@@ -80,6 +80,7 @@ SANS_IO = (
     "edge/tidegate_edge/event_log/resend/kept_space.py",
     "edge/tidegate_edge/event_log/room.py",
     "edge/tidegate_edge/uplink/missing_events.py",
+    "edge/tidegate_edge/uplink/resend_budget.py",
     "edge/tidegate_edge/silence/rule.py",
     "edge/tidegate_edge/commands/mailbox.py",
     "edge/tidegate_edge/upgrade/progress.py",

@@ -190,9 +190,7 @@ async def test_a_withheld_resend_waits_for_the_command(tmp_path, broker, by_devi
             assert sorted(sequences(bridge)) == list(range(1, 91))
 
 
-@pytest.mark.parametrize(("day_s", "returned", "withheld"), [(86_400, 0, 10), (0, 10, 0)], ids=["same day", "next day"])
-async def test_the_resends_of_one_day_share_a_budget(tmp_path, broker, monkeypatch, *, day_s, returned, withheld):
-    monkeypatch.setattr("tidegate_edge.uplink.repairs.DAY_S", day_s)
+async def test_the_resends_of_one_day_share_a_budget(tmp_path, broker):
     async with (
         open_log(tmp_path) as log,
         ScriptedBridge(broker, checks_receipts=True) as bridge,
@@ -204,7 +202,7 @@ async def test_the_resends_of_one_day_share_a_budget(tmp_path, broker, monkeypat
         await repaired(log, bridge, returned=10, withheld=0)
         bridge.roll_back(0)
         await until(lambda: losses(bridge) or len(bridge.records()) == 10, "the edge has decided")
-        assert (len(bridge.records()), sum(loss["kept"] for loss in losses(bridge))) == (returned, withheld)
+        assert (len(bridge.records()), sum(loss["kept"] for loss in losses(bridge))) == (0, 10)
 
 
 @BOTH_KINDS

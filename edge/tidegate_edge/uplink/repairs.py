@@ -1,9 +1,8 @@
-"""Decides whether to resend the events that the core has lost (see `missing_events`), and has the event log do it."""
+"""Has the event log resend what the core has lost (`missing_events`), as far as `resend_budget` allows."""
 
 from __future__ import annotations
 
 import time
-from collections import deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -26,15 +25,12 @@ from tidegate_edge.event_log.resend.repair_state import Missing
 from tidegate_edge.event_log.state import StreamState
 from tidegate_edge.uplink.checks import Finding
 from tidegate_edge.uplink.missing_events import find_loss, find_regained
+from tidegate_edge.uplink.resend_budget import ResendBudget
 from tidegate_wire.errors import RefusedError
 from tidegate_wire.uplink.commands import Command
 from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get, strings, to_json
 from tidegate_wire.uplink.receipts import Shortfall
 from tidegate_wire.uplink.resumption import Delivered
-
-DAY_S: Final = 86_400.0
-RESENDS_A_DAY_MAX: Final = 20
-"""How often a stream is resent in a day without a command. A faulty bridge could otherwise keep the link busy."""
 
 _SAMPLE_EVENTS: Final = 256
 _READ_BYTES_MAX: Final = 4 * 1024 * 1024
@@ -74,9 +70,7 @@ class Repairs:
 
     def __init__(self, event_log: EventLog, bytes_max: int | None) -> None:
         self._log = event_log
-        self._bytes_max = bytes_max
-        self._resends: deque[tuple[float, str, int]] = deque()
-        """The time, stream and size of the last day's resends."""
+        self._budget = ResendBudget(bytes_max)
 
     def receipts(self, name: str) -> Receipts:
         """Return the receipts to check. A failed disk can't rewind, so its backlog is forwarded unchecked."""
@@ -135,24 +129,13 @@ class Repairs:
         await self._log.change(Withhold(name, loss, kept, reason) if reason else Resend(name, loss, rewinds=kept > 0))
 
     async def _reason_to_withhold(self, name: str, cause: str, missing: Missing, kept: int) -> str:
-        stream, now_s = self._log.stats.streams[name], time.monotonic()
-        if cause not in (Shortfall.ROLLED_BACK, Shortfall.OTHER_CLUSTER):
-            return "the stream was deleted"
-        withheld = stream.current_repair.withheld
-        if any(one.last >= missing.resend_from for one in withheld):
-            return stream.repair.withheld_reason
-        while self._resends and now_s - self._resends[0][0] >= DAY_S:
-            self._resends.popleft()
-        if sum(resent == name for _, resent, _ in self._resends) >= RESENDS_A_DAY_MAX:
-            return f"the stream was resent {RESENDS_A_DAY_MAX} times within a day"
+        repair, now_s = self._log.stats.streams[name].current_repair, time.monotonic()
+        if (reason := self._budget.obstacle(now_s, name, cause, missing, repair)) is not None:
+            return reason
         event_bytes = await self._log.read_kept(
             name, missing.resend_from, missing.last, _mean_bytes, rows_max=_SAMPLE_EVENTS, bytes_max=_READ_BYTES_MAX
         )
-        size_bytes = kept * (event_bytes or 0)
-        if self._bytes_max is not None and size_bytes + sum(size for *_, size in self._resends) > self._bytes_max:
-            return f"about {size_bytes:,} bytes would exceed the site's resend_bytes_max of {self._bytes_max:,} a day"
-        self._resends.append((now_s, name, size_bytes))
-        return ""
+        return self._budget.spend(now_s, name, kept * (event_bytes or 0))
 
 
 async def release_resends(event_log: EventLog, command: Command) -> bytes:
