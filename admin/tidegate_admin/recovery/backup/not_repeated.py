@@ -34,7 +34,7 @@ def commands_between(earlier: bytes, later: bytes) -> list[str]:
     """Return the commands that only the later version of the file has."""
     known = set(earlier.splitlines())
     lines = (line.decode(errors="replace") for line in later.splitlines() if line not in known)
-    return [f"`{as_root(line.removeprefix(_STORED_START))}" for line in lines]
+    return [line.replace(_STORED_START, "`" + as_root(""), 1) for line in lines]
 
 
 def stream_changes(image: MetadataImage, later: MetadataImage, defaults: dict[str, str]) -> Iterator[str]:
