@@ -186,9 +186,9 @@ def test_invalid_settings_are_left_for_the_installation_to_report(earlier, later
     )
 
 
-def test_a_service_that_this_version_lacks_is_left_for_the_installation_to_report():
-    old, new = (change_set({"future.toml": text}, services=["future"]) for text in ("a = 1", "a = 2"))
-    assert combined(old, new).entries == new.entries
+def test_an_invalid_default_of_streams_is_left_for_the_installation_to_report():
+    later = {"core.toml": 'topic_defaults = {"retention.ms" = "soon"}'}
+    assert files_in(combined({"core.toml": "node_id = 1"}, later)) == later
 
 
 def kept(service, earlier, later):
