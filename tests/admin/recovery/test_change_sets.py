@@ -20,7 +20,8 @@ from tidegate_admin.recovery.backup.change_sets import (
     relocated,
 )
 from tidegate_admin.recovery.backup.folder import pack_entries
-from tidegate_admin.recovery.backup.last import Forgotten, KeptChanges, LastBackup, Standby
+from tidegate_admin.recovery.backup.last import KeptChanges, LastBackup, Standby
+from tidegate_admin.recovery.backup.revisions import LostRevision
 from tidegate_wire.errors import ConfigError, IntegrityError
 
 FILE = Path("later-files.7")
@@ -214,7 +215,7 @@ def test_an_uninstalled_server_gets_its_services_back():
 @pytest.mark.parametrize("is_in_manifest", [False, True])
 @pytest.mark.parametrize(("revision", "is_back"), [(249, True), (250, True), (251, False)])
 def test_a_known_lost_revision_is_brought_back_or_remembered(revision, is_back, is_in_manifest):
-    lost, earlier = Forgotten(revision, "/backups"), Forgotten(120, "/other")
+    lost, earlier = LostRevision(revision, "/backups"), LostRevision(120, "/other")
     of_machine, of_backup = (earlier, lost) if is_in_manifest else (lost, earlier)
     choice = chosen(server(100, 260, lost=of_machine), lost_at_backup=of_backup)
     assert choice == Choice(LATER, 250, is_back, None if is_back else lost)
@@ -223,7 +224,7 @@ def test_a_known_lost_revision_is_brought_back_or_remembered(revision, is_back, 
 def test_a_recovery_takes_only_the_newest_change_set_and_only_if_it_has_the_lost_revision():
     def recovered(lost, *stored, damaged=()):
         readable = {files.revision: files for files in stored if files.revision not in damaged}
-        return choose_lost(OWN, Forgotten(lost, "/backups"), [files.revision for files in stored], readable.get)
+        return choose_lost(OWN, LostRevision(lost, "/backups"), [files.revision for files in stored], readable.get)
 
     assert recovered(200, at(200), LATER, at(150)) == recovered(250, LATER) == Choice(LATER, 250, True, None)
     assert recovered(251, LATER) is None

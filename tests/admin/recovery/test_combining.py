@@ -14,7 +14,7 @@ from tidegate_admin.notices import Notice
 from tidegate_admin.recovery.backup.change_sets import ChangeSet, Choice
 from tidegate_admin.recovery.backup.combining import combine, keeping_data
 from tidegate_admin.recovery.backup.folder import Entry
-from tidegate_admin.recovery.backup.last import Forgotten
+from tidegate_admin.recovery.backup.revisions import LostRevision
 
 LAYOUT = ServerLayout(Path("/"))
 SINK = "sink-postgres"
@@ -35,7 +35,7 @@ def files_in(result):
 
 
 def test_the_result_has_the_time_and_the_revisions_of_the_choice():
-    lost = Forgotten(9, "/backups")
+    lost = LostRevision(9, "/backups")
     result = combine(LAYOUT, change_set(), Choice(change_set(time_ms=5), 7, False, lost), Path.exists)
     assert (result.time_ms, result.highest_revision, result.undoes_rollback, result.still_lost) == (5, 7, False, lost)
     assert (result.notices, result.not_repeated, result.earlier_settings) == ([], [], {})

@@ -5,8 +5,9 @@ import pytest
 from tests.admin.recovery.server_states import change_set, entries_of
 from tidegate_admin.install.server.layout import ServerLayout
 from tidegate_admin.recovery.backup.folder import Manifest, ServerBackup, write_files, write_manifest
-from tidegate_admin.recovery.backup.last import Forgotten, KeptChanges, LastBackup
+from tidegate_admin.recovery.backup.last import KeptChanges, LastBackup
 from tidegate_admin.recovery.backup.later import files_to_recover, files_to_restore
+from tidegate_admin.recovery.backup.revisions import LostRevision
 from tidegate_wire.errors import IntegrityError
 
 
@@ -66,8 +67,10 @@ def test_the_machines_own_files_win_unless_it_was_rolled_back(layout, back_up):
 
 def test_a_recovery_fails_if_the_lost_revision_is_damaged_or_missing(layout, back_up, tmp_path):
     backup = back_up(1_000, later=[1_500]).path
-    assert state_in(files_to_recover(layout, Forgotten(1_500, str(tmp_path)), backup.name)).startswith("from = '1500")
+    assert state_in(files_to_recover(layout, LostRevision(1_500, str(tmp_path)), backup.name)).startswith(
+        "from = '1500"
+    )
     (backup / "later-files.1500").write_text("damaged")
     for folder in (tmp_path, tmp_path / "unmounted"):
         with pytest.raises(IntegrityError, match="missing, damaged, or those of another gateway"):
-            files_to_recover(layout, Forgotten(1_500, str(folder)), backup.name)
+            files_to_recover(layout, LostRevision(1_500, str(folder)), backup.name)

@@ -15,7 +15,8 @@ from tidegate_admin.install.server.layout import ServerLayout
 from tidegate_admin.recovery.backup.change_sets import Machine, Stored, choose, choose_lost
 from tidegate_admin.recovery.backup.combining import combine
 from tidegate_admin.recovery.backup.folder import Manifest
-from tidegate_admin.recovery.backup.last import Forgotten, KeptChanges, LastBackup
+from tidegate_admin.recovery.backup.last import KeptChanges, LastBackup
+from tidegate_admin.recovery.backup.revisions import LostRevision, newest_lost, without_lost
 
 LAYOUT = ServerLayout(Path("/"))
 MANIFEST = Manifest(host="h", time_ms=0, software="", root="/", services=(), has_ca_key=True, files_sha256="")
@@ -54,8 +55,7 @@ class World:
     def check_for_rollback(self):
         record, own = self.server.record, int(self.server.last.path or 0)
         newest = max((files.revision for index, files in self.later.items() if index >= own), default=0)
-        if record.is_foreign(newest) and not record.forgotten:
-            record.forgotten = Forgotten(newest, "/backups")
+        record.forgotten = newest_lost(record.forgotten, newest, "/backups", record.issued)
 
     def after_command(self):
         record = self.server.record
@@ -76,7 +76,7 @@ class World:
         self.check_for_rollback()
         lost, previous = self.server.record.forgotten, self.backups[-1][0].order if self.backups else 0
         manifest = replace(MANIFEST, time_ms=self.now_ms, previous_order=previous)
-        manifest = replace(manifest, forgotten_order=lost.order, forgotten_folder=lost.folder) if lost else manifest
+        manifest = replace(manifest, forgotten_order=lost.revision, forgotten_folder=lost.folder) if lost else manifest
         self.server.last = LastBackup(path=str(len(self.backups)), time_ms=self.now_ms)
         self.backups.append((manifest, self.server.files(manifest.files_order, self.now_ms)))
         self.after_command()
@@ -103,7 +103,7 @@ class World:
                 combine(LAYOUT, own, choose_lost(own, lost, later, later.get), Path.exists)
             )
             assert self.server.changes == self.promised
-            self.server.record = KeptChanges(issued=[max(self.server.record.order, lost.order)])
+            self.server.record = KeptChanges(issued=without_lost(self.server.record.issued, lost))
             self.seen["recovered"] += 1
             self.after_command()
 
@@ -113,7 +113,7 @@ class World:
         of_backups = {files.revision: files for _, files in self.backups}
         later = {files.revision: files for files in self.later.values()}
         machine = Machine(server.last, server.record, lambda revision: server.files(revision, self.now_ms))
-        lost = Forgotten(manifest.forgotten_order, "/backups") if manifest.forgotten_order else None
+        lost = LostRevision(manifest.forgotten_order, "/backups") if manifest.forgotten_order else None
         choice = choose(base, lost, Stored(of_backups, later, (of_backups | later).get), machine)
         combined = combine(LAYOUT, base, choice, Path.exists)
 

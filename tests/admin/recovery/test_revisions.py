@@ -2,7 +2,14 @@
 
 import pytest
 
-from tidegate_admin.recovery.backup.revisions import REMEMBERED_MAX, is_lost, with_next_revision
+from tidegate_admin.recovery.backup.revisions import (
+    REMEMBERED_MAX,
+    LostRevision,
+    is_lost,
+    newest_lost,
+    with_next_revision,
+    without_lost,
+)
 
 
 @pytest.mark.parametrize(
@@ -28,3 +35,17 @@ def test_a_revision_stays_lost_after_the_server_has_issued_a_higher_one():
 
 def test_a_machine_that_has_issued_nothing_has_lost_nothing():
     assert not is_lost(300, [])
+
+
+def test_of_several_folders_the_first_one_with_the_highest_lost_revision_is_remembered():
+    issued, known = [100, 400], LostRevision(300, "/nas")
+    assert newest_lost(None, 400, "/nas", issued) is None
+    assert newest_lost(None, 300, "/nas", issued) == known
+    assert [newest_lost(known, revision, "/usb", issued) for revision in (299, 300, 400)] == [known] * 3
+    assert newest_lost(known, 301, "/usb", issued) == (301, "/usb")
+
+
+@pytest.mark.parametrize("before", [[], [100, 200], [100, 400]])
+def test_after_giving_a_lost_revision_up_the_server_ranks_above_it_and_misses_nothing(before):
+    issued = with_next_revision(without_lost(before, LostRevision(300, "/nas")), now_ms=0)
+    assert all(issued[-1] > revision and not is_lost(revision, issued) for revision in (*before, 250, 300))

@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from tidegate_admin.recovery.backup.folder import Entry, pack_entries, unpack_entries
-from tidegate_admin.recovery.backup.last import Forgotten, KeptChanges, LastBackup
-from tidegate_admin.recovery.backup.revisions import is_lost
+from tidegate_admin.recovery.backup.last import KeptChanges, LastBackup
+from tidegate_admin.recovery.backup.revisions import LostRevision, is_lost
 from tidegate_admin.trust.ca.folder import CA_CERTIFICATE, CaFolder
 from tidegate_runtime.tls.certificates import pem_blocks
 from tidegate_runtime.tls.rotations import Step
@@ -149,11 +149,11 @@ class Choice(NamedTuple):
     """The restored server continues after this, so that nothing in the folder looks like a lost revision to it."""
     undoes_rollback: bool
     """Whether the change set brings a lost revision back."""
-    still_lost: Forgotten | None = None
+    still_lost: LostRevision | None = None
     """The lost revision, if the change set lacks it too. The restored server goes on warning about it."""
 
 
-def choose(base: ChangeSet, lost_at_backup: Forgotten | None, stored: Stored, machine: Machine) -> Choice:
+def choose(base: ChangeSet, lost_at_backup: LostRevision | None, stored: Stored, machine: Machine) -> Choice:
     """Choose among the backup's own files (`base`), the newer change sets in its folder, and the machine's files.
 
     The stored change set with the highest revision wins, unless it is damaged or of another gateway. The machine's
@@ -174,7 +174,7 @@ def choose(base: ChangeSet, lost_at_backup: Forgotten | None, stored: Stored, ma
     # A server issues revisions only for later change sets. A backup's own files are ranked by the backup's time.
     was_issued = newest.revision in stored.later
     if lost:
-        undoes_rollback = newest.revision >= lost.order
+        undoes_rollback = newest.revision >= lost.revision
     else:  # perhaps no command has noticed the rollback yet
         undoes_rollback = was_issued and is_lost(newest.revision, machine.changes.issued)
     if undoes_rollback:
@@ -200,13 +200,13 @@ def _own_files(machine: Machine, newest: ChangeSet, *, was_issued: bool) -> Chan
 
 
 def choose_lost(
-    own: ChangeSet, lost: Forgotten, revisions: Iterable[int], read: Callable[[int], ChangeSet | None]
+    own: ChangeSet, lost: LostRevision, revisions: Iterable[int], read: Callable[[int], ChangeSet | None]
 ) -> Choice | None:
     """Choose the change set that gives a running server its lost revision back, or None if there is none.
 
     Only the newest one counts. An older one would end the warning about the rollback, and still lack a revocation.
     """
-    newest = max((revision for revision in revisions if revision >= lost.order), default=None)
+    newest = max((revision for revision in revisions if revision >= lost.revision), default=None)
     if newest is not None and (files := read(newest)) and can_follow(files, own):
         return Choice(files, newest, undoes_rollback=True)
     return None

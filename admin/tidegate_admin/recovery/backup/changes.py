@@ -37,7 +37,8 @@ from tidegate_admin.install.server.layout import LEARNED_STATE, ServerLayout
 from tidegate_admin.notices import Notice
 from tidegate_admin.recovery.backup.database.coverage import update_coverage
 from tidegate_admin.recovery.backup.errors import LostCaError, UnrestorableError
-from tidegate_admin.recovery.backup.last import Forgotten, KeptChanges, LastBackup, Problem
+from tidegate_admin.recovery.backup.last import KeptChanges, LastBackup, Problem
+from tidegate_admin.recovery.backup.revisions import LostRevision, newest_lost, without_lost
 from tidegate_admin.recovery.backup.share import Share, ShareHangsError, run_folder
 from tidegate_admin.recovery.backup.takeover import settle
 from tidegate_admin.trust.ca.folder import CaFolder
@@ -119,24 +120,25 @@ def check_not_rolled_back(layout: ServerLayout) -> None:
             raise RefusedError(f"{problem.text}, so a sync could admit a revoked site", hint=problem.hint)
 
 
-def find_forgotten(layout: ServerLayout, folder: Path) -> Forgotten | None:
+def find_lost_revision(layout: ServerLayout, folder: Path) -> LostRevision | None:
     """Find and record the changes that this server lacks, before a backup into `folder`. Raises `OSError`."""
     with _record(layout) as kept:
         for path in map(Path, LastBackup.read(layout.etc).paths):
             timeout_s = _BACKUP_TIMEOUT_S if path.parent == folder else TIMEOUT_S
             try:
-                _note_if_foreign(kept, Share(path, root=layout.root, timeout_s=timeout_s).look()[2], path.parent)
+                newest = Share(path, root=layout.root, timeout_s=timeout_s).look()[2]
+                kept.forgotten = newest_lost(kept.forgotten, newest, str(path.parent), kept.issued)
             except OSError as error:  # a new backup is the remedy for one that is missing or damaged
                 if isinstance(error, ShareHangsError) and path.parent == folder:
                     raise ShareHangsError(f"{folder} hangs") from None
         return kept.forgotten
 
 
-def give_up_forgotten(layout: ServerLayout) -> None:
+def give_up_lost_revision(layout: ServerLayout) -> None:
     """Make this server's files count as newer than the changes that it lacks. Raises `OSError`."""
     with _record(layout) as kept:
         if kept.forgotten:
-            kept.issued, kept.files_stamp = [max(kept.order, kept.forgotten.order)], ""
+            kept.issued, kept.files_stamp = without_lost(kept.issued, kept.forgotten), ""
             kept.forgotten, kept.problems = None, {}
 
 
@@ -147,11 +149,6 @@ def _record(layout: ServerLayout) -> Iterator[KeptChanges]:
             raise ShareHangsError("another command is still waiting for the backup share")
         yield (kept := KeptChanges.read(layout.etc))
         kept.write(layout.etc)
-
-
-def _note_if_foreign(kept: KeptChanges, order: int, folder: Path) -> None:
-    if kept.is_foreign(order) and (kept.forgotten is None or order > kept.forgotten.order):
-        kept.forgotten = Forgotten(order, str(folder))
 
 
 def _rolled_back(folder: str) -> Problem:
@@ -203,7 +200,7 @@ def _bring_up_to_date(layout: ServerLayout, kept: KeptChanges, path: str, timeou
     lacks = f"a restore from {folder} would undo this server's latest changes, such as a removed device or reader"
     try:
         has_ca_key, kept.orders[path], newest = share.look()
-        _note_if_foreign(kept, newest, folder)
+        kept.forgotten = newest_lost(kept.forgotten, newest, str(folder), kept.issued)
         if not kept.forgotten and kept.orders[path] != kept.order:
             share.write(kept.order, _packed(layout, kept, Path(path), with_ca_key=has_ca_key))
             kept.orders[path] = kept.order

@@ -42,7 +42,7 @@ from tidegate_admin.recovery.backup.change_sets import (
     other_nodes,
 )
 from tidegate_admin.recovery.backup.folder import Entry
-from tidegate_admin.recovery.backup.last import Forgotten
+from tidegate_admin.recovery.backup.revisions import LostRevision
 from tidegate_admin.settings.quantities import in_numbers
 from tidegate_runtime.hints import as_root
 from tidegate_runtime.tls.certificates import pem_blocks
@@ -95,7 +95,7 @@ class Combined:
     notices: list[Notice]
     highest_revision: int
     undoes_rollback: bool
-    still_lost: Forgotten | None
+    still_lost: LostRevision | None
     """These three are those of the `Choice`."""
 
 

@@ -14,7 +14,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import ClassVar, NamedTuple, Self
 
-from tidegate_admin.recovery.backup.revisions import is_lost, with_next_revision
+from tidegate_admin.recovery.backup.revisions import LostRevision, with_next_revision
 from tidegate_admin.service_names import ServiceName
 from tidegate_admin.trust.ca.folder import CA_CERTIFICATE
 from tidegate_runtime.disks.usage import BackupUsage, usage_in
@@ -155,15 +155,6 @@ class Problem(NamedTuple):
     hint: str
 
 
-class Forgotten(NamedTuple):
-    """A lost revision: a backup has it, and the server lacks it because the server was rolled back."""
-
-    order: int
-    """The revision."""
-    folder: str
-    """The folder of the backups that has its change set."""
-
-
 @dataclass(slots=True, kw_only=True)
 class KeptChanges:
     """The revisions that the server has issued (see `revisions.py`), and how far each backup has them."""
@@ -181,7 +172,7 @@ class KeptChanges:
     """The revision of each backup's change set, by the backup's path."""
     problems: dict[str, Problem] = field(default_factory=dict)
     """By the backup's path."""
-    forgotten: Forgotten | None = None
+    forgotten: LostRevision | None = None
     """The lost revision. It stays until a restore or a recovery brings it back, or the operator gives it up."""
 
     @classmethod
@@ -191,7 +182,7 @@ class KeptChanges:
             kept = cls(**json.loads((etc / cls.NAME).read_bytes()))
             kept.issued, kept.orders = [*map(int, kept.issued)], dict(kept.orders)
             kept.problems = {path: Problem(*row) for path, row in kept.problems.items()}
-            kept.forgotten = Forgotten(*kept.forgotten) if kept.forgotten else None
+            kept.forgotten = LostRevision(*kept.forgotten) if kept.forgotten else None
             return kept
         return cls()
 
@@ -208,7 +199,3 @@ class KeptChanges:
     def changed(self, files_stamp: str, now_ms: int) -> None:
         """Issue a revision for a new state of the server's files."""
         self.files_stamp, self.issued = files_stamp, with_next_revision(self.issued, now_ms)
-
-    def is_foreign(self, order: int) -> bool:
-        """Whether a revision in the backups is a lost one, which means that this server was rolled back."""
-        return is_lost(order, self.issued)

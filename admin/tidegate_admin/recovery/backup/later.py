@@ -29,7 +29,8 @@ from tidegate_admin.recovery.backup.change_sets import (
 from tidegate_admin.recovery.backup.collecting import collect
 from tidegate_admin.recovery.backup.combining import Combined, combine
 from tidegate_admin.recovery.backup.folder import Entry, ServerBackup, backups_of
-from tidegate_admin.recovery.backup.last import Forgotten, KeptChanges, LastBackup
+from tidegate_admin.recovery.backup.last import KeptChanges, LastBackup
+from tidegate_admin.recovery.backup.revisions import LostRevision
 from tidegate_admin.recovery.backup.schedule import Schedule
 from tidegate_admin.recovery.backup.share import LATER_FILES, orders_in, run_folder, with_siblings
 from tidegate_runtime.files import replace_file
@@ -89,7 +90,7 @@ def files_to_restore(layout: ServerLayout, backup: ServerBackup, *, keeps_settin
             return own_files(layout, revision, with_ca_key=True)
         return None
 
-    lost = Forgotten(manifest.forgotten_order, manifest.forgotten_folder) if manifest.forgotten_order else None
+    lost = LostRevision(manifest.forgotten_order, manifest.forgotten_folder) if manifest.forgotten_order else None
     machine = Machine(LastBackup.read(layout.etc), KeptChanges.read(layout.etc), read_own)
     choice = choose(base, lost, Stored(backups, later, read_stored), machine)
     combined = combine(
@@ -108,7 +109,7 @@ def hosts_of(layout: ServerLayout, backup: ServerBackup) -> set[str]:
     return hosts
 
 
-def files_to_recover(layout: ServerLayout, lost: Forgotten, backup_name: str) -> Combined:
+def files_to_recover(layout: ServerLayout, lost: LostRevision, backup_name: str) -> Combined:
     """Return the files of a rolled-back server with its lost revision. Raises `TidegateError` or `OSError`."""
     folder, own = Path(lost.folder), own_files(layout, 0, with_ca_key=True)
     later = _later_files(with_siblings(folder / backup_name) if folder.is_dir() else [])

@@ -21,7 +21,7 @@ from tidegate_admin.install.server.layout import ServerLayout
 from tidegate_admin.install.server.record import ServerRecord
 from tidegate_admin.notices import Notice
 from tidegate_admin.recovery.backup import selection
-from tidegate_admin.recovery.backup.changes import find_forgotten, give_up_forgotten
+from tidegate_admin.recovery.backup.changes import find_lost_revision, give_up_lost_revision
 from tidegate_admin.recovery.backup.collecting import collect
 from tidegate_admin.recovery.backup.database.dumps import ARCHIVE_NAME, FOLDER_PREFIX, Dump, dumps_in
 from tidegate_admin.recovery.backup.database.keeping import FolderDumps
@@ -171,8 +171,8 @@ def _back_up(
     dumps.make_room((needed_bytes := _size_of(data_dir) if data_dir else 0) - room_bytes(folder))
     _check_room(folder, needed_bytes, shares_disk=shares_disk)
 
-    forgotten = find_forgotten(layout, folder)
-    lacks = None if use_own_accounts else forgotten
+    lost = find_lost_revision(layout, folder)
+    lacks = None if use_own_accounts else lost
     if any(backup.manifest.time_ms // 1000 == int(time.time()) for backup in older):
         time.sleep(1)  # the name has whole seconds
     place = take_place(data_dir or layout.etc, older)
@@ -190,7 +190,7 @@ def _back_up(
         previous_order=older[-1].manifest.order if older else 0,
         history=place.history,
         number=place.number,
-        forgotten_order=lacks.order if lacks else 0,
+        forgotten_order=lacks.revision if lacks else 0,
         forgotten_folder=lacks.folder if lacks else "",
     )
     if data_dir:
@@ -205,15 +205,15 @@ def _back_up(
     replace(last, databases=dumps.coverage).followed_by(made.path, time_ms, ca_sha256, is_daily=is_daily).write(
         layout.etc
     )
-    if forgotten and use_own_accounts:
-        give_up_forgotten(layout)
-        notices.append(Notice("note", f"this server's accounts now replace the newer ones in {forgotten.folder}"))
+    if lost and use_own_accounts:
+        give_up_lost_revision(layout)
+        notices.append(Notice("note", f"this server's accounts now replace the newer ones in {lost.folder}"))
 
     *earlier, new = summarize([*older, made])
     notices += notices_about(earlier, new)
     needed = dumps.added(made.path)
     replace(LastBackup.read(layout.etc), losses=dumps.losses).write(layout.etc)
-    deleted = selection.surplus(earlier, new, keep=keep, needed=needed, lost_revision=lacks.order if lacks else None)
+    deleted = selection.surplus(earlier, new, keep=keep, needed=needed, lost_revision=lacks.revision if lacks else None)
     for path in deleted:  # a half-deleted backup must not look like a complete one
         shutil.rmtree(path.rename(staging))
     dumps.trim_to_budget()

@@ -15,12 +15,13 @@ from tidegate_admin.install.rollback import Rollback
 from tidegate_admin.install.server.layout import ServerLayout
 from tidegate_admin.notices import Notice
 from tidegate_admin.recovery.backup import unpacking
-from tidegate_admin.recovery.backup.changes import check_share_answers, core_data, give_up_forgotten, keep_changes
+from tidegate_admin.recovery.backup.changes import check_share_answers, core_data, give_up_lost_revision, keep_changes
 from tidegate_admin.recovery.backup.folder import Entry
-from tidegate_admin.recovery.backup.last import Forgotten, KeptChanges, LastBackup
+from tidegate_admin.recovery.backup.last import KeptChanges, LastBackup
 from tidegate_admin.recovery.backup.later import files_to_recover
 from tidegate_admin.recovery.backup.later_settings import install_newest
 from tidegate_admin.recovery.backup.overwriting import deleted_by_recovery, outdated_services
+from tidegate_admin.recovery.backup.revisions import LostRevision
 from tidegate_admin.recovery.backup.schedule import Schedule
 from tidegate_admin.recovery.backup.share import with_siblings
 from tidegate_admin.trust.ca.folder import CaFolder
@@ -58,7 +59,7 @@ def recover(layout: ServerLayout, notices: list[Notice]) -> None:
             if service.component != "core":
                 _restart(service, notices)
     if lost:
-        give_up_forgotten(layout)  # the server's own files now include the lost revision
+        give_up_lost_revision(layout)  # the server's own files now include the lost revision
 
 
 def _is_mounted(layout: ServerLayout, backup: Path) -> bool:
@@ -66,7 +67,7 @@ def _is_mounted(layout: ServerLayout, backup: Path) -> bool:
     return backup.parent.is_dir() and any(map(Path.is_dir, with_siblings(backup)))
 
 
-def _take_files(layout: ServerLayout, lost: Forgotten, backup: Path, notices: list[Notice]) -> list[Installation]:
+def _take_files(layout: ServerLayout, lost: LostRevision, backup: Path, notices: list[Notice]) -> list[Installation]:
     """Write the files of the lost revision, and return the services that have to start again."""
     check_share_answers(layout, Path(lost.folder))
     combined = files_to_recover(layout, lost, backup.name)

@@ -13,10 +13,18 @@ The VM returns to the snapshot, and a new label becomes revision 400. The server
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 REMEMBERED_MAX: Final = 256
 """How many revisions a server remembers besides its newest one."""
+
+
+class LostRevision(NamedTuple):
+    """A revision that a backup has, and that the server lacks because it was rolled back."""
+
+    revision: int
+    folder: str
+    """The folder of the backups that has its change set."""
 
 
 def with_next_revision(issued: Sequence[int], now_ms: int) -> list[int]:
@@ -28,3 +36,18 @@ def with_next_revision(issued: Sequence[int], now_ms: int) -> list[int]:
 def is_lost(revision: int, issued: Sequence[int]) -> bool:
     """Whether a revision in the backups shows that the server, which remembers `issued`, was rolled back."""
     return bool(issued) and revision not in issued and revision > min(issued)
+
+
+def newest_lost(known: LostRevision | None, revision: int, folder: str, issued: Sequence[int]) -> LostRevision | None:
+    """Return the server's lost revision, after it has found `revision` in a folder of backups."""
+    if is_lost(revision, issued) and (known is None or revision > known.revision):
+        return LostRevision(revision, folder)
+    return known
+
+
+def without_lost(issued: Sequence[int], lost: LostRevision) -> list[int]:
+    """Return the revisions that a server remembers once it has recovered the lost revision, or has given it up.
+
+    Its next change then ranks above the lost revision, and no earlier revision counts as lost again.
+    """
+    return [max([*issued, lost.revision])]
