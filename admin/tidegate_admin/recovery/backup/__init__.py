@@ -50,6 +50,6 @@ The others read and write:
 - `recovery.py` gives a running server its lost revision back.
 - `folder.py` has the format of a backup, and `last.py` the server's own records about its backups.
 - `takeover.py` ends a restored server's standby. `not_repeated.py` lists the changes that a restore leaves out.
-- `report.py` describes the backups for `tidegate status`.
+- `report.py` describes the backups for `tidegate status`. `errors.py` says why files can't be backed up.
 - `database/` dumps and loads the sinks' PostgreSQL databases, and `drill/` rehearses a restore.
 """
