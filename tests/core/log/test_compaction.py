@@ -13,9 +13,10 @@ from hypothesis import strategies as st
 
 from tests.core.log.support import NOW_MS, KeyValue, append, checkpoint, commit, make_batch, opened, read_all
 from tidegate_core.log import compaction
+from tidegate_core.log.cleanup import CompactionState
 from tidegate_core.log.compaction import Compactor, keep_records, plan_compaction, stored_records
 from tidegate_core.log.config import LogConfig
-from tidegate_core.log.swap import CompactionState, carry_out_swap, decide_swap, load_state, save_state
+from tidegate_core.log.swap import carry_out_swap, decide_swap, load_state, save_state
 from tidegate_core.partition.partition import Partition
 from tidegate_core.partition.upkeep import compact_partition, keep_in_bounds
 from tidegate_wire.identifiers import Offset, ProducerId
