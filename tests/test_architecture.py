@@ -12,6 +12,8 @@ from pathlib import Path
 import grimp
 import pytest
 
+from tests.mutants.modules import read_modules
+
 ROOT = Path(__file__).parent.parent
 PACKAGES = (
     "wire/tidegate_wire",
@@ -165,7 +167,7 @@ def _imported(path: Path) -> set[str]:
     return names
 
 
-@pytest.mark.parametrize("pattern", SANS_IO)
+@pytest.mark.parametrize("pattern", sorted({*SANS_IO, *(module.file for module in read_modules())}))
 def test_protocol_code_does_no_io(pattern: str) -> None:
     paths = list(ROOT.glob(pattern))
     assert paths, f"{pattern} names no file"
@@ -302,6 +304,16 @@ def test_every_file_that_a_page_names_is_there() -> None:
     )
     assert named
     assert sorted(name for name in named if not (ROOT / name).exists()) == []
+
+
+def test_every_file_that_a_packages_docstring_names_is_there() -> None:
+    missing = [
+        f"{package}: {name}"
+        for package in (path.parent for path in _sources() if path.name == "__init__.py")
+        for name in re.findall(r"[\w/]+\.py\b", ast.get_docstring(ast.parse((package / "__init__.py").read_bytes())))
+        if not (any(package.rglob(name)) or (ROOT / name).exists())
+    ]
+    assert missing == []
 
 
 def test_nothing_unfinished_is_committed() -> None:
