@@ -49,9 +49,14 @@ def read_bytes(path: Path, *, bytes_max: int) -> bytes:
             content = stream.read(bytes_max + 1)
     except OSError as error:
         raise ConfigError(f"{path}: can't be read: {error.strerror}") from error
+    check_size(content, path, bytes_max=bytes_max)
+    return content
+
+
+def check_size(content: bytes, path: Path, *, bytes_max: int) -> None:
+    """Raise `ConfigError` if a file's content is too large."""
     if len(content) > bytes_max:
         raise ConfigError(f"{path}: is larger than the limit of {bytes_max} bytes")
-    return content
 
 
 def decode_text(content: bytes, *, source: str, code_page: str | None = None, encoding: str | None = None) -> str:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import tempfile
 import tomllib
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -13,7 +13,7 @@ from tidegate_admin.install.alarm_destinations import given_in, tables_in, with_
 from tidegate_admin.install.installation import Installation
 from tidegate_admin.install.sink import install_reader
 from tidegate_admin.notices import Notice
-from tidegate_admin.settings.loading import load_settings, read_toml
+from tidegate_admin.settings.loading import SettingsError, load_settings, parse_toml, read_toml
 from tidegate_admin.trust.contexts import store
 from tidegate_admin.trust.contexts.option_names import FILE_OPTIONS, LOGIN_OPTIONS
 from tidegate_admin.units import number_of
@@ -73,13 +73,9 @@ def _read_rules(service: Installation, file: Path) -> str:
     text, name = read_text(file), "stdin" if file == STDIN else str(file)
     if not text.strip() and not file.is_file():  # a failed pipe must not remove all rules
         raise ConfigError(f"{name} is empty; nothing was installed", hint="pipe the file of rules into the command")
-    with tempfile.NamedTemporaryFile(buffering=0) as draft:
-        draft.write(text.encode())
-        try:
-            flags = {} if "core" in read_toml(copy := Path(draft.name)).values else _ANY_CLUSTER
-            load_settings(service.model, component=service.component, flags=flags, environment={}, file=copy)
-        except ConfigError as error:
-            raise ConfigError(str(error).replace(draft.name, name), hint=error.hint) from error
+    rules = parse_toml(text.encode(), Path(name))
+    flags = {} if "core" in rules.values else _ANY_CLUSTER
+    load_settings(service.model, component=service.component, flags=flags, environment={}, file=rules)
     return text
 
 
@@ -90,8 +86,12 @@ def destinations(service: Installation, urls: Sequence[str]) -> list[dict[str, s
         flags = {**_ANY_CLUSTER, "notify": [table]}
         try:
             load_settings(service.model, component=service.component, flags=flags, environment={}, file=None)
-        except ConfigError as error:
+        except SettingsError as error:
             which = f"URL {number}" if tables[1:] else "the URL"
-            text = str(error).replace("--notify[0].url", f"{which} for alarms (--notify) can't be used")
-            raise ConfigError(text, hint="see `tidegate manual data/notifications`") from error
+            place = f"{which} for alarms (--notify) can't be used"
+            mistakes = [
+                replace(mistake, place=place) if mistake.keys == ("notify", 0, "url") else mistake
+                for mistake in error.mistakes
+            ]
+            raise SettingsError(mistakes, hint="see `tidegate manual data/notifications`") from error
     return tables

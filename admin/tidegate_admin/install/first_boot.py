@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import os
 import random
-import re
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -20,6 +20,7 @@ from tidegate_admin.install.edge import join_site, site_of, stop_edge
 from tidegate_admin.install.installation import Installation, holds_password, shipped
 from tidegate_admin.install.token_file import parse_token_file
 from tidegate_admin.notices import Notice
+from tidegate_admin.settings.loading import SettingsError, dotted
 from tidegate_admin.trust.enrolment import ApprovalPendingError, site_settings
 from tidegate_runtime.files import read_text, replace_file
 from tidegate_runtime.readiness import announce_ready
@@ -135,10 +136,11 @@ def _join_with(installation: Installation, file: Path, notify: Callable[[Notice]
     token, given = read_token_file(file)
     try:
         return join_site(installation, token, given, is_at_boot=True, notify=notify)
-    except ConfigError as error:
-        found = re.fullmatch(rf"(?s){re.escape(str(installation.config))}:\d+: ((\w+).*)", str(error))
-        if found and found[2] in given:
-            raise ConfigError(f"{file}: {found[1]}", hint="correct that line of the file") from error
+    except SettingsError as error:
+        first, *others = error.mistakes
+        if first.file == installation.config and first.keys[0] in given:
+            first = replace(first, place=f"{file}: {dotted(first.keys)}", file=file)
+            raise SettingsError([first, *others], hint="correct that line of the file") from error
         raise
 
 

@@ -9,7 +9,6 @@ import shutil
 import stat
 import sys
 import sysconfig
-import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -23,7 +22,7 @@ from tidegate_admin.install.file_groups import give_groups, groups_for
 from tidegate_admin.install.service_manager import ServiceManager, manager_of
 from tidegate_admin.notices import Notice
 from tidegate_admin.service_names import ServiceName
-from tidegate_admin.settings.loading import load_settings, read_toml, variable_for
+from tidegate_admin.settings.loading import load_settings, parse_toml, read_toml, variable_for
 from tidegate_admin.settings.quantities import in_numbers
 from tidegate_runtime.address import Address
 from tidegate_runtime.enrolment.renewal import successors_in
@@ -316,13 +315,12 @@ class Installation:
 
     def parse(self, settings_text: str) -> BaseModel:
         """Load the settings from the text of a settings file. Raises `ConfigError` if they are invalid."""
-        with tempfile.NamedTemporaryFile(buffering=0) as draft:
-            draft.write(settings_text.encode())
-            try:
-                return self.settings(Path(draft.name))
-            except ConfigError as error:
-                hint = f"give settings with --set NAME=VALUE, or in {self.config}"
-                raise ConfigError(str(error).replace(draft.name, str(self.config)), hint=hint) from error
+        try:
+            draft = parse_toml(settings_text.encode(), self.config)
+            return load_settings(self.model, component=self.component, flags={}, environment={}, file=draft).settings
+        except ConfigError as error:
+            error.hint = f"give settings with --set NAME=VALUE, or in {self.config}"
+            raise
 
     def _check_paths(self, settings: BaseModel) -> None:
         for name, value in (item for table in _tables(settings) for item in table.items()):

@@ -5,7 +5,7 @@ the option `--kebab-case`, else the variable `TIDEGATE_<COMPONENT>_<FIELD>`, els
 default. A list of plain values may be comma-separated text. Tables can come only from the file. The old name of a
 renamed setting works in all three places, but is never suggested.
 
-Mistakes raise one `ConfigError` with a line for each wrong setting: where it was given, its name, what is wrong and
+Mistakes raise one `SettingsError` with a line for each wrong setting: where it was given, its name, what is wrong and
 what is allowed.
 """
 
@@ -36,7 +36,7 @@ from tidegate_admin.settings.shapes import (
     shape_of,
 )
 from tidegate_runtime.address import hide_password
-from tidegate_runtime.files import read_text
+from tidegate_runtime.files import check_size, decode_text, read_bytes
 from tidegate_wire.errors import ConfigError
 
 # Finds the line of each key in a TOML file, so that errors can point to it. The text must already have been parsed by
@@ -188,6 +188,31 @@ class Provenance:
     """The flag, the variable, or `FILE:LINE: key`; empty for the model's own default."""
 
 
+@dataclass(frozen=True, slots=True)
+class Mistake:
+    """A wrong setting. Its text is one line."""
+
+    place: str
+    """Where the setting was given, such as `FILE:LINE: key` or an option."""
+    problem: str
+    """The rest of the line, which starts with a colon or a space."""
+    keys: KeyPath = ()
+    """Empty if the mistake is not in one value."""
+    file: Path | None = None
+    """None if the value is not from a file."""
+
+    def __str__(self) -> str:
+        return self.place + self.problem
+
+
+class SettingsError(ConfigError):
+    """Settings are wrong, missing or unknown. The message has a line for each mistake."""
+
+    def __init__(self, mistakes: Sequence[Mistake], *, hint: str = "") -> None:
+        super().__init__("\n".join(map(str, mistakes)), hint=hint)
+        self.mistakes = mistakes
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LoadedSettings(Generic[Settings]):
     """Checked settings, and for each field where its value came from."""
@@ -205,16 +230,15 @@ class GatheredSettings(Generic[Settings]):
     values: Mapping[str, Any]
     """The unchecked values by field. Settings that were not given are absent."""
     provenance: Mapping[str, Provenance]
-    mistakes: Sequence[str]
-    """One line for each mistake."""
+    mistakes: Sequence[Mistake]
     notices: Sequence[Notice] = ()
     missing: Sequence[str] = ()
     """The required settings that were not given. Each has a line in `mistakes`."""
 
     def valid(self) -> Settings:
-        """Return the settings. Raises `ConfigError` with every mistake if there is one."""
+        """Return the settings. Raises `SettingsError` with every mistake if there is one."""
         if self.settings is None:
-            raise ConfigError("\n".join(self.mistakes))
+            raise SettingsError(self.mistakes)
         return self.settings
 
 
@@ -229,8 +253,12 @@ class ConfigFile:
     def place(self, keys: Sequence[str | int]) -> str:
         """Describe where a key is, as `FILE:LINE: key`."""
         line = line_of(keys, self.lines)
-        dotted = "".join(f"[{key}]" if isinstance(key, int) else f".{key}" for key in keys).removeprefix(".")
-        return f"{self.path}:{line}: {dotted}" if line else f"{self.path}: {dotted}"
+        return f"{self.path}:{line}: {dotted(keys)}" if line else f"{self.path}: {dotted(keys)}"
+
+
+def dotted(keys: Sequence[str | int]) -> str:
+    """Write the path to a key as in `streams[0].name`."""
+    return "".join(f"[{key}]" if isinstance(key, int) else f".{key}" for key in keys).removeprefix(".")
 
 
 def flag_for(field: str) -> str:
@@ -252,7 +280,7 @@ def load_settings(
     component: str,
     flags: Mapping[str, Any],
     environment: Mapping[str, str],
-    file: Path | None,
+    file: Path | ConfigFile | None,
 ) -> LoadedSettings[Settings]:
     """Merge a component's settings from all sources and validate them.
 
@@ -293,14 +321,15 @@ def gather_settings(
     provenance = dict.fromkeys(model.model_fields, Provenance(Origin.DEFAULT, ""))
 
     former = former_names(model)
-    mistakes: list[str] = []
+    mistakes: list[Mistake] = []
     misspelt: set[str | None] = set()
     missing: list[str] = []
 
-    def take(given: str, value: Any, source: Provenance) -> None:
+    def take(given: str, value: Any, source: Provenance, path: Path | None = None) -> None:
         name = former.get(given, given)
         if provenance[name].origin is source.origin and values[name] != value:
-            mistakes.append(f"{source.name} and {provenance[name].name} are the same setting, {name}: give only one")
+            problem = f" and {provenance[name].name} are the same setting, {name}: give only one"
+            mistakes.append(Mistake(source.name, problem, (given,), path))
         values[name] = _split_list(value, shapes[name])
         provenance[name] = source
 
@@ -308,9 +337,10 @@ def gather_settings(
     files = {former.get(key, key): config for config in configs for key in config.values}
     for config, key in ((one, key) for one in configs for key in one.values if files[former.get(key, key)] is one):
         if key in shapes or key in former:
-            take(key, config.values[key], Provenance(Origin.FILE, config.place((key,))))
+            take(key, config.values[key], Provenance(Origin.FILE, config.place((key,))), config.path)
         else:
-            mistakes.append(f"{config.place((key,))} is not a setting of {component}{_suggestion(key, shapes)}")
+            problem = f" is not a setting of {component}{_suggestion(key, shapes)}"
+            mistakes.append(Mistake(config.place((key,)), problem, (key,), config.path))
             misspelt.add(_nearest(key, shapes))
     for name, variable, value in _from_environment(
         component, shapes, former, environment, mistakes=mistakes, misspelt=misspelt
@@ -347,12 +377,18 @@ def gather_settings(
 
 
 def read_toml(file: Path) -> ConfigFile:
-    """Parse a TOML file, and record the line of each key.
+    """Read a TOML file. Raises `ConfigError` if it can't be read, is too large, or is not TOML."""
+    return parse_toml(read_bytes(file, bytes_max=_CONFIG_FILE_BYTES_MAX), file)
+
+
+def parse_toml(content: bytes, file: Path) -> ConfigFile:
+    """Parse TOML, and record the line of each key. `file` is only the name that errors show, and need not exist.
 
     Raises:
-        ConfigError: it can't be read, is too large, or is not TOML.
+        ConfigError: the content is too large, or is not TOML.
     """
-    text = read_text(file, bytes_max=_CONFIG_FILE_BYTES_MAX)
+    check_size(content, file, bytes_max=_CONFIG_FILE_BYTES_MAX)
+    text = decode_text(content, source=str(file))
     try:
         return ConfigFile(path=file, values=tomllib.loads(text), lines=key_lines(text))
     except tomllib.TOMLDecodeError as error:
@@ -378,7 +414,7 @@ def _from_environment(
     former: Mapping[str, str],
     environment: Mapping[str, str],
     *,
-    mistakes: list[str],
+    mistakes: list[Mistake],
     misspelt: set[str | None],
 ) -> list[tuple[str, str, str]]:
     """Return the component's variables as (field, variable, text). Empty ones count as unset, for Compose files.
@@ -396,10 +432,10 @@ def _from_environment(
         if field is None:
             near = difflib.get_close_matches(variable[len(prefix) :], [f.upper() for f in shapes], 1, _TYPO_SIMILARITY)
             if near and not _SERVICE_LINK.search(variable):
-                mistakes.append(f"{variable} is not a setting of {component}; did you mean {prefix}{near[0]}?")
+                mistakes.append(Mistake(variable, f" is not a setting of {component}; did you mean {prefix}{near[0]}?"))
                 misspelt.add(near[0].lower())
         elif shapes[former.get(field, field)].kind is SettingKind.TABLES:
-            mistakes.append(f"{variable}: {field} holds tables, so it can be set only in a --config file")
+            mistakes.append(Mistake(variable, f": {field} holds tables, so it can be set only in a --config file"))
         else:
             found.append((field, variable, environment[variable]))
     return found
@@ -429,11 +465,11 @@ class _ErrorFormatter:
     unreadable: Mapping[KeyPath, str]
     """Why each of these values is no duration or size."""
 
-    def describe(self, detail: ErrorDetails) -> str:
-        """Return the message for one validation error."""
+    def describe(self, detail: ErrorDetails) -> Mistake:
+        """Return the mistake for one validation error."""
         location = detail["loc"]
         if not location:  # a rule that involves several fields
-            return f"{self.component}: {_own_message(detail)}"
+            return Mistake(self.component, f": {_own_message(detail)}")
         name = str(location[0])
         if self.provenance[name].origin is Origin.DEFAULT and detail["type"] == "missing":
             return self._missing(name)
@@ -450,36 +486,36 @@ class _ErrorFormatter:
                 continue
             keys.append(step)
             if detail["type"] == "extra_forbidden":
-                return f"{self._place(keys)} is unknown{_suggestion(str(step), fields_by_key(table))}"
+                return self._at(keys, f" is unknown{_suggestion(str(step), fields_by_key(table))}")
             owner = fields_by_key(table)[str(step)]
             shape = shape_of(owner)
-        where = self._place(keys)
         if detail["type"] == "missing":
-            return f"{where} is missing: {shape.allowed}"
+            return self._at(keys, f" is missing: {shape.allowed}")
         if detail["type"] in {"value_error", "assertion_error"}:
-            return f"{where}: {_own_message(detail)}"
+            return self._at(keys, f": {_own_message(detail)}")
         shown = "the value" if holds_secret(owner) else _shown(detail["input"])
         if quantity := quantity_of(str(keys[-1])):
-            return f"{where}: " + self.unreadable.get(location, f"{shown} is not {shape.allowed}, in {quantity.unit}")
+            problem = self.unreadable.get(location, f"{shown} is not {shape.allowed}, in {quantity.unit}")
+            return self._at(keys, f": {problem}")
         is_one_table = shape.kind is SettingKind.TABLES and shape.item and isinstance(detail["input"], dict)
-        return f"{where}: {shown} is not {shape.allowed}" + (
-            f"; write [[{name}]]" if is_one_table and keys == [name] else ""
-        )
+        remedy = f"; write [[{name}]]" if is_one_table and keys == [name] else ""
+        return self._at(keys, f": {shown} is not {shape.allowed}{remedy}")
 
-    def _missing(self, name: str) -> str:
+    def _missing(self, name: str) -> Mistake:
         what = self.model.model_fields[name].description or self.shapes[name].allowed
         how = f"{flag_for(name)}, {variable_for(self.component, name)}, or {name} in a --config file"
         if self.shapes[name].kind is SettingKind.TABLES:
             how = f"[[{name}]] in a --config file"
-        return f"{self.component}: {name} is missing: {what.rstrip('.')}; give {how}"
+        return Mistake(self.component, f": {name} is missing: {what.rstrip('.')}; give {how}")
 
-    def _place(self, keys: Sequence[str | int]) -> str:
-        """Where the value at `keys` was given."""
+    def _at(self, keys: Sequence[str | int], problem: str) -> Mistake:
+        """Return a mistake at the place where the value at `keys` was given."""
         source = self.provenance[str(keys[0])]
         if source.origin is Origin.FILE:
-            return self.files[str(keys[0])].place(keys)
+            file = self.files[str(keys[0])]
+            return Mistake(file.place(keys), problem, tuple(keys), file.path)
         inside = "".join(f"[{key}]" if isinstance(key, int) else f".{key}" for key in keys[1:])
-        return (source.name or f"{self.component}: {keys[0]}") + inside
+        return Mistake((source.name or f"{self.component}: {keys[0]}") + inside, problem, tuple(keys))
 
 
 def _own_message(detail: ErrorDetails) -> str:

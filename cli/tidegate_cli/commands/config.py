@@ -101,13 +101,13 @@ def _explain(call: ComponentCall, *, print_json: bool) -> None:
             "file": None if call.file is None else str(call.file),
             "settings": [one.as_dict() for one in facts]
             + former_facts(call.model, facts, component=call.component.name),
-            "mistakes": list(gathered.mistakes),
+            "mistakes": list(map(str, gathered.mistakes)),
         }
         typer.echo(hide_password(json.dumps(answer, ensure_ascii=False)))
     else:
         typer.echo("\n\n".join(_text(one) for one in facts))
     if gathered.mistakes:
-        raise ConfigError("\n".join(gathered.mistakes))
+        raise ConfigError("\n".join(map(str, gathered.mistakes)))
 
 
 def _text(fact: SettingFacts) -> str:

@@ -87,6 +87,8 @@ class ContainerStart:
     def _check_has_site(self) -> None:
         if installed_file("edge") is None and not {"id", "uplink"} & (found := self._call.gather()).values.keys():
             raise ConfigError(
-                "\n".join([f"this edge has no token, and can read no joined site in {self._root}", *found.mistakes]),
+                "\n".join(
+                    [f"this edge has no token, and can read no joined site in {self._root}", *map(str, found.mistakes)]
+                ),
                 hint=f"mount the site's volume, or give {VARIABLE} or {FILE_VARIABLE} what `tidegate site add` prints",
             )

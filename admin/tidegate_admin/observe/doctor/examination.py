@@ -20,6 +20,7 @@ from tidegate_admin.observe.doctor.service import running_service
 from tidegate_admin.service_names import ServiceName, installed_services
 from tidegate_admin.settings.component_call import ComponentCall, config_file_from_environment
 from tidegate_admin.settings.facts import setting_facts
+from tidegate_admin.settings.loading import Mistake
 from tidegate_admin.settings.models import settings_model
 from tidegate_wire.errors import ConfigError
 
@@ -100,7 +101,7 @@ def _check_options(file: Path | None, options: Mapping[str, str]) -> None:
         raise ConfigError("--tls-certificate, --tls-key and --tls-authorities go together: give all or none")
 
 
-def _judge_settings(call: ComponentCall, mistakes: Sequence[str], missing: Sequence[str]) -> list[Finding]:
+def _judge_settings(call: ComponentCall, mistakes: Sequence[Mistake], missing: Sequence[str]) -> list[Finding]:
     name, file = call.component.name, call.file
     if not mistakes:
         where = file or "options, environment and defaults"
@@ -108,7 +109,7 @@ def _judge_settings(call: ComponentCall, mistakes: Sequence[str], missing: Seque
     if file is None and len(missing) == len(mistakes):
         return [skipped("settings", f"no --config file, and no {', '.join(missing)}", f"tidegate init {name}")]
     how = f"tidegate config explain {name}" + (f" --config {file}" if file else "")
-    return [failed("settings", mistake, how, EXIT_SETTINGS) for mistake in mistakes]
+    return [failed("settings", str(mistake), how, EXIT_SETTINGS) for mistake in mistakes]
 
 
 def _destination(call: ComponentCall) -> list[Finding]:
