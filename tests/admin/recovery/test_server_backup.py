@@ -253,7 +253,7 @@ def test_nobody_waits_for_a_bridge_that_has_lost_a_rotation(server, monkeypatch)
     monkeypatch.setattr(bridge_client.BridgeClient, "ask", lambda *_: answer)
     monkeypatch.setattr(install.time, "sleep", lambda _: pytest.fail("it waits"))
     join = Address("localhost", server.ports["join"])
-    assert install.admit_sites(ServerLayout(server.root), join, [], is_restored=True) == LOST_ROTATION
+    assert str(install.admit_sites(ServerLayout(server.root), join, [], is_restored=True)) == LOST_ROTATION
 
 
 @pytest.mark.parametrize("restored", ["pki", "."])

@@ -13,7 +13,7 @@ from cryptography import x509
 
 from tidegate_admin.fleet.sites.inspection import check_not_inspected
 from tidegate_runtime.address import Address, AddressError
-from tidegate_runtime.enrolment import ask
+from tidegate_runtime.enrolment import LOST_ROTATION, NEEDS_SYNC, ask
 from tidegate_runtime.enrolment.errors import NoConnectionError, StrangePeerError
 from tidegate_runtime.enrolment.rotation import extended
 from tidegate_runtime.enrolment.signing import Statement, fingerprint, host_name, to_der
@@ -30,6 +30,20 @@ PAUSES_S: Final = (0.5, 1.0, 2.0, 4.0, 8.0)
 """The pauses between rounds over all bridges. They add up to longer than an election in the core takes."""
 _HEAD_START_S: Final = 2.0
 """How long to wait for one bridge before asking the next one as well."""
+
+
+class NeedsOperatorError(RefusedError):
+    """The bridge admits no edge, and waiting does not change that."""
+
+
+class LostRotationError(NeedsOperatorError):
+    """The gateway was restored from before a step of a CA rotation. A sync of the site list does not help."""
+
+
+def decode_closed(closed: str) -> RefusedError | None:
+    """Return the error for a bridge's `closed`, or None if the bridge admits edges."""
+    kinds = {NEEDS_SYNC: NeedsOperatorError, LOST_ROTATION: LostRotationError}
+    return kinds.get(closed, RefusedError)(closed) if closed else None
 
 
 class BridgeClient:

@@ -11,9 +11,9 @@ from typing import Any, Final, Literal
 
 from cryptography import x509
 
-from tidegate_admin.fleet.sites.bridge_client import BridgeClient
+from tidegate_admin.fleet.sites.bridge_client import BridgeClient, LostRotationError, decode_closed
 from tidegate_admin.trust.ca.authority import CLOCK_SLACK
-from tidegate_runtime.enrolment import LOST_ROTATION, QUESTION_BYTES_MAX
+from tidegate_runtime.enrolment import QUESTION_BYTES_MAX
 from tidegate_runtime.enrolment.errors import UnknownRequestError
 from tidegate_runtime.enrolment.signing import Signer, Statement
 from tidegate_runtime.enrolment.site_list import REVOCATIONS, SiteList, SiteRecord, StoredSiteList
@@ -211,14 +211,14 @@ class SiteListSync(SiteListReader):
             earlier_s = before.statement.restored_from_s if before else None
             statement = statement.as_restored_from(self.remembered.version_s if earlier_s is None else earlier_s)
         version = SiteRecord(statement, self._signer.state(statement))
-        closed_because = self.ask("sync", "sync", records=[version.encode()])["closed"]
+        obstacle = decode_closed(self.ask("sync", "sync", records=[version.encode()])["closed"])
         self.remembered.add(version)
         if difference.closed_because:
             self.compare()  # the bridge has added the records that only it had
         self.remembered.save()
-        if closed_because == LOST_ROTATION:
-            raise RefusedError(LOST_ROTATION)
-        if closed_because:
+        if isinstance(obstacle, LostRotationError):
+            raise obstacle
+        if obstacle:
             hint = "the bridge's log gives the reason; check that this machine's clock is right"
             raise RefusedError("the site list was written, but the bridge still admits no edge", hint=hint)
         return difference

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from tidegate_admin.fleet.desired.publishing import publish_folder
-from tidegate_admin.fleet.sites.bridge_client import BridgeClient
+from tidegate_admin.fleet.sites.bridge_client import BridgeClient, NeedsOperatorError, decode_closed
 from tidegate_admin.fleet.sites.registry import SiteRegistry
 from tidegate_admin.install.installation import Installation
 from tidegate_admin.install.preflight import (
@@ -53,7 +53,6 @@ from tidegate_admin.trust.ca.folder import CaFolder
 from tidegate_admin.trust.contexts.store import Context, ContextFile
 from tidegate_admin.trust.server.certificates import renew_expired
 from tidegate_runtime.address import Address
-from tidegate_runtime.enrolment import LOST_ROTATION, SYNC_HINT
 from tidegate_runtime.enrolment.site_list import StoredSiteList
 from tidegate_runtime.files import replace_file
 from tidegate_runtime.hints import as_root, log_hint
@@ -156,7 +155,7 @@ def install_server(
         if has_node and record.uses_kafka:
             _save_node_context(layout, rollback)
         is_restored = (is_new or lacks_data or new_cluster) and bool(CaFolder(layout.pki).sites_with_tokens())
-        obstacle = ""
+        obstacle = None
         if _start(services, rollback, on_progress):
             obstacle = admit_sites(layout, join, notices, is_restored=is_restored)
         if obstacle and (is_new or names.moves):
@@ -184,7 +183,7 @@ def _start(services: Mapping[str, Installation], rollback: Rollback, on_progress
     return True
 
 
-def _not_admitting(layout: ServerLayout, obstacle: str) -> TidegateError:
+def _not_admitting(layout: ServerLayout, obstacle: TidegateError) -> TidegateError:
     hint = log_hint("bridge", "core", lines=40)
     return bridge_refusal(layout) or UnreachableError(f"the bridge admits no edge: {obstacle}", hint=hint)
 
@@ -366,27 +365,31 @@ def _save_node_context(layout: ServerLayout, rollback: Rollback) -> None:
     file.save(Context(name=CORE_CONTEXT, core=core, login=layout.tls_settings(ADMIN), ca_dir=layout.pki), use=False)
 
 
-def obstacle_to_edges(layout: ServerLayout, join: Address, prepare: Callable[[], None] = lambda: None) -> str:
-    """Wait for a bridge to admit edges. Return an empty text once it does, or else the reason why it does not.
+def obstacle_to_edges(
+    layout: ServerLayout, join: Address, prepare: Callable[[], None] = lambda: None
+) -> TidegateError | None:
+    """Wait for a bridge to admit edges. Return None once it does, or else the reason why it does not.
 
     A bridge admits edges once it has read the site list, which shows that it reaches the core and may use it.
     `prepare` is called before each check, and may raise `TidegateError` while the core is starting.
     """
     bridge = BridgeClient([join], TlsTrust(layout.authorities).client_context(), pauses_s=())
     deadline_s = time.monotonic() + _READY_TIMEOUT_S
+    obstacle: TidegateError | None
     while True:
         try:
             prepare()
-            obstacle = str(bridge.ask({"ask": "status"})["closed"])
+            obstacle = decode_closed(str(bridge.ask({"ask": "status"})["closed"]))
         except TidegateError as error:
-            obstacle = str(error)
-        needs_operator = SYNC_HINT in obstacle or LOST_ROTATION in obstacle
-        if not obstacle or needs_operator or time.monotonic() > deadline_s:
+            obstacle = error
+        if not obstacle or isinstance(obstacle, NeedsOperatorError) or time.monotonic() > deadline_s:
             return obstacle
         time.sleep(0.2)
 
 
-def admit_sites(layout: ServerLayout, join: Address, notices: list[Notice], *, is_restored: bool) -> str:
+def admit_sites(
+    layout: ServerLayout, join: Address, notices: list[Notice], *, is_restored: bool
+) -> TidegateError | None:
     """Return `obstacle_to_edges`. With `is_restored`, the cluster gets the folder's site list and desired state."""
     obstacle = _with_site_list(layout, join, notices, is_restored=is_restored)
     if is_restored and not obstacle and layout.pki.is_dir():
@@ -394,7 +397,9 @@ def admit_sites(layout: ServerLayout, join: Address, notices: list[Notice], *, i
     return obstacle
 
 
-def _with_site_list(layout: ServerLayout, join: Address, notices: list[Notice], *, is_restored: bool) -> str:
+def _with_site_list(
+    layout: ServerLayout, join: Address, notices: list[Notice], *, is_restored: bool
+) -> TidegateError | None:
     folder = CaFolder(layout.pki)
     if not (is_restored and folder.has_ca):
         return obstacle_to_edges(layout, join)

@@ -6,6 +6,7 @@ import os
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
+from tidegate_admin.fleet.sites.bridge_client import LostRotationError
 from tidegate_admin.install.server.install import admit_sites
 from tidegate_admin.install.server.layout import ServerLayout
 from tidegate_admin.install.server.progress import OnProgress, ServiceStarted
@@ -16,7 +17,6 @@ from tidegate_admin.notices import Notice
 from tidegate_admin.recovery.backup.overwriting import RestoredNode
 from tidegate_admin.trust.ca.folder import CaFolder
 from tidegate_admin.trust.ca.rotation import FolderRotation
-from tidegate_runtime.enrolment import LOST_ROTATION
 from tidegate_runtime.hints import as_root, log_hint
 from tidegate_runtime.tls.rotations import Step, read_steps
 from tidegate_wire.errors import ConfigError, RefusedError, TidegateError, UnreachableError
@@ -58,7 +58,7 @@ def open_bridge(layout: ServerLayout, host: str, notices: list[Notice], node: Re
         host = record.inner_host("bridge")
     join = public_address(host, dict(layout.installation("bridge").settings())["join_listen"], "join_listen")
     if obstacle := admit_sites(layout, join, notices, is_restored=True):
-        hint = "" if LOST_ROTATION in obstacle else _admission_hint(layout, node)
+        hint = "" if isinstance(obstacle, LostRotationError) else _admission_hint(layout, node)
         raise UnreachableError(f"the bridge admits no edge: {obstacle}", hint=hint)
 
 
