@@ -13,7 +13,7 @@ from tidegate.errors import ConfigError
 from tidegate.event import Event
 from tidegate.mappings import TopicMapping, TopicMappings
 from tidegate_wire.mappings import MAPPINGS_STREAM
-from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, to_json
+from tidegate_wire.uplink.json_fields import UnreadableJsonError, from_json, to_json
 
 MAPPINGS_MAX: Final = 1_000
 RECORD_BYTES_MAX: Final = {1: 64 * 1024, 2: 4_000_000}
@@ -94,8 +94,8 @@ class MappingRecords:
             return
         try:
             mapping = _decode_mapping(topic, record.payload)
-        except (ConfigError, UplinkMessageError) as error:
-            reason = str(error).removeprefix("record: ")[:_SHOWN_CHARS_MAX]
+        except (ConfigError, UnreadableJsonError) as error:
+            reason = error.problem[:_SHOWN_CHARS_MAX]
         else:
             if len(self._by_filter) < MAPPINGS_MAX:
                 self._by_filter[topic] = mapping

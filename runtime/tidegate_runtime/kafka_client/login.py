@@ -127,14 +127,15 @@ class Login:
         """
         given = {name: settings[setting] for setting, name in _SETTINGS.items() if settings.get(setting)}
         path = settings.get("client_properties")
+        file = ClientProperties.read(Path(path)) if path else None
         try:
-            fields = (_fields_of(Path(path)) if path else {}) | given
+            fields = (_fields_of(file) if file else {}) | given
             login = cls(**fields).or_identity(identity) if fields else cls(identity=identity)
             login.tls_context()
             if login.mechanism:
                 login.secret()
         except ConfigError as error:
-            if not path or str(error).startswith(str(path)):
+            if not path:
                 raise
             raise ConfigError(f"{path}: {error}", hint=error.hint) from error
         return login
@@ -281,9 +282,8 @@ def with_core_from_properties(values: dict[str, Any]) -> dict[str, Any]:
     return values | {"core": servers} if servers else values
 
 
-def _fields_of(path: Path) -> dict[str, Any]:
+def _fields_of(file: ClientProperties) -> dict[str, Any]:
     """Read the fields of `Login` from a properties file, by Java's key names or else by librdkafka's."""
-    file = ClientProperties.read(path)
     properties = dict(file.values)
     get = replace(file, values=properties).get  # it also sees the JAAS options that are added below
     if not any(key.startswith(("bootstrap.", "security.", "sasl.", "ssl.")) for key in properties):
@@ -296,7 +296,7 @@ def _fields_of(path: Path) -> dict[str, Any]:
         return KeyStore(tuple(sources), password, key_password) if sources else None
 
     fields: dict[str, Any] = {
-        "core": ",".join(bootstrap_servers(path)),
+        "core": ",".join(bootstrap_servers(file.path)),
         "protocol": get("security.protocol").upper(),
         "checks_hostname": properties.get("ssl.endpoint.identification.algorithm") not in ("", "none"),
         "authorities": store(

@@ -21,6 +21,14 @@ class UplinkMessageError(ValueError):
     """An uplink payload that can't be read; the message says why."""
 
 
+class UnreadableJsonError(UplinkMessageError):
+    """A payload is not a JSON object that can be used. `problem` is the message without the kind of payload."""
+
+    def __init__(self, kind: str, problem: str) -> None:
+        super().__init__(f"{kind}: {problem}")
+        self.problem = problem
+
+
 def to_json(fields: dict[str, Any]) -> bytes:
     """Encode as JSON in UTF-8, without white space."""
     return _encode(fields).encode()
@@ -30,7 +38,7 @@ def from_json(payload: bytes | memoryview, kind: str) -> dict[str, Any]:
     """Parse a payload as a JSON object.
 
     Raises:
-        UplinkMessageError: it is not a JSON object.
+        UnreadableJsonError: it is not a JSON object.
     """
     return _load(bytes(payload), kind, DEPTH_MAX)
 
@@ -60,13 +68,13 @@ def _load(payload: bytes, kind: str, depth_max: int, **hooks: Any) -> dict[str, 
     try:
         fields = json.loads(payload, **hooks)
     except UplinkMessageError as error:
-        raise UplinkMessageError(f"{kind}: {error}") from error
+        raise UnreadableJsonError(kind, str(error)) from error
     except (ValueError, RecursionError) as error:
-        raise UplinkMessageError(f"{kind}: the payload is not JSON") from error
+        raise UnreadableJsonError(kind, "the payload is not JSON") from error
     if not isinstance(fields, dict):
-        raise UplinkMessageError(f"{kind}: the payload is not a JSON object")
+        raise UnreadableJsonError(kind, "the payload is not a JSON object")
     if payload.count(b"[") + payload.count(b"{") > depth_max and _is_deeper(fields, depth_max):
-        raise UplinkMessageError(f"{kind}: the payload is nested more than {depth_max} levels deep")
+        raise UnreadableJsonError(kind, f"the payload is nested more than {depth_max} levels deep")
     return fields
 
 

@@ -31,14 +31,11 @@ def filling_disks(snapshot: Snapshot) -> Iterator[Finding]:
     """Report the disks that will be full, with what grows and a retention that fits."""
     for subject, name, days, forecast in outlooks(snapshot):
         if forecast.room_bytes > 0:
-            text, growth = f"will be full in {_rough(days)}. Until then,", forecast.growth_bytes(days)
+            text = f"will be full in {_rough(days)}. Until then,"
         else:
-            text, growth = (
-                f"has no room left for growth. In {_rough(max(1, days))},",
-                forecast.growth_bytes(max(1, days)),
-            )
-        least_bytes = _NAMED_SHARE * sum(growth.values())
-        kinds = sorted((kind for kind in growth if growth[kind] >= least_bytes), key=lambda kind: -growth[kind])
+            text = f"has no room left for growth. In {_rough(max(1, days))},"
+        growth = _main_growth(forecast, days)
+        kinds = sorted(growth, key=lambda kind: -growth[kind])
         verbs = {kinds[0]: " grows" if kinds[0] == POSTGRES else " grow"}
         *parts, last = (f"{kind}{verbs.get(kind, '')} by {size(round(growth[kind]))}" for kind in kinds)
         listed = ", ".join([*parts, f"and {last}"]) if parts else last
@@ -60,8 +57,18 @@ def _rough(days: float) -> str:
     return number_of(max(1, seconds // 60), "minutes")
 
 
-def _remedy(forecast: Forecast, kinds: Collection[str], *, is_urgent: bool) -> str:
-    """If nothing fits, streams and summaries stay as they are, because sinks will pause and need the streams."""
+def _main_growth(forecast: Forecast, days: float) -> dict[str, float]:
+    """Return by how many bytes each kind of data grows, without the kinds that hardly matter."""
+    growth = forecast.growth_bytes(days if forecast.room_bytes > 0 else max(1, days))
+    least_bytes = _NAMED_SHARE * sum(growth.values())
+    return {kind: growth[kind] for kind in growth if growth[kind] >= least_bytes}
+
+
+def _retention_options(forecast: Forecast, kinds: Collection[str]) -> defaultdict[str, dict[str, str]]:
+    """Return the options that shorten retentions, by command and store.
+
+    If nothing fits, streams and summaries stay as they are, because sinks will pause and need the streams.
+    """
     plan, fits = forecast.proposal()
     options: defaultdict[str, dict[str, str]] = defaultdict(dict)
     for before, store in zip(forecast.stores, plan.stores, strict=True):
@@ -71,6 +78,12 @@ def _remedy(forecast: Forecast, kinds: Collection[str], *, is_urgent: bool) -> s
             options[store.command][store.name] = f"--retention {format_duration(round(days * DAY_MS))}"
         elif store.kind == POSTGRES and (fits or (POSTGRES in kinds and store.name != "hourly")):
             options[store.command][store.name] = f"--set {store.name}_retention_days={days:g}"
+    return options
+
+
+def _remedy(forecast: Forecast, kinds: Collection[str], *, is_urgent: bool) -> str:
+    plan, fits = forecast.proposal()
+    options = _retention_options(forecast, kinds)
     for command in {store.command for store in plan.stores if store.kind == POSTGRES} & options.keys():
         options[command] |= {"yes": "--yes"} if is_urgent else {}
     steps = [_BY_HAND[kind] for kind in kinds if kind in _BY_HAND]
@@ -117,16 +130,19 @@ def paused_sinks(snapshot: Snapshot) -> Iterator[Finding]:
 
 def _sql_remedy(snapshot: Snapshot, group: GroupView, usage: SinkUsage) -> str:
     """Without a steady load there is no forecast, and so no retention that is known to fit."""
-    command = f"{sink_service(group).install_command} --set"
+    command = sink_service(group).install_command
     if failing_retentions(group):
         return _REPAIR_RETENTION
-    if any(command in one.hint for one in filling_disks(snapshot)):
+    proposals = (
+        _retention_options(forecast, _main_growth(forecast, days)) for _, _, days, forecast in outlooks(snapshot)
+    )
+    if any(command in options for options in proposals):
         return "Free some space, or set the retention that the notice about its disk proposes."
     kept_days = next((one.retention_ms / DAY_MS for one in usage.stores if one.name == "events"), -1)
     if 0 <= kept_days <= 1:
         return "Free some space, or enlarge the disk."
     days = _USUAL_EVENTS_DAYS if kept_days < 0 else max(1, int(kept_days / 2))
-    return f"Free some space, or delete older raw events with `{command} events_retention_days={days} --yes`."
+    return f"Free some space, or delete older raw events with `{command} --set events_retention_days={days} --yes`."
 
 
 class _Deadline(NamedTuple):
