@@ -27,6 +27,7 @@ _ACTIVE: Final = re.compile(r"@(?=\S)|<(?=\S)|:(?=//)|\](?=\()")
 _SENTENCE_END: Final = re.compile(r"(?<=\.) ")
 _LIMIT: Final = re.compile(r" (above|below) (-?[0-9]+(?:\.[0-9]+)?(?:e[+-][0-9]+)?)")
 _DESTRUCTIVE: Final = "tidegate site remove"
+"""An alarm's record has its advice only as text, so the advice to remove a site is found by the command's name."""
 
 
 class Message(NamedTuple):

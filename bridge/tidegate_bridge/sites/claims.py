@@ -11,6 +11,7 @@ from datetime import UTC, datetime
 from typing import Final
 
 from tidegate_bridge.status.spent_tokens import TokenSpentError
+from tidegate_runtime.enrolment import RENAME_HINT
 from tidegate_runtime.enrolment.errors import TokenUnusableError
 from tidegate_runtime.enrolment.site_list import SiteList, SiteRecord
 from tidegate_runtime.enrolment.tokens import is_claimable, nonce_of, token_id
@@ -75,12 +76,12 @@ def claim(
     if replacement := listed.open_replacement(site, now_s):
         return replacement._replace(key=key)
     if not is_claimable(site):
-        raise RefusedError(f"a site can't be named {site[:80]!r}", hint="give this machine another host name")
+        raise RefusedError(f"a site can't be named {site[:80]!r}", hint=RENAME_HINT)
     if listed.has_name(site) or has_reported(site):
         raise NameTakenError(
             f"the name {site} belongs to a site that exists or was revoked, or to a reader",
             hint=f"if this machine replaces that site, run `tidegate site replace {site}` on the server; "
-            "otherwise give this machine another host name",
+            f"otherwise {RENAME_HINT}",
         )
     if listed.uses[token.statement.nonce] >= token.statement.uses:
         raise TokenSpentError(f"{what} is used up: {token.statement.uses:,} machines have used it", hint=_NEW_TOKEN)

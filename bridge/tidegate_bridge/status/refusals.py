@@ -60,7 +60,7 @@ class Refusals:
                 self._refusals[edge][stream] = self._refusals[edge][stream]._replace(is_of_handshake=True)
 
     def current(self, now_s: float) -> dict[str, str]:
-        """Return one reason for each edge that is being refused."""
+        """Return one reason for each edge that is being refused. It has the stream's name, whatever its wording."""
         return {
             edge: one.reason if stream in one.reason else f"stream {stream}: {one.reason}"
             for edge, streams in self._refusals.items()

@@ -70,6 +70,8 @@ NEEDS_SYNC: Final = f"{LIST_OUT_OF_DATE}; {SYNC_HINT}"
 Released bridges send this and `LOST_ROTATION` as the value of `closed`, and their clients compare it. So both texts are
 part of the protocol, and can't be reworded.
 """
+RENAME_HINT: Final = "give this machine another host name"
+"""Part of a bridge's hint when it refuses a site's name. Released containers replace it, so it can't be reworded."""
 
 NEW_SERVER_TOKEN: Final = "`tidegate server add` makes a new token"
 

@@ -14,6 +14,7 @@ from tidegate_admin.install.first_boot import JoinRetries
 from tidegate_admin.install.token_file import parse_token_file
 from tidegate_admin.notices import Notice
 from tidegate_admin.trust.enrolment import has_used, site_settings
+from tidegate_runtime.enrolment import RENAME_HINT
 from tidegate_runtime.enrolment.errors import TokenTakenError, TokenUnusableError
 from tidegate_runtime.enrolment.tokens import SiteToken
 from tidegate_runtime.tls.identity import read_certificate
@@ -77,4 +78,5 @@ def _hint(error: TidegateError, site: str, *, has_proxy: bool) -> str:
         )
     if not (has_proxy or isinstance(error, RefusedError)) and any(map(os.environ.get, ("HTTPS_PROXY", "https_proxy"))):
         return "the edge ignores HTTPS_PROXY; if it needs that proxy, set TIDEGATE_EDGE_PROXY"
-    return error.hint.replace("give this machine another host name", f"change {SITE_VARIABLE}")
+    # Released bridges send no code for a refused name, only this hint.
+    return error.hint.replace(RENAME_HINT, f"change {SITE_VARIABLE}")

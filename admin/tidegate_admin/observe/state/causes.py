@@ -29,7 +29,7 @@ from tidegate_admin.observe.state.sink_causes import (
 from tidegate_admin.trust.ca.revocations import REVOCATION_MS
 from tidegate_admin.units import age, count, number_of, size, span, when
 from tidegate_runtime import causes
-from tidegate_runtime.enrolment import NEEDS_SYNC, recover_hint
+from tidegate_runtime.enrolment import LOST_ROTATION, NEEDS_SYNC, recover_hint
 from tidegate_runtime.hints import (
     as_root,
     check_running,
@@ -212,7 +212,8 @@ def refusing_bridges(snapshot: Snapshot) -> Iterator[Finding]:
             yield Finding(causes.BRIDGE_CLOSED, subject, text, f"{hint[0].upper()}{hint[1:]}.")
         elif bridge.closed_because:
             text = f"Bridge {bridge.name} refuses every site: {bridge.closed_because}."
-            yield Finding(causes.BRIDGE_CLOSED, subject, text, "" if "`" in bridge.closed_because else _at_bridge())
+            hint = "" if bridge.closed_because == LOST_ROTATION else _at_bridge()
+            yield Finding(causes.BRIDGE_CLOSED, subject, text, hint)
         elif bridge.is_admission_unknown and not bridge.edges_online and not snapshot.edges:
             text = f"No site is online at bridge {bridge.name}, which is too old to report whether it refuses them."
             yield Finding(causes.UNKNOWN, subject, text, _at_bridge())
@@ -226,6 +227,7 @@ def refusing_bridges(snapshot: Snapshot) -> Iterator[Finding]:
 def bridge_warnings(snapshot: Snapshot) -> Iterator[Finding]:
     """Report the warnings of bridges, which usually all have the same."""
     for text, name in {text: bridge.name for bridge in snapshot.bridges for text in bridge.warnings}.items():
+        # Released bridges send a warning only as text. One that quotes a command has its own next step.
         hint = "" if "`" in text else _at_bridge()
         yield Finding(causes.BRIDGE_WARNING, f"bridge:{name}", f"Bridge {name}: {text}.", hint)
 

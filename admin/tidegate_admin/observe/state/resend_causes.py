@@ -99,6 +99,7 @@ def open_checks(snapshot: Snapshot) -> Iterator[Finding]:
             f"so no later time is called complete{trouble and f': {trouble}'}."
         )
         where = where_tidegate_runs("the bridge's machine")
+        # Released edges report the trouble only as text. One that quotes a command has its own next step.
         hint = "" if "`" in trouble else f"{where}, run `{as_root('tidegate doctor bridge')}`."
         word = f"{causes.CHECK_UNKNOWN.kind} {index + 1}" if index else ""
         yield Finding(causes.CHECK_UNKNOWN, _subject(names), text, hint, word=word)

@@ -173,6 +173,7 @@ def _headline(notice: SinkNotice) -> str:
 
 
 def _next_step(notice: SinkNotice, service: ServiceName) -> str:
+    # Released sinks have no field for the command that they propose. It is in the detail, unless that was truncated.
     if "`tidegate mapping set " in notice.detail and not notice.detail.endswith("..."):
         return "See `tidegate manual data/sensors`."
     is_typable = notice.topic and notice.topic.isprintable() and "`" not in notice.topic
