@@ -10,5 +10,5 @@ A command travels against the events. The SDK writes it to the core, and `comman
 which then fetches it.
 
 On Apache Kafka, the bridge itself enforces retention by arrival in `kafka/retention.py`. It also recognises the
-retransmissions of producers that Kafka has forgotten, in `kafka/duplicates.py`.
+retransmissions of producers that Kafka has forgotten, in `kafka/duplicate_rule.py`.
 """

@@ -4,7 +4,7 @@ Each stream has its own producer id, so a stuck batch blocks only its own stream
 each device's newest event ahead of a backlog, into a side stream.
 
 When the core loses events, the edges repair it. `checks.py` sends the event log's receipts in each handshake, and the
-bridge compares them with the cluster. From the answer, `repairs.py` works out which events are missing.
+bridge compares them with the cluster. From the answer, `missing_events.py` works out which events are missing.
 """
 
 from tidegate_edge.uplink.connector import UplinkOptions
