@@ -66,7 +66,7 @@ def test_a_gateway_moves_there_by_one_address(kafka: ApacheKafka, gateway: Gatew
         moving.start("bridge")
         moving.end_fleet(fleet, "moving")
         assert moving.start_fleet(devices=DEVICES, rate_hz=50.0, seconds=0.1, name="moving").wait(60) == 0  # its flash
-        moving.settled()
+        moving.site.wait_drained()  # the other gateway has the same edge id, and reports to this cluster too
         after = [event for event in moving.read("events") if (event.device or "").startswith("moving")]
         read = {(event.device, event.payload) for event in (*before, *after)}
         assert before
@@ -78,7 +78,7 @@ def test_an_event_of_a_device_whose_clock_is_ahead_is_taken(gateway: Gateway) ->
     tomorrow_ms = (time.time_ns() // 1_000_000) + 24 * 3_600_000
     timed = ["-D", "publish", "user-property", "time", str(tomorrow_ms)]
     subprocess.run([*publish, "-i", "ahead", "-t", "clocks", "-m", "early", *timed], check=True, timeout=30)
-    gateway.settled()
+    gateway.site.wait_drained()
     assert [event.event_time_ms for event in gateway.read("events") if event.device == "ahead"] == [tomorrow_ms]
 
 
