@@ -279,6 +279,7 @@ class Gateway(ExitStack):
             if edges and time.monotonic() >= asked_s + _ASK_EVERY_S:
                 asked_s = time.monotonic()
                 with suppress(UnreachableError):
+                    await admin.describe_cluster()  # a bridge may have created the stream of requests only now
                     await write_watch(admin, Watch(edges=tuple(edges), for_ms=3000, once=True), "test")
 
         async def lagging():
