@@ -101,7 +101,7 @@ test-planted: $(VENV)/installed
 	$(BIN)/python -m tests.planted
 
 # mutmut changes the code that decides to delete, acknowledge or restore. Each mutant must fail a test, or have a reason
-# in tests/mutants/. ONLY chooses subjects or modules, such as ONLY='backups next_offset'.
+# in tests/mutants/. ONLY chooses subjects or modules, such as ONLY='restores row_counts'.
 mutants: $(VENV)/installed
 	$(BIN)/python -m tests.mutants $(ONLY)
 

@@ -3,8 +3,8 @@
 Each TOML file in this folder lists one subject's modules. A module names the test files that must kill its mutants.
 A mutant that can't change a result has a reason instead, under the name that `make mutants` prints for it:
 
-    ["admin/tidegate_admin/recovery/next_offset.py"]
-    tests = ["tests/admin/recovery/test_next_offset.py"]
+    ["admin/tidegate_admin/recovery/example.py"]
+    tests = ["tests/admin/recovery/test_example.py"]
     survivors.'higher: return old if old >= new else new' = "Both are equal in the only case that differs."
 """
 
