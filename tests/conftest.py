@@ -23,6 +23,8 @@ from tests.support.forking import client
 from tests.support.forking.running import fork_server
 from tests.support.homes import private_home
 
+pytest_plugins = ["tests.support.socket_leaks"]
+
 # A busy machine is no failure. All else stays as Hypothesis has it: in CI it tries the same examples each time.
 settings.register_profile("tidegate", settings(), deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("tidegate")

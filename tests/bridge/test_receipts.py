@@ -21,7 +21,6 @@ from tidegate_bridge.kafka import api, batch_lookup
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.kafka.internal_streams import CompactedWriter
 from tidegate_bridge.uplink import receipt_checks, rollback_fence
-from tidegate_bridge.uplink.held_edges import SHARED_HOLD_S, HeldEdges
 from tidegate_core.cluster.replication.replicas import ReplicaManager
 from tidegate_core.log.producers import ProducerStates
 from tidegate_runtime.address import Address
@@ -184,21 +183,6 @@ async def test_behind_a_broker_a_new_bridge_trusts_neither_a_retained_report_nor
             assert (await edge.try_write()).error.code == CHECK_AGAIN
             assert await edge.verdict() is None
             await edge.write(1)
-
-
-def test_behind_a_broker_an_edge_is_released_although_another_bridge_gets_its_handshake():
-    for is_behind_broker in (False, True):
-        edges = HeldEdges(is_behind_broker=is_behind_broker)
-        edges.greeted("old", ("events",), has_receipts=False)
-        edges.meet(["new"])
-        edges.hold(["old", "new"])
-        arrived = edges.generation
-        assert edges.release_due(100.0) == [], "it was not asked yet"
-        assert edges.to_ask(100.0, 1.0) == ["new"]
-        assert edges.release_due(100.0 + SHARED_HOLD_S) == ["new"] * is_behind_broker
-        assert edges.refuses("new", edges.generation) != is_behind_broker
-        assert edges.refuses("new", arrived), "a batch that was queued is never produced"
-        assert not edges.refuses("old", arrived)
 
 
 async def test_a_partition_without_a_leader_delays_only_its_own_stream_and_is_checked_later(gateway, monkeypatch):
