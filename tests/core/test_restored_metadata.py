@@ -1,18 +1,22 @@
 """What a restored cluster takes from a later image of its metadata."""
 
 from dataclasses import replace
+from itertools import permutations
 
 import pytest
 
 from tests.core.metadata_images import image_of, topic, user
-from tidegate_core.cluster.metadata.image import acl_added, topic_deleted
+from tidegate_core.cluster.metadata.image import access_changed, acl_added, topic_deleted
 from tidegate_core.cluster.metadata.metadata_log import encode_snapshot
 from tidegate_core.cluster.metadata.restored import (
+    access_batches,
     access_changes,
     decode_image,
     later_topics,
+    newest_of,
     read_image,
     settings_keeping_data,
+    winning_copy,
 )
 from tidegate_core.log.segment import segment_path
 from tidegate_core.log.snapshots import write_app_state
@@ -33,6 +37,68 @@ def test_users_and_acls_become_those_of_the_later_image_whose_time_rises_with_ea
         image.apply(*record)
     assert (image.users, set(image.acls)) == (later.users, set(later.acls))
     assert decode_image(encode_snapshot(later), 1).access_changed_ms == 1_003
+
+
+def changed_at(time_ms, *records, nodes=1):
+    image = image_of(*records, access_changed(time_ms))
+    image.nodes = dict.fromkeys(range(nodes))
+    return image
+
+
+def test_the_first_image_with_the_newest_users_counts_unless_it_is_blank():
+    old, newest, equal, blank = changed_at(1), changed_at(2), changed_at(2), changed_at(3, nodes=0)
+    assert newest_of([old, blank, newest, equal]) is newest
+    assert newest_of([blank]) is None
+    assert newest_of([old, without_nodes := changed_at(2, topic("events", 1), nodes=0)]) is without_nodes
+
+
+@pytest.mark.parametrize("nodes", [0, 1, 2])
+@pytest.mark.parametrize("undoes_rollback", [False, True])
+def test_a_saved_copy_wins_if_it_is_newer_or_the_node_has_no_metadata(nodes, undoes_rollback):
+    saved = changed_at(6)
+    assert winning_copy(saved, changed_at(5, nodes=nodes), undoes_rollback=undoes_rollback) is saved
+    assert winning_copy(saved, None, undoes_rollback=undoes_rollback) is saved
+
+
+@pytest.mark.parametrize("own_ms", [6, 9])
+def test_a_copy_that_is_not_newer_wins_only_after_the_rollback_of_a_single_node(own_ms):
+    saved = changed_at(6, user("kept", b"a"))
+    assert winning_copy(saved, changed_at(own_ms), undoes_rollback=False) is None
+    assert winning_copy(saved, changed_at(own_ms, nodes=2), undoes_rollback=True) is None
+    winner = winning_copy(saved, changed_at(own_ms, user("removed", b"a")), undoes_rollback=True)
+    assert (list(winner.users), winner.access_changed_ms, saved.access_changed_ms) == (["kept"], own_ms + 1, 6)
+
+
+def write(image, batches):
+    for batch in batches:
+        for record in batch:
+            image.apply(*record, 9_000)
+
+
+@pytest.mark.parametrize("order", list(permutations([1, 2, 3])))
+def test_the_newest_users_win_in_whichever_order_the_nodes_bring_their_images(order):
+    image = image_of()
+    for time_ms in order:
+        write(image, access_batches(image, changed_at(time_ms, user(f"user {time_ms}", b"a")), 10))
+    assert (list(image.users), image.access_changed_ms) == (["user 3"], 3)
+    assert access_batches(image, changed_at(3, user("equally new", b"a")), 10) == []
+
+
+@pytest.mark.parametrize("written", range(4))
+def test_the_next_attempt_completes_an_interrupted_change_of_the_users(written):
+    image, later = changed_at(5, user("gone", b"a")), changed_at(6, *(user(name, b"a") for name in "abcd"))
+    batches = access_batches(image, later, 2)
+    assert [len(batch) for batch in batches] == [3, 3, 2, 1]
+    write(image, batches[:written])
+    assert image.access_changed_ms == 5
+    write(image, access_batches(image, later, 2))
+    assert (image.users, image.access_changed_ms) == (later.users, 6)
+
+
+@pytest.mark.parametrize(("later_ms", "names"), [(4, []), (5, ["new"]), (6, ["new"])])
+def test_an_image_with_older_users_adds_no_topic(later_ms, names):
+    found = later_topics(changed_at(5), changed_at(later_ms, topic("new", 1)), {})
+    assert [added.name for added, _ in found] == names
 
 
 def test_topics_are_added_and_changed_but_no_restored_event_is_given_up():

@@ -25,7 +25,14 @@ from tidegate_core.cluster.metadata.later_records import (
     updated,
 )
 from tidegate_core.cluster.metadata.metadata_log import encode_snapshot
-from tidegate_core.cluster.metadata.restored import METADATA_DIRECTORY, RESTORED_METADATA_NAME, decode_image, read_image
+from tidegate_core.cluster.metadata.restored import (
+    METADATA_DIRECTORY,
+    RESTORED_METADATA_NAME,
+    decode_image,
+    newest_of,
+    read_image,
+    winning_copy,
+)
 from tidegate_core.errors import PartitionDamaged
 from tidegate_core.log.files import PARTIAL_SUFFIX
 from tidegate_core.partition.data_dir import META_NAME
@@ -60,11 +67,7 @@ def newest_image(
     for path in (*own, *(etc / FOLDER_NAME / cluster_id for etc in etcs), *copied):
         with suppress(*_UNREADABLE):
             images.append(read_image(path, node) if path.is_dir() else decode_image(path.read_bytes(), node))
-    return max((one for one in images if one.nodes or one.topics), key=_access_ms, default=None)
-
-
-def _access_ms(image: MetadataImage) -> int:
-    return image.access_changed_ms
+    return newest_of(images)
 
 
 def save_copy(data_dir: Path, etc: Path) -> None:
@@ -110,20 +113,13 @@ def save_records(data_dir: Path, etc: Path, cache: Path) -> None:
 
 
 def copy_to_apply(data_dir: Path, etc: Path, *, undoes_rollback: bool) -> MetadataImage | None:
-    """Return the copy of the metadata, if it is newer than the node's.
-
-    After a rollback, any change makes a cluster's only node look newer, although it has readers that were removed. So
-    with `undoes_rollback`, the copy counts anyway.
-    """
+    """Return the copy of the metadata, if it is to replace the node's. `winning_copy` explains when it is."""
     cluster_id, node_id = _owner(data_dir)
     try:
         copy = decode_image((etc / FOLDER_NAME / cluster_id).read_bytes(), node_id)
     except _UNREADABLE:
         return None
-    own = newest_image(cluster_id, node_id, data_dir, [])
-    if own and undoes_rollback and len(own.nodes) <= 1:
-        copy.access_changed_ms = max(copy.access_changed_ms, own.access_changed_ms + 1)
-    return copy if own is None or copy.access_changed_ms > own.access_changed_ms else None
+    return winning_copy(copy, newest_image(cluster_id, node_id, data_dir, []), undoes_rollback=undoes_rollback)
 
 
 def prefer_copy(data_dir: Path, etc: Path) -> None:

@@ -30,7 +30,6 @@ from tidegate_core.cluster.metadata.image import (
     NodeInfo,
     Replicas,
     Topic,
-    access_changed,
     acl_added,
     acl_removed,
     listeners_registered,
@@ -41,7 +40,7 @@ from tidegate_core.cluster.metadata.image import (
     user_changed,
 )
 from tidegate_core.cluster.metadata.metadata_log import MetadataLog
-from tidegate_core.cluster.metadata.restored import access_changes, later_topics
+from tidegate_core.cluster.metadata.restored import access_batches, later_topics
 from tidegate_core.cluster.metadata.topic_settings import (
     check_min_insync_replicas,
     check_topic_name,
@@ -439,14 +438,10 @@ class Controller:
     async def catch_up(self, later: MetadataImage) -> None:
         """Write what a restored cluster lacks of `later`. Raise KafkaError or PartitionError if a write fails."""
         async with self._turn():
-            if later.access_changed_ms < (before_ms := self.image.access_changed_ms):
-                return
-            if later.access_changed_ms > before_ms:
-                records = access_changes(self.image, later)
-                for begin in range(0, len(records), RECORDS_AT_ONCE):  # if this is interrupted, `later` stays newer
-                    await self._write(*records[begin : begin + RECORDS_AT_ONCE], access_changed(before_ms))
-                await self._write(access_changed(later.access_changed_ms))
-                _log.info("later_access_restored", records=len(records))
+            if batches := access_batches(self.image, later, RECORDS_AT_ONCE):
+                for batch in batches:
+                    await self._write(*batch)
+                _log.info("later_access_restored", records=sum(len(batch) - 1 for batch in batches))
             for topic, count in later_topics(self.image, later, self.rules.default_settings):
                 factor = min(len((topic.replicas or later.topics[topic.name].replicas)[0]), len(self.nodes))
                 try:

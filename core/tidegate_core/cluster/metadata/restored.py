@@ -8,8 +8,9 @@ how an operator undoes those.
 
 from __future__ import annotations
 
+import copy
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
@@ -19,6 +20,7 @@ from tidegate_core.cluster.metadata.image import (
     MetadataImage,
     MetadataRecord,
     Topic,
+    access_changed,
     acl_added,
     acl_removed,
     user_changed,
@@ -57,6 +59,40 @@ def decode_image(snapshot: bytes | memoryview, node_id: NodeId) -> MetadataImage
     return image
 
 
+def newest_of(images: Iterable[MetadataImage]) -> MetadataImage | None:
+    """Return the first image with the newest users and ACLs. An image without nodes and topics doesn't count."""
+    used = (image for image in images if image.nodes or image.topics)
+    return max(used, key=lambda image: image.access_changed_ms, default=None)
+
+
+def winning_copy(saved: MetadataImage, own: MetadataImage | None, *, undoes_rollback: bool) -> MetadataImage | None:
+    """Return the saved copy of the metadata, if its users and ACLs are to replace the node's own.
+
+    After a rollback, any change makes a cluster's only node look newer, although it has readers that were removed. So
+    with `undoes_rollback`, the copy wins anyway. It then gets a later time, so that the controller accepts it.
+    """
+    if own is None or saved.access_changed_ms > own.access_changed_ms:
+        return saved
+    if not undoes_rollback or len(own.nodes) > 1:
+        return None
+    renewed = copy.copy(saved)
+    renewed.access_changed_ms = own.access_changed_ms + 1
+    return renewed
+
+
+def access_batches(image: MetadataImage, later: MetadataImage, changes_max: int) -> list[list[MetadataRecord]]:
+    """Return the batches that give `image` the users and ACLs of `later`, if those are newer.
+
+    Each batch ends with one record that sets `access_changed_ms`. Only the last batch advances that time. So if the
+    writing is interrupted, `later` is still newer, and the next attempt writes the rest.
+    """
+    if later.access_changed_ms <= image.access_changed_ms:
+        return []
+    changes, old_time = access_changes(image, later), access_changed(image.access_changed_ms)
+    batches = [[*changes[begin : begin + changes_max], old_time] for begin in range(0, len(changes), changes_max)]
+    return [*batches, [access_changed(later.access_changed_ms)]]
+
+
 def access_changes(image: MetadataImage, later: MetadataImage) -> list[MetadataRecord]:
     """Return the records that give `image` the users and ACLs of `later`."""
     names = sorted(image.users.keys() | later.users.keys())
@@ -74,7 +110,10 @@ def later_topics(
     """Yield each topic that `later` may add or change, with its new settings, and the partition count that it needs.
 
     A topic that was deleted and created again has another id. The restored topic of that name stays as it is.
+    If `later` has older users and ACLs than `image`, its topics are outdated too.
     """
+    if later.access_changed_ms < image.access_changed_ms:
+        return
     for wanted in later.topics.values():
         if (topic := image.topics.get(wanted.name)) is None:
             if not image.is_deleted(wanted.topic_id):
