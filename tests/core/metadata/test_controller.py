@@ -12,6 +12,7 @@ import pytest
 
 from tests.core.log.support import synced
 from tests.core.metadata.support import FOUR, ONE, THREE, TWO, Majority, metadata_of
+from tests.core.metadata_images import image_of, topic, user
 from tests.support.waiting import until
 from tidegate_core.cluster.metadata import controller as controller_module
 from tidegate_core.cluster.metadata.controller import PRODUCER_ID_BLOCK, Controller, NewTopic
@@ -49,6 +50,16 @@ async def code_of(change: Awaitable[object]) -> ErrorCode:
 
 
 # What it does.
+
+
+async def test_a_restored_cluster_takes_users_and_topics_from_a_newer_image_only(controller, monkeypatch):
+    monkeypatch.setattr(controller_module, "RECORDS_AT_ONCE", 1)
+    await controller.register_node(ONE, INFO)
+    newer = image_of(user("first", b"a"), user("second", b"a"), topic("new", 1))
+    await controller.catch_up(newer)
+    await controller.catch_up(image_of(user("removed", b"a"), topic("deleted", 2)))
+    image = controller.image
+    assert (image.users, image.access_changed_ms, list(image.topics)) == (newer.users, newer.access_changed_ms, ["new"])
 
 
 async def test_a_topic_is_in_the_image_when_it_is_made(controller: Controller) -> None:
