@@ -10,7 +10,19 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.bridge.batches import checked
-from tidegate_bridge.kafka.send_queue import IN_FLIGHT_MAX, OUT_OF_ORDER_MS, Answer, BatchAction, QueuedBatch, SendQueue
+from tidegate_bridge.kafka.send_queue import (
+    IN_FLIGHT_MAX,
+    OUT_OF_ORDER_MS,
+    STORAGE_RETRY_MS,
+    Answer,
+    BatchAction,
+    QueuedBatch,
+    SendQueue,
+    is_refused_after_retries,
+    tells_of_another_leader,
+    verdict_of,
+)
+from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.records import SEQUENCE_MAX
 from tidegate_wire.uplink.messages import AckError
 
@@ -27,6 +39,7 @@ OUT_OF_ORDER = Answer(
     verdict=BatchAction.RETRY_IN_ORDER,
     error=AckError(code="out_of_order_sequence_number", reason="one is missing", retriable=True),
 )
+DISK_FULL = Answer(verdict=BatchAction.RETRY, error=AckError(code="kafka_storage_error", reason="full", retriable=True))
 
 
 @dataclass
@@ -64,6 +77,48 @@ def _take_after_the_wait(lane: SendQueue) -> tuple[list[QueuedBatch], int]:
     until_ms = lane.hold_until_ms
     assert until_ms is not None
     return _take_all(lane, until_ms), until_ms
+
+
+def _fail_at(queue, answer, now_ms):
+    for entry in _take_all(queue, now_ms):
+        queue.settle(entry, answer, now_ms)
+
+
+def _codes_with(verdict, base_sequence):
+    return {code.name for code in ErrorCode if verdict_of(code, base_sequence) is verdict}
+
+
+@pytest.mark.parametrize("base_sequence", [0, 1])
+def test_only_a_success_or_a_duplicate_acknowledges_a_batch(base_sequence):
+    assert _codes_with(BatchAction.STORED, base_sequence) == {"none", "duplicate_sequence_number"}
+
+
+@pytest.mark.parametrize("base_sequence", [0, 1])
+def test_only_a_fault_of_the_batch_or_its_producer_refuses_it(base_sequence):
+    assert _codes_with(BatchAction.REFUSED, base_sequence) - {"unknown_producer_id"} == {
+        *("message_too_large", "record_list_too_large", "invalid_record", "invalid_timestamp"),
+        *("invalid_topic_exception", "unsupported_compression_type", "unsupported_for_message_format"),
+        *("invalid_txn_state", "invalid_producer_epoch", "producer_fenced"),
+    }
+    assert verdict_of(ErrorCode.topic_authorization_failed, base_sequence) is BatchAction.RETRY
+
+
+def test_an_unknown_producer_means_a_missing_batch_unless_this_is_its_first():
+    missing = {"out_of_order_sequence_number", "not_enough_replicas"}
+    assert _codes_with(BatchAction.RETRY_IN_ORDER, 0) == missing
+    assert _codes_with(BatchAction.RETRY_IN_ORDER, 1) == {*missing, "unknown_producer_id"}
+    assert verdict_of(ErrorCode.unknown_producer_id, 0) is BatchAction.REFUSED
+
+
+def test_only_corruption_or_an_unknown_producer_refuses_a_batch_after_its_retries():
+    refusing = {code.name for code in ErrorCode if is_refused_after_retries(code)}
+    assert refusing == {"corrupt_message", "unknown_producer_id"}
+
+
+def test_the_leader_is_looked_up_again_only_for_errors_that_are_retried():
+    codes = set(filter(tells_of_another_leader, ErrorCode))
+    assert {ErrorCode.not_leader_or_follower, ErrorCode.kafka_storage_error, ErrorCode.request_timed_out} <= codes
+    assert {verdict_of(code, 0) for code in codes} == {BatchAction.RETRY}
 
 
 def test_five_batches_are_in_flight_and_each_answer_lets_one_more_go() -> None:
@@ -108,7 +163,7 @@ def test_when_the_time_for_tries_is_over_everything_is_handed_back() -> None:
         taken, now_ms = _take_after_the_wait(lane)
     assert RETRY_MS <= now_ms < RETRY_MS + 2_000
     assert outcomes.codes() == [(sequence, "not_leader_or_follower") for sequence in range(3)]
-    assert all(error is not None and error.retriable for _, _, error in outcomes.settled)
+    assert [error for _, _, error in outcomes.settled] == [AGAIN.error] * 3
 
 
 def test_an_error_that_is_the_batchs_own_fault_in_the_end_does_not_refuse_the_ones_behind_it() -> None:
@@ -120,6 +175,7 @@ def test_an_error_that_is_the_batchs_own_fault_in_the_end_does_not_refuse_the_on
         lane.settle(entry, corrupt, RETRY_MS)
     assert outcomes.codes() == [(0, "corrupt_message"), (1, "corrupt_message")]
     assert [error is not None and error.retriable for _, _, error in outcomes.settled] == [False, True]
+    assert [error.reason for _, _, error in outcomes.settled] == ["CRC", "an earlier batch failed: CRC"]
 
 
 def test_a_missing_batch_is_waited_for_only_briefly() -> None:
@@ -193,6 +249,68 @@ def test_no_way_to_the_leader_holds_everything_and_hands_it_back_in_the_end() ->
     assert outcomes.settled == []
     lane.unreachable(AGAIN, RETRY_MS)
     assert outcomes.codes() == [(0, "not_leader_or_follower")]
+
+
+def test_an_unreachable_leader_returns_no_batch_while_an_earlier_one_is_in_flight():
+    queue, outcomes = SendQueue(retry_ms=RETRY_MS, chance=lambda: 0.99), Outcomes()
+    outcomes.add(queue, 0)
+    _take_all(queue)
+    outcomes.add(queue, 1)
+    queue.unreachable(AGAIN, RETRY_MS)
+    assert outcomes.settled == []
+    assert _take_all(queue, RETRY_MS + 49) == []
+    assert _sequences(_take_all(queue, RETRY_MS + 50)) == [1]
+
+
+@pytest.mark.parametrize(("answer", "delays_ms"), [(AGAIN, [50, 100, 200]), (OUT_OF_ORDER, [4, 8, 16])])
+@pytest.mark.parametrize("last_answer", [STORED, AGAIN], ids=["stored", "returned to the edge"])
+def test_the_backoff_doubles_and_begins_anew_after_a_result(answer, delays_ms, last_answer):
+    queue, outcomes, now_ms = SendQueue(retry_ms=RETRY_MS, chance=lambda: 0.999), Outcomes(), 0
+    for sequence in range(2):
+        outcomes.add(queue, sequence, now_ms)
+        for delay_ms in delays_ms:
+            _fail_at(queue, answer, now_ms)
+            now_ms += delay_ms
+            assert queue.hold_until_ms == now_ms
+        now_ms += RETRY_MS
+        _fail_at(queue, last_answer, now_ms)
+        assert queue.is_empty
+
+
+def test_a_storage_error_that_lasts_returns_the_batches_early():
+    queue, outcomes = _lane(), Outcomes()
+    outcomes.add(queue, 0)
+    for now_ms in (1_000, 1_000 + STORAGE_RETRY_MS - 1):
+        queue.unreachable(DISK_FULL, now_ms)
+        assert outcomes.settled == []
+    queue.unreachable(DISK_FULL, 1_000 + STORAGE_RETRY_MS)
+    assert outcomes.settled == [(0, None, DISK_FULL.error)]
+
+
+@pytest.mark.parametrize("between", [STORED, AGAIN], ids=["stored", "another error"])
+def test_another_answer_restarts_the_time_for_storage_errors(between):
+    queue, outcomes = _lane(), Outcomes()
+    outcomes.add(queue, 0)
+    _fail_at(queue, DISK_FULL, 0)
+    _fail_at(queue, between, 1_000)
+    outcomes.add(queue, 1, 1_000)
+    _fail_at(queue, DISK_FULL, STORAGE_RETRY_MS)
+    assert [error for _, _, error in outcomes.settled if error] == []
+
+
+@pytest.mark.parametrize(
+    ("added", "sent"),
+    [
+        ([SEQUENCE_MAX // 2, 0], [0, SEQUENCE_MAX // 2]),
+        ([SEQUENCE_MAX // 2 + 1, 0], [SEQUENCE_MAX // 2 + 1, 0]),
+        ([SEQUENCE_MAX // 2 + 2, SEQUENCE_MAX // 2], [SEQUENCE_MAX // 2, SEQUENCE_MAX // 2 + 2]),
+    ],
+)
+def test_the_shorter_distance_decides_which_sequence_is_earlier(added, sent):
+    queue, outcomes = _lane(), Outcomes()
+    for sequence in added:
+        outcomes.add(queue, sequence)
+    assert _sequences(_take_all(queue)) == sent
 
 
 class ModelCore:
