@@ -5,19 +5,18 @@ from unittest.mock import Mock
 
 import pytest
 
-from tests.sinks.rig import PARTITION
-from tidegate import Rewind
+from tidegate import StreamPartition
 from tidegate.checkpoint import FINGERPRINTS_MAX, Checkpoint, Fingerprint
 from tidegate.errors import ConfigError
 from tidegate.latest import Arrival
 from tidegate.reading.group_offsets import GroupOffsets
 from tidegate.rollback.commit_record import CommitRecord
-from tidegate.rollback.delivery_notes import DeliveryNotes
 from tidegate.rollback.jump_lookup import used_ranges
 from tidegate.rollback.rollback_rule import Claim, find_divergence
 from tidegate.sink_report import METADATA_LENGTH_MAX, SinkReport
 from tidegate_wire.kafka.offset_jumps import OffsetJump
 
+PARTITION = StreamPartition("events", 0)
 OLD = [f"old-{offset}" for offset in range(300)]
 
 
@@ -31,11 +30,27 @@ def read_one_by_one(ids):
 READ = read_one_by_one(OLD)
 
 
-def agreed(log, claim=Claim(READ, "on_assign"), *, epoch=1, **known):  # noqa: B008
+def evidence_at(*offsets):
+    return tuple(Fingerprint.of(offset, OLD[offset], 1) for offset in offsets)
+
+
+def changed_from(offset):
+    return [*OLD[:offset], *["new"] * (350 - offset)]
+
+
+def bare(position, *, is_plain=False):
+    return Claim(Checkpoint(position), "start", is_plain=is_plain)
+
+
+def divergence_in(log, claim=Claim(READ, "on_assign"), *, epoch=1, **known):  # noqa: B008
     """`log` has the ids that the core has now, and None for a record that compaction has removed."""
     found = dict.fromkeys(range(400), "lost")
     found |= {offset: Fingerprint.of(offset, one, epoch) if one else "passed" for offset, one in enumerate(log)}
-    divergence = find_divergence(claim, found, **known)
+    return find_divergence(claim, found, **known)
+
+
+def agreed(*arguments, **known):
+    divergence = divergence_in(*arguments, **known)
     return divergence and divergence.agreed
 
 
@@ -113,6 +128,99 @@ def test_a_commit_shows_that_the_reader_has_run_on_into_a_recreated_stream():
         assert agreed(log, Claim(Checkpoint(end, "", record.fingerprints), "start"), record=record) == 0
 
 
+def test_the_last_matching_record_is_read_again_unless_a_restore_has_kept_it():
+    claim = Claim(Checkpoint(300, "", evidence_at(10, 20, 30, 40, 50)), "start")
+    assert agreed(changed_from(45), claim) == 31
+    assert agreed(OLD[:45], claim) == 31
+    assert agreed([*OLD[:40], None, *["new"] * 300], claim) == 21, "a compacted record proves nothing"
+    assert agreed(changed_from(15), claim) == 0
+
+
+def test_a_missing_record_reveals_a_rollback_even_if_the_position_is_a_bare_number():
+    assert agreed(OLD[:45], Claim(Checkpoint(300, "", evidence_at(10, 20, 50)), "start", is_plain=True)) == 11
+
+
+def test_a_position_beyond_the_end_is_a_rollback_unless_the_program_may_have_mistyped_it():
+    assert agreed(OLD, bare(300)) is None
+    assert agreed(OLD, bare(301)) == 0
+    assert agreed(OLD, bare(301, is_plain=True)) is None
+
+
+@pytest.mark.parametrize("is_plain", [False, True])
+@pytest.mark.parametrize(("position", "expected"), [(120, None), (121, 120), (199, 120), (200, None), (201, None)])
+def test_only_a_position_inside_a_jump_is_invalid(position, expected, is_plain):
+    log, jumps = [*OLD[:120], *[None] * 80, *OLD[200:]], [OffsetJump(120, 200, 2, backup_ms=1)]
+    assert agreed(log, bare(position, is_plain=is_plain), jumps=jumps) == expected
+    assert agreed(log, Claim(Checkpoint(201, "", evidence_at(119, 200)), "start"), jumps=jumps) is None
+
+
+def test_a_position_without_evidence_uses_that_of_the_group():
+    record = CommitRecord(300, evidence_at(10, 20, 30, 200))
+    assert agreed(OLD[:120], bare(300), record=record) == 21
+    assert agreed(OLD[:120], Claim(Checkpoint(300, "", evidence_at(50, 60, 200)), "start"), record=record) == 51
+
+
+def test_the_earliest_difference_counts_whether_the_reader_or_the_group_reveals_it():
+    log = [*OLD[:25], "new", *OLD[26:50], *["new"] * 250]
+    claim = Claim(Checkpoint(300, "", evidence_at(10, 20, 30, 40, 50)), "start")
+    assert agreed(log, claim, record=CommitRecord(26, evidence_at(25))) == 11
+    assert agreed(log, claim, record=CommitRecord(61, evidence_at(60))) == 31
+
+
+def test_the_group_vouches_for_no_record_that_differs_and_a_restore_vouches_for_more():
+    claim = Claim(Checkpoint(300, "", evidence_at(10, 20, 150)), "start")
+    assert agreed(changed_from(150), claim, record=CommitRecord(150)) == 150
+    assert agreed(changed_from(150), claim, record=CommitRecord(151)) == 11
+    assert agreed(OLD[:120], claim, record=CommitRecord(100), jumps=[OffsetJump(120, 10**15, 2, backup_ms=1)]) == 120
+
+
+@pytest.mark.parametrize(("position", "expected"), [(20, None), (21, None), (22, 21)])
+def test_a_commit_from_a_lost_history_never_moves_a_reader_forward(position, expected):
+    assert agreed(changed_from(100), bare(position), record=CommitRecord(300, evidence_at(10, 20, 30, 200))) == expected
+
+
+def test_a_running_reader_goes_back_if_the_offset_of_its_group_does():
+    claim = Claim(READ, "reading", CommitRecord(200))
+    assert [agreed(OLD, claim, record=CommitRecord(offset)) for offset in (199, 200, 201)] == [199, None, None]
+    assert agreed(OLD, claim) == 0
+    assert agreed(OLD, claim._replace(checkpoint=Checkpoint(150)), record=CommitRecord(150)) is None
+
+
+def test_a_program_may_skip_to_the_end_of_the_partition_or_of_a_jump_and_no_further():
+    def skip_to(position, *jumps):
+        claim = Claim(Checkpoint(position), "on_assign", is_plain=True)
+        return agreed(OLD[:150], claim, record=CommitRecord(100), jumps=jumps)
+
+    assert (skip_to(150), skip_to(151)) == (None, 100)
+    restore = OffsetJump(150, 200, 2, backup_ms=1)
+    assert (skip_to(200, restore), skip_to(201, restore)) == (None, 100)
+
+
+@pytest.mark.parametrize(
+    ("log", "claim", "known", "reason"),
+    [
+        (OLD, Claim(READ, "start"), {"stream_id": "other"}, "the stream was created again, or is on another cluster"),
+        (OLD[:299], Claim(READ, "start"), {}, "the core no longer has the event at offset 299"),
+        (changed_from(299), Claim(READ, "start"), {}, "the core has another event at offset 299"),
+        (
+            changed_from(7),
+            bare(300),
+            {"record": CommitRecord(8, evidence_at(7))},
+            "the core has another event at offset 7",
+        ),
+        (
+            OLD,
+            Claim(READ, "on_assign"),
+            {"record": CommitRecord(5, delivered=9)},
+            "the core has a record of deliveries to this group only up to offset 9",
+        ),
+        (OLD, Claim(READ, "reading", CommitRecord(9)), {}, "the group's offset has gone back from 9 to 0"),
+    ],
+)
+def test_the_reason_tells_the_operator_what_has_revealed_the_rollback(log, claim, known, reason):
+    assert divergence_in(log, claim, **known).reason == reason
+
+
 def test_skipped_offsets_are_no_gap():
     assert list(used_ranges([OffsetJump(10, 50, 1), OffsetJump(60, 90, 2)], 5, 90)) == [range(5, 10), range(50, 60)]
 
@@ -137,16 +245,6 @@ def test_the_evidence_leaves_annotations_readable_and_is_ignored_after_a_reset()
     assert CommitRecord.decode(7, metadata) == CommitRecord(7)
     assert record.encode("mine") == "mine"
     assert len(record.encode(SinkReport(sink="s", time_ms=5, problem="x" * 4040).encode())) < METADATA_LENGTH_MAX
-
-
-def test_after_a_rewind_the_note_stays_low_until_the_program_has_replaced_its_offset():
-    notes = DeliveryNotes()
-    notes.track([PARTITION])
-    notes.rewind(Rewind(PARTITION, 300, 100, ""))
-    notes.stored(due := notes.due({PARTITION: 400}, handled=()))
-    assert due == {PARTITION: 100}
-    assert notes.due({PARTITION: 400}, handled=()) == {}
-    assert notes.due({PARTITION: 400}, handled=[PARTITION]) == {PARTITION: 400}
 
 
 def test_a_resent_event_does_not_replace_a_newer_one_but_that_of_a_new_disk_does():
