@@ -9,7 +9,7 @@ Its interface is at the top, and the rest is grouped by subject:
   writes a loss record.
 
 When the log is full, `room.py` decides which streams still have room. The events of the other streams wait in the
-broker, unacknowledged.
+broker, unacknowledged. `drop_rule.py` decides how many old events are dropped, and `retention.py` drops them.
 """
 
 from tidegate_edge.event_log.batches import EncodedBatch, RecordedBatch, Refusal
