@@ -117,7 +117,7 @@ def combine(
     if staying_services is not None:
         old, new = (_without_own_settings(layout, files, exists) for files in (old, new))
     entries, warnings = _overlaid(old, new)
-    has_key = (key := entries.get(CA_KEY)) and (key.content or exists(layout.pki / key.link))
+    has_key = (key := entries.get(CA_KEY)) and (key.content or exists((layout.root / CA_KEY).parent / key.link))
     if not has_key and pem_blocks(old.content(CA))[:1] == pem_blocks(new.content(CA))[:1]:
         entries |= {entry.name: entry for entry in old.entries if entry.name == CA_KEY and entry.content}
     essential = [name for name in _ESSENTIAL if name in (*old.services, *new.services)]
