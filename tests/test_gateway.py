@@ -8,6 +8,7 @@ import pytest
 
 from tests.support.commits import CHECKOUT
 from tests.support.gateway import Gateway
+from tests.support.markdown import manual, programs_of
 from tests.support.waiting import NotInTimeError
 
 pytestmark = pytest.mark.slow
@@ -95,3 +96,9 @@ def test_a_leaked_socket_fails_the_test_that_opened_it_and_no_other(tmp_path):
     addresses = re.search(r"^addresses: (.*)", printed, re.MULTILINE)[1]
     assert f"last value: ['{addresses}']" in printed
     assert re.search(r"has leaked: .*unclosed <socket.*laddr=", printed)
+
+
+def test_the_example_in_the_manual_passes(tmp_path):
+    (example,) = programs_of(manual("development/testing", "Write a test with a gateway"))
+    exec(example, names := {})
+    names["test_a_killed_bridge_loses_nothing"](tmp_path)

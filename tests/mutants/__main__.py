@@ -15,14 +15,14 @@ from tests.mutants.mutating import MutmutError, mutate
 
 def check(checkout, modules):
     """Print each module's result and the totals, and return the exit code."""
-    killed, survivors, unexplained, problems = 0, 0, 0, 0
+    killed, survivors, unexplained, outdated_reasons, undecided = 0, 0, 0, 0, 0
     for module in modules:
         began_s = time.monotonic()
         try:
             outcome = mutate(checkout, module)
         except MutmutError as error:
             print(f"{module.file}: mutmut has no verdict. Check that its tests pass.\n{error}")
-            problems += 1
+            undecided += 1
             continue
         total = outcome.killed + len(outcome.survivors)
         print(f"{outcome.killed:4} of {total:4} killed in {time.monotonic() - began_s:3.0f} s  {module.file}")
@@ -34,12 +34,14 @@ def check(checkout, modules):
         killed += outcome.killed
         survivors += len(outcome.survivors)
         unexplained += len(without_reason)
-        problems += len(without_reason) + len(outdated)
+        outdated_reasons += len(outdated)
     print(f"{killed} of {killed + survivors} mutants were killed.", end=" ")
     print(f"{survivors - unexplained} survivors have a stated reason, and {unexplained} have none.")
     if unexplained:
         print("Kill each with a test. If it can't change a result, state why in its subject's file in tests/mutants/.")
-    return 1 if problems else 0
+    if undecided:
+        print(f"{undecided} modules have no verdict, and are not counted.")
+    return 1 if unexplained or outdated_reasons or undecided else 0
 
 
 def main():

@@ -1,7 +1,8 @@
 """Chooses the slow tests that a change concerns, and runs them within CI's budget of time.
 
-A test file is linked to several sets of files: to itself, to what it imports or names, and to the source of each
-subject that lists it in subjects.toml. It is due if a file in one of these sets has changed.
+A test file is linked to several sets of files: to itself, to what it imports or names, to the helpers and data in its
+folder below tests/, and to the source of each subject that lists it in subjects.toml. It is due if a file in one of
+these sets has changed.
 
 All due tests together may take hours, so the order matters. A file's relevance is the share of each set that has
 changed, summed over its sets. Suppose that one of the 50 files of the subject `recovery` has changed. A test that
@@ -19,6 +20,7 @@ import subprocess
 import sys
 import time
 import tomllib
+from collections import defaultdict
 from fnmatch import fnmatchcase
 from functools import cache
 from pathlib import Path, PurePosixPath
@@ -79,6 +81,7 @@ def changed_files(root, base):
         base = _git(root, "rev-list", "-1", f"--min-age={committed_s - RECENT_S}", pushed)
     listing = base and _git(root, "diff", "--name-only", "--no-renames", "-z", f"{base}^{{commit}}", "--")
     if not base or listing is None:
+        print(f"git does not know the base commit {base or 'of this change'}, so all files count as changed.")
         return present_files(root)
     new = _git(root, "ls-files", "-z", "--others", "--exclude-standard")
     return set(f"{listing}\0{new}".split("\0")) - {""}
@@ -92,6 +95,8 @@ def _users(root, files):
             parts = file.removesuffix(".py").removesuffix("/__init__").split("/")
             modules[".".join(parts[1:] if parts[1:2] and parts[1].startswith("tidegate") else parts)] = file
     others = [(PurePosixPath(file).name, file) for file in files if not file.endswith(".py")]
+    # The tests also name a page as `tidegate manual` does, such as "sites/devices".
+    others += [(file[len("docs/") : -len(".md")], file) for file in matching(files, ["docs/*/*.md"])]
 
     @cache
     def used_directly(file):
@@ -119,7 +124,10 @@ def choose(root, changed):
     present = present_files(root)
     files, tests = present | changed, only_tests(present)
     used_by = _users(root, files)
-    links = {test: [{test}, used_by(test)] for test in tests}
+    helpers = defaultdict(set)
+    for file in files - only_tests(files):
+        helpers[tuple(file.split("/")[:2])].add(file)
+    links = {test: [{test}, used_by(test), helpers[tuple(test.split("/")[:2])]] for test in tests}
     targets = {}
     for subject in read_toml(root, "subjects.toml").values():
         source = matching(files, subject["source"])

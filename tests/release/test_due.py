@@ -20,14 +20,14 @@ images = {source = ["Dockerfile"], make = ["images"]}
 ROOM, FOLDER = "admin/tidegate_admin/recovery/room.py", "admin/tidegate_admin/recovery/folder.py"
 BACKUP, RESTORE, PAGES = "tests/test_backup.py", "tests/test_restore.py", "tests/test_pages.py"
 FILES = {
-    **dict.fromkeys([ROOM, FOLDER, "Dockerfile", "docs/alarms.md", "pytest.ini"], ""),
+    **dict.fromkeys([ROOM, FOLDER, "Dockerfile", "docs/alarms.md", "docs/sites/fleet.md", "pytest.ini"], ""),
     **{f"runtime/tidegate_runtime/module_{number}.py": "" for number in range(9)},
     "tests/release/subjects.toml": SUBJECTS,
     "tests/release/promises.toml": f'"A backup is whole." = ["{BACKUP}::test_promise"]',
     "tests/disks.py": "def fill():\n    from tidegate_admin.recovery import room",
     BACKUP: "from tests.disks import fill",
     RESTORE: "",
-    PAGES: 'PAGE = "alarms.md"',
+    PAGES: 'PAGES = "alarms.md", "sites/fleet"',
 }
 
 pytestmark = pytest.mark.peer("git")
@@ -55,6 +55,7 @@ def project(tmp_path):
         ([ROOM], [BACKUP, RESTORE]),
         (["tests/disks.py"], [BACKUP]),
         (["docs/alarms.md"], [PAGES]),
+        (["docs/sites/fleet.md"], [PAGES]),
         ([RESTORE, FOLDER], [RESTORE, BACKUP]),
         (["runtime/tidegate_runtime/module_0.py", ROOM], [BACKUP, RESTORE, PAGES]),
         ([RESTORE, "admin/tidegate_admin/recovery/deleted.py", "tests/test_deleted.py"], [RESTORE, BACKUP]),
@@ -63,6 +64,11 @@ def project(tmp_path):
 def test_the_tests_of_the_changed_source_are_due_and_the_closest_is_first(project, changed, due):
     files, targets = choose(project, set(changed))
     assert (list(files), targets) == (due, {})
+
+
+def test_a_helper_program_concerns_the_tests_of_its_folder(project):
+    commit(project, 1, {"tests/edge/test_crash.py": "", "tests/edge/programs/child.py": ""})
+    assert list(choose(project, {"tests/edge/programs/child.py"}).files) == ["tests/edge/test_crash.py"]
 
 
 def test_a_target_is_due_with_its_source(project):

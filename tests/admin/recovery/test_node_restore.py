@@ -1,11 +1,11 @@
-"""A restore of a real node applies the refusals that protect a cluster's data."""
+"""A restore of a real node applies the refusals that protect a cluster's data, and undoes a rollback."""
 
 import shutil
 import socket
 
 import pytest
 
-from tests.support.server import Machine
+from tests.support.server import Machine, systemctl
 
 pytestmark = pytest.mark.slow
 
@@ -27,3 +27,26 @@ def test_a_node_needs_no_replace_once_its_data_is_gone_but_founds_no_second_clus
         assert not (data_dir / "meta.json").exists()
         server.must("server", "restore", folder, "--without-later-nodes")
         assert (data_dir / "meta.json").exists()
+
+
+def test_a_reader_stays_removed_although_the_rolled_back_node_has_changed_its_users_later(tmp_path):
+    with Machine(tmp_path / "server") as server:
+        server.must(*server.server_install())
+        server.must("reader", "add", "removed", "--stream", "events")
+        server.must("server", "backup", folder := tmp_path / "backups")
+
+        def copy_disk(source, target):
+            server.kill()
+            for part in ("etc", "var"):
+                shutil.rmtree(target / part, ignore_errors=True)
+                shutil.copytree(source / part, target / part, symlinks=True)
+            systemctl(server, "start", "core", "bridge")
+
+        copy_disk(server.root, snapshot := tmp_path / "snapshot")
+        server.must("reader", "remove", "removed")
+        copy_disk(snapshot, server.root)
+        assert "probably rolled back" in server.must("reader", "add", "later", "--stream", "events").stderr
+        assert "removed" in server.must("user", "list").stdout
+
+        server.must("server", "restore", folder, "--replace")
+        assert "removed" not in server.must("user", "list").stdout
