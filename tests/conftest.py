@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import logging
 import os
 import tempfile
 from contextlib import ExitStack
@@ -117,11 +118,17 @@ def run_folder():
 @pytest.fixture(autouse=True)
 def _own_log_settings():
     """A command that runs inside a test must not leave later tests with loggers that write to its closed output."""
-    configure = structlog.configure
+    configure, root = structlog.configure, logging.getLogger()
+    level = root.level
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(structlog, "configure", lambda **given: configure(**given | {"cache_logger_on_first_use": False}))
         yield
     structlog.reset_defaults()
+    for handler in tuple(root.handlers):
+        if isinstance(handler.formatter, structlog.stdlib.ProcessorFormatter):
+            root.removeHandler(handler)
+    root.setLevel(level)
+    logging.captureWarnings(False)
 
 
 @pytest.fixture(autouse=True, scope="session")

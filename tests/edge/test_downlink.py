@@ -2,12 +2,16 @@
 
 import asyncio
 import shutil
+import sqlite3
 import time
+from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 
 from tests.edge.command_source import command_source, commanded_edge
 from tests.support.device import Device
+from tidegate_edge.commands.downlink import _WriteRows
 from tidegate_edge.settings import CommandRule
 from tidegate_runtime import boot_clock
 from tidegate_wire.mqtt.packets import Puback, Publish, Suback, Subscribe, Subscription
@@ -115,3 +119,10 @@ async def test_a_retained_command_is_on_disk_when_it_ends_and_reaches_later_subs
 def test_what_cannot_be_retained_is_refused_by_the_sender(fields):
     with pytest.raises(UplinkMessageError, match="'retain'"):
         Command(**{"edge": "e", "device": "", "id": "c", "topic": "a", "retain": True} | fields)
+
+
+def test_one_write_of_the_mailbox_deletes_every_finished_command_and_no_other():
+    with closing(sqlite3.connect(":memory:")) as connection:
+        for rows in ({1: b"a", 2: b"b", 3: b"c"}, {1: None, 3: None, 4: b"d"}):
+            _WriteRows(rows, None).apply(SimpleNamespace(connection=connection))
+        assert connection.execute("SELECT number, entry FROM commands").fetchall() == [(2, b"b"), (4, b"d")]

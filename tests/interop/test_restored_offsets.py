@@ -13,6 +13,7 @@ import confluent_kafka
 import kafka
 import pytest
 
+from tests.cli.commands.tidegate import in_process
 from tests.faults.cluster_commands import produce, typed
 from tests.interop.kafka_clients import what_clients_left_open  # noqa: F401 # a fixture
 from tests.support.apache_kafka import DOWNLOAD_TIMEOUT_S, KafkaTools
@@ -73,7 +74,7 @@ def restore(cluster, backup):
 def counts(cluster):
     """Return the events of the stream and the lag of the group, by each command that shows them."""
     stream, group, status = (
-        json.loads(typed(*words, "--json", "--core", cluster.bootstrap))
+        json.loads(in_process(*words, "--json", "--core", cluster.bootstrap).stdout)  # the consumers log to stderr
         for words in (("stream", "describe", "events"), ("group", "describe", "billing"), ("status",))
     )
     return stream["events"], group["lag"], *(one["lag"] for one in status["groups"] if one["name"] == "billing")

@@ -40,7 +40,7 @@ def check(checkout, modules):
     if unexplained:
         print("Kill each with a test. If it can't change a result, state why in its subject's file in tests/mutants/.")
     if undecided:
-        print(f"{undecided} modules have no verdict, and are not counted.")
+        print(f"Modules without a verdict, which are not counted: {undecided}")
     return 1 if unexplained or outdated_reasons or undecided else 0
 
 

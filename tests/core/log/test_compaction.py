@@ -319,3 +319,14 @@ async def test_compaction_does_not_keep_old_keys_from_retention(tmp_path: Path) 
             await compact(partition, now_ms)
             keep_in_bounds(partition, now_ms, 10_000)
         assert [record.offset for record in read_all(partition)] == list(range(4, 15))
+
+
+def test_a_swaps_marker_stays_until_its_renames_are_synced(tmp_path: Path, monkeypatch) -> None:
+    for name in (f"{0:020d}.log", f"{0:020d}.cleaned", f"{7:020d}.log"):
+        (tmp_path / name).touch()
+    decide_swap(tmp_path, [0, 7])
+    synced = []
+    monkeypatch.setattr("tidegate_core.log.swap.sync_directory", lambda folder: synced.append({*folder.iterdir()}))
+    gone = carry_out_swap(tmp_path, [0, 7])
+    after = {tmp_path / f"{0:020d}.log", *gone}
+    assert (synced, {*tmp_path.iterdir()}) == ([{*after, tmp_path / f"{0:020d}.swap"}], after)
