@@ -32,6 +32,9 @@ _FETCH_PAUSE_MS: Final = 1
 _HEADERS_BYTES_MAX: Final = 1024 * 1024
 """A device can fill a whole MQTT packet with user properties, which become its event's headers."""
 
+_SOCKET_TIMEOUT_MS_MAX: Final = 300_000
+"""librdkafka refuses a longer one. A call with a longer timeout keeps its own deadline."""
+
 _METADATA_MAX_AGE_MS: Final = 60_000
 """How soon a group's members notice added partitions. librdkafka's default is five minutes."""
 
@@ -130,7 +133,7 @@ def required(options: ReaderOptions) -> dict[str, Any]:
         "enable.partition.eof": True,
         "check.crcs": True,
         **memory_settings(options.limits),
-        "socket.timeout.ms": max(int(options.timeout_s * 1000), 1000),
+        "socket.timeout.ms": int(min(max(options.timeout_s * 1000, 1000), _SOCKET_TIMEOUT_MS_MAX)),
         "topic.metadata.refresh.interval.ms": _METADATA_MAX_AGE_MS,
     } | login_settings(login_of(options))
 

@@ -40,6 +40,11 @@ async def test_every_event_of_every_partition_comes_once_and_in_order(core: Core
     assert_in_order(events)
 
 
+async def test_a_timeout_may_be_longer_than_librdkafkas_limit_for_a_socket(core: Core) -> None:
+    core.produce(stream := core.new_stream(), 3)
+    assert len(await read_all(core, stream, timeout_s=600)) == 3
+
+
 async def test_an_event_says_what_the_edge_wrote(core: Core) -> None:
     stream = core.new_stream()
     core.produce(stream, 1, first=7)
