@@ -8,7 +8,7 @@ import sys
 from contextlib import contextmanager
 
 import pytest
-from paho.mqtt import MQTTException, publish
+from paho.mqtt import publish
 
 from tests.support.markdown import manual, programs_of
 from tests.support.server import PATIENCE_S, Machine
@@ -60,8 +60,8 @@ class Container(Machine):
         assert is_logged(), self.log.read_text()
 
 
-def send(site, topic, **login):
-    publish.single(topic, "21.5", qos=1, hostname="127.0.0.1", port=site.ports["devices"], auth=login or None)
+def send(site, topic):
+    publish.single(topic, "21.5", qos=1, hostname="127.0.0.1", port=site.ports["devices"])
 
 
 def events(server, stream, count):
@@ -146,10 +146,9 @@ def test_a_site_whose_device_was_added_first_is_never_open_and_sends_its_first_e
         assert f"`sudo tidegate edge install --set listen=0.0.0.0:{plant.ports['devices']}`" in printed
         assert "the first event has arrived in the core" in printed
         assert '{"edge": "plant-1"}' in events(server, "plant-1", 1)
-        with pytest.raises(MQTTException):
-            send(plant, "anonymous")
+        assert not plant.admits()
         server.must("device", "sync", "plant-1")
-        send(plant, "logged in", username="pump", password=password)
+        assert plant.admits("pump", password)
 
 
 def test_a_customers_reader_gets_only_their_own_sites_as_the_manual_shows(server, tmp_path):

@@ -6,7 +6,6 @@ import shutil
 import subprocess
 
 import pytest
-from paho.mqtt import MQTTException, publish
 
 from tests.e2e.servers import TWO_STREAMS, add_server, lose
 from tests.support.gateway import Gateway
@@ -14,15 +13,6 @@ from tests.support.server import PATIENCE_S
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(900)]
-
-
-def logs_in(plant, name, password):
-    try:
-        login = {"username": name, "password": password}
-        publish.single("x", "1", 1, hostname="127.0.0.1", port=plant.ports["devices"], client_id=name, auth=login)
-    except MQTTException:
-        return False
-    return True
 
 
 def wait_for_status(server, text):
@@ -57,14 +47,14 @@ def test_a_site_keeps_its_newer_accounts_until_they_are_adopted(tmp_path):
             "plant/old: removed",
         ]
         server.must("device", "sync")
-        assert [name for name, password in passwords.items() if not logs_in(plant, name, password)] == ["old"]
+        assert [name for name, password in passwords.items() if not plant.admits(name, password)] == ["old"]
 
         saved = shutil.copy(file := gateway.pki / "accounts/plant.json", tmp_path)
         server.must("device", "remove", "plant/later")
         shutil.copy(saved, file)
         assert server.run("device", "sync").returncode == 4
         server.must("device", "sync", "--overwrite")
-        assert logs_in(plant, "later", passwords["later"])
+        assert plant.admits("later", passwords["later"])
 
 
 def test_a_site_whose_join_no_backup_has_follows_a_rotation_after_the_restore(tmp_path):

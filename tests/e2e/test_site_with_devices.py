@@ -1,22 +1,13 @@
 """`site add --device` on a real gateway, with its whole output as the site's token file."""
 
 import re
-from contextlib import suppress
 
 import pytest
-from paho.mqtt import MQTTException, publish
 
 from tests.support.server import PATIENCE_S, Machine
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
-
-
-def admits(plant, auth):
-    with suppress(MQTTException):
-        publish.single("sensors/any", "1", 1, hostname="127.0.0.1", port=plant.ports["devices"], auth=auth)
-        return True
-    return False
 
 
 def test_the_printed_passwords_are_the_only_way_in(tmp_path):
@@ -36,6 +27,5 @@ def test_the_printed_passwords_are_the_only_way_in(tmp_path):
 
         (plant.home / "token").write_text(last.stdout)
         plant.must(*plant.edge_join("--token-file=token"))
-        assert not admits(plant, None)
-        auths = [{"username": name, "password": password} for name, password in logins]
-        wait_until(lambda: all(admits(plant, one) for one in auths), PATIENCE_S, "the devices log in")
+        assert not plant.admits()
+        wait_until(lambda: all(plant.admits(*one) for one in logins), PATIENCE_S, "the devices log in")

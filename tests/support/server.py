@@ -11,6 +11,8 @@ from contextlib import chdir, suppress
 from pathlib import Path
 from unittest.mock import patch
 
+from paho.mqtt import MQTTException, publish
+
 from tests.cli.commands.tidegate import in_process, tidegate
 from tests.support.homes import private_home
 from tests.support.machines import is_quoted, steps_of
@@ -99,6 +101,17 @@ class Machine:
 
     def token(self, *words):
         return self.must("site", "add", *words).stdout.split()[-1]
+
+    def admits(self, name=None, password=None):
+        """Return whether the machine's edge lets a device log in. If it does, the device publishes one event."""
+        login = name and {"username": name, "password": password}
+        try:
+            publish.single("x", "1", 1, hostname="127.0.0.1", port=self.ports["devices"], auth=login)
+        except MQTTException as error:
+            # paho closes its socket only when the client is freed. It logs this error, and pytest keeps the record.
+            error.__traceback__ = None
+            return False
+        return True
 
     def installed(self):
         """The content of everything in /etc and /var; None for a directory."""
