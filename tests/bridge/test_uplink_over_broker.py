@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from random import Random
+from types import SimpleNamespace
 
 import pytest
 from paho.mqtt.enums import MQTTProtocolVersion
 
 from tests.bridge.batches import cut
-from tests.bridge.conftest import Stage
+from tests.bridge.conftest import Stage, stop
 from tests.bridge.fake_edge import FakeEdge
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
 from tests.support.processes import mosquitto_broker
 from tests.support.waiting import until
+from tidegate_bridge.uplink.broker_transport import BrokerTransport
 from tidegate_devtools.local.amqtt_broker import amqtt_broker
+from tidegate_runtime.address import MqttUrl
 from tidegate_wire.uplink.event import EDGES_STREAM
 from tidegate_wire.uplink.topics import UplinkKind
 
@@ -140,3 +144,27 @@ async def test_other_topics_at_the_broker_are_none_of_the_bridges_business(
             edge.client.publish("tidegate/v1/not an edge/batch", b"", 1)
             edge.publish(UplinkKind.BATCH, b"not a batch")
             assert (await edge.say_hello("telemetry")).producer_id is not None
+
+
+@pytest.mark.peer("mosquitto")
+async def test_the_broker_gets_its_puback_only_after_the_batch_is_handled(mosquitto: str, tmp_path: Path) -> None:
+    waiting, is_ready, log = [], asyncio.Event(), tmp_path / "mosquitto.log"
+    service = SimpleNamespace(
+        batches=SimpleNamespace(has_room=True), receive=lambda _edge, _kind, _payload, done, **_: waiting.append(done)
+    )
+    with mosquitto_broker(mosquitto, tmp_path, extra_config="log_type all") as port:
+        url = MqttUrl.parse(f"mqtt://127.0.0.1:{port}")
+        transport = BrokerTransport(url, tls=None, shared=False, batch_bytes_max=1_000, chance=Random(1).random)
+        running = asyncio.create_task(transport.run(service, is_ready.set))
+        try:
+            await until(is_ready.is_set, "the bridge has subscribed")
+            async with FakeEdge("edge-1", port) as edge:
+                edge.client.publish("tidegate/v1/edge-1/batch", b"a batch", 1)
+                (done,) = await until(lambda: waiting, "the batch arrives")
+                transport.publish("marker", b"")  # an early PUBACK would precede this on the same connection
+                await until(lambda: "'marker'" in log.read_text(), "the broker has the marker")
+                assert "Received PUBACK from tidegate-bridge" not in log.read_text()
+                done()
+                await until(lambda: "Received PUBACK from tidegate-bridge" in log.read_text(), "the PUBACK arrives")
+        finally:
+            await stop(running)

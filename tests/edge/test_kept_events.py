@@ -20,6 +20,7 @@ from tidegate_edge.event_log.changes import Flush
 from tidegate_edge.event_log.event import NO_ROWS
 from tidegate_edge.event_log.opening import FILE_NAME, verify
 from tidegate_edge.event_log.recovery.epochs import DropDelivered
+from tidegate_edge.event_log.resend.kept import forget
 from tidegate_edge.event_log.storage import runs
 from tidegate_edge.stream_policy import StreamPolicy
 from tidegate_wire.uplink.resumption import Delivered
@@ -34,6 +35,16 @@ class Rewind(Change[int]):
 
     def apply(self, transaction):
         return transaction.rewind(transaction.stream("events"), self.first)
+
+
+@dataclass
+class Expire(Change[None]):
+    before: int
+
+    def apply(self, transaction):
+        transaction.free(at_once=True)
+        forget(transaction.connection, transaction.stream("events"), self.before, 2**62)
+        transaction.free(at_once=True)
 
 
 async def kept(log, stream="events"):
@@ -242,13 +253,27 @@ async def test_a_lower_limit_or_no_time_deletes_what_was_kept(tmp_path):
         assert not await kept(log)
 
 
+async def deliver_the_middle_first(log):
+    """Deliver the events 4 to 6, which are then put aside, and afterwards 1 to 3 and 7 to 9."""
+    await log.append([event(number) for number in range(1, 10)])
+    await log.change(DropDelivered(stream="events", delivered=(Delivered(4, 6),), first=0, keeps=True))
+    for last in (3, 9):
+        (batch,) = await cut(log, last - 2, last)
+        await log.change(SettleBatchSet(cut=batch.cut))
+
+
 @pytest.mark.parametrize("first", [4, 5, 6])
 async def test_a_rewind_returns_the_events_that_were_delivered_from_the_middle_of_the_backlog(tmp_path, first):
     async with open_log(tmp_path) as log:
-        await log.append([event(number) for number in range(1, 10)])
-        await log.change(DropDelivered(stream="events", delivered=(Delivered(4, 6),), first=0, keeps=True))
-        for last in (3, 9):
-            (batch,) = await cut(log, last - 2, last)
-            await log.change(SettleBatchSet(cut=batch.cut))
+        await deliver_the_middle_first(log)
         assert await log.change(Rewind(first)) == 10 - first
         assert (await drained(log)).sequences() == list(range(first, 10))
+
+
+async def test_an_expiry_keeps_every_later_event_that_was_delivered_from_the_middle_of_the_backlog(tmp_path):
+    async with open_log(tmp_path) as log:
+        await deliver_the_middle_first(log)
+        for before in range(1, 11):
+            await log.change(Expire(before))
+            assert list((await kept(log)).sequences) == list(range(before, 10))
+            assert log.stats.kept_events == 10 - before
