@@ -92,6 +92,25 @@ def test_a_rolled_back_server_neither_overwrites_nor_deletes_the_newer_changes(
         assert (region(machine), alerts(machine, monkeypatch)) == ("south", [])
 
 
+def test_a_rollback_is_noticed_although_the_lost_changes_are_with_an_older_backup(
+    server, folder, new, tmp_path, monkeypatch
+):
+    server.must("server", "backup", folder)
+    older = made_yesterday(folder)
+    server.must("server", "backup", folder)
+    snapshot = shutil.copytree(server.etc, tmp_path / "snapshot")
+    server.must("server", "restore", older, "--replace")
+    server.must("site", "label", "plant-1", "region=south")
+    shutil.rmtree(server.etc)
+    snapshot.rename(server.etc)
+
+    assert "probably rolled back" in server.must("site", "label", "plant-1", "floor=2").stderr
+    assert alerts(server, monkeypatch) == ["rolled back"]
+    server.must("server", "backup", folder, "--keep=1")
+    new.must("server", "restore", folder)
+    assert region(new) == "south"
+
+
 def test_the_warning_outlasts_a_restore_without_the_newer_changes_until_they_are_given_up(
     server, folder, new, tmp_path, monkeypatch
 ):

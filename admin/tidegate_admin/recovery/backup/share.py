@@ -49,7 +49,8 @@ class Share:
     def look(self) -> tuple[bool, int, int]:
         """Return whether this backup has the CA's key, and the revision of its change set, or 0.
 
-        The third value is the highest such revision of this and the server's newer backups.
+        The third value is the highest revision that the server has written since it made this backup. That may be in
+        a newer backup, or in an older one that was restored.
         """
         has_ca_key, own, newest = self._ask("look", math.ceil(self._timeout_s))
         return has_ca_key, own, newest
@@ -101,10 +102,12 @@ def _touch(folder: Path) -> None:
 
 
 def _look(backup: Path) -> tuple[bool, int, int]:
-    orders = [order for path in with_siblings(backup) if path.name >= backup.name for order in orders_in(path)]
+    found = [(path.name, order) for path in with_siblings(backup) for order in orders_in(path)]
+    orders = [order for name, order in found if name >= backup.name]
     if orders and not backup.exists():  # a server that was rolled back by a week remembers a backup that is deleted
         return False, 0, max(orders)
     manifest = json.loads((backup / "server-backup.json").read_bytes())
+    orders += [order for _, order in found if order > manifest["time_ms"]]
     _touch(backup)
     return manifest["has_ca_key"] is True, max(orders_in(backup), default=0), max(orders, default=0)
 
