@@ -60,9 +60,9 @@ class Refusals:
                 self._refusals[edge][stream] = self._refusals[edge][stream]._replace(is_of_handshake=True)
 
     def current(self, now_s: float) -> dict[str, str]:
-        """Return one reason for each edge that is being refused. It has the stream's name, whatever its wording."""
+        """Return one reason for each edge that is being refused."""
         return {
-            edge: one.reason if stream in one.reason else f"stream {stream}: {one.reason}"
+            edge: one.reason if stream == CONNECTION else f"stream {stream}: {one.reason}"
             for edge, streams in self._refusals.items()
             for stream, one in streams.items()
             if one.counts_from_s <= one.last_s and now_s - one.last_s < KEPT_S
