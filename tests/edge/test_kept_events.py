@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
+import time
 from contextlib import closing
 from dataclasses import dataclass
 from random import Random
@@ -127,6 +128,18 @@ async def test_rewound_events_are_sent_again_unchanged(tmp_path):
         assert await log.change(Rewind(0)) == 40
         again = await drained(log, Core())
     assert again.records == first.records
+
+
+async def test_a_drop_does_not_give_a_rewound_sparkplug_birth_the_sequence_of_another_event(tmp_path, clock):  # noqa: F811
+    async with open_log(tmp_path, limits=small_disk(policies={"events": StreamPolicy(age_ms_max=30_000)})) as log:
+        now_ms = time.time_ns() // 1_000_000
+        await log.append([event(1, topic="spBv1.0/plant/NBIRTH/plc", receive_time_ms=now_ms)])
+        await log.append([event(2, receive_time_ms=now_ms)])
+        await drained(log)
+        assert await log.change(Rewind(0)) == 2
+        clock(60)
+        await log.drop_expired("events")
+        assert (await backlog(log)).sequences == []
 
 
 @pytest.fixture
