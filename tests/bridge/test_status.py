@@ -21,10 +21,12 @@ from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.settings import BridgeSettings
 from tidegate_bridge.status import stored_counter
 from tidegate_bridge.status.batch_traces import JOURNEYS_MAX, BatchTraces, quantile_ms
+from tidegate_bridge.status.edge_reports import EdgeReports
 from tidegate_bridge.status.edge_roster import EdgeRoster
 from tidegate_bridge.status.uplink_stats import UplinkStats
 from tidegate_runtime.observability.metric import Histogram
 from tidegate_wire.errors import TidegateError
+from tidegate_wire.uplink.bridge_report import HAD_ACCOUNTS, BridgeProcess
 from tidegate_wire.uplink.event import BATCHES_STREAM, BRIDGES_STREAM, EDGES_STREAM
 from tidegate_wire.uplink.messages import DUPLICATE_ID_MS
 from tidegate_wire.uplink.status_report import StatusReport
@@ -157,3 +159,17 @@ def test_an_edge_gets_the_address_of_its_duplicate_as_soon_as_that_is_known():
     assert announced(*[own, other] * 3) == ["an unknown address"]
     assert announced(other := replace(other, address="10.0.0.2:5000")) == ["10.0.0.2:5000"]
     assert announced(own, other) == []
+
+
+async def test_a_loss_of_accounts_is_marked_before_the_bridge_has_read_its_own_records(stage: Stage) -> None:
+    core, chance = await stage.core(), Random(1).random
+    client = KafkaClient([core], request_timeout_ms=10_000, chance=chance)
+    reports = EdgeReports(client, lambda *_: None, process=BridgeProcess("a", 1), chance=chance)
+    try:
+        for accounts in ("present", "none"):
+            report = StatusReport(edge="oslo", online=True, accounts=accounts)
+            reports.put(report, report.encode(), is_retained=False)
+        await reports.writer.flush()
+    finally:
+        await client.close()
+    assert HAD_ACCOUNTS in (await stage.read(core, EDGES_STREAM))[-1].headers

@@ -126,6 +126,7 @@ class EdgeRoster:
         state = self._edges.get(report.edge) or put_bounded(self._edges, report.edge, EdgeState(report, report))
         state.heard_s = now_s if report.online else state.last_online_s(now_s)
         state.last, state.has_moved = report, False
+        self.note_accounts(report, had_accounts=False)  # a later report may replace this one before it is read back
         if report.time_ms > 0:  # a last will was written before the edge knew when it would die
             state.figures = report
         if report.online:
@@ -158,7 +159,7 @@ class EdgeRoster:
         return edge in self._written or edge in self._edges
 
     def note_accounts(self, report: StatusReport, *, had_accounts: bool) -> None:
-        """Record what a record of `tidegate.edges` says about the edge's device accounts."""
+        """Record what a report, or its header in `tidegate.edges`, says about the edge's device accounts."""
         if had_accounts or report.accounts == "present":
             put_bounded(self.had_accounts, report.edge, None)
 
