@@ -246,6 +246,7 @@ class _Environment:
             seconds=own_age_s(),
             resumed_events=resumed_events,
             via_broker=options.via_broker,
+            opens_monitor=options.monitor,
             alarm_rules=self._data_dir.alarm_rules if has_alarms else None,
             login_settings=placement.core.client_settings(self._data_dir.path),
         )

@@ -81,6 +81,7 @@ class Welcome:
     resumed_events: int
     """The events that the edge had stored before this run. It is 0 for a new environment."""
     via_broker: bool = False
+    opens_monitor: bool = False
     alarm_rules: Path | None = None
     """None if the alarm service does not run."""
     login_settings: Mapping[str, str] = field(default_factory=dict)
@@ -143,7 +144,8 @@ class Welcome:
             text.append(f"  {words:<{width}}").append(f"{between}{what}\n", "dim")
         if self.placement.is_external:
             text.append("  kill-leader is not offered, because tidegate dev did not start this cluster.\n", "dim")
-        text.append("\nCtrl+C stops everything and keeps the data.", "dim")
+        key = "The key q in the monitor" if self.opens_monitor else "Ctrl+C"
+        text.append(f"\n{key} stops everything and keeps the data.", "dim")
         return text
 
     @property

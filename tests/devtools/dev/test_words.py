@@ -38,6 +38,12 @@ def welcome(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Welcome:
     )
 
 
+def test_the_welcome_names_the_monitors_key_if_the_monitor_opens(welcome: Welcome) -> None:
+    assert "Ctrl+C" in welcome.text().plain
+    assert "Ctrl+C" not in (text := replace(welcome, opens_monitor=True).text().plain)
+    assert "The key q" in text
+
+
 def test_the_welcome_fits_a_terminal_that_nobody_made_wider(welcome: Welcome) -> None:
     text = welcome.text().plain
     assert [line for line in text.splitlines() if len(line) > WIDTH and "python" not in line] == []
