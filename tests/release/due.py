@@ -1,8 +1,8 @@
 """Chooses the slow tests that a change concerns, and runs them within CI's budget of time.
 
 A test file is linked to several sets of files: to itself, to what it imports or names, to the helpers and data in its
-folder below tests/, and to the source of each subject that lists it in subjects.toml. It is due if a file in one of
-these sets has changed.
+folder below tests/, to the source of each subject that lists it in subjects.toml, and to the modules in that source
+after which it is named. It is due if a file in one of these sets has changed.
 
 All due tests together may take hours, so the order matters. A file's relevance is the share of each set that has
 changed, summed over its sets. Suppose that one of the 50 files of the subject `recovery` has changed. A test that
@@ -124,15 +124,16 @@ def choose(root, changed):
     present = present_files(root)
     files, tests = present | changed, only_tests(present)
     used_by = _users(root, files)
-    helpers = defaultdict(set)
+    helpers, named = defaultdict(set), defaultdict(set)
     for file in files - only_tests(files):
         helpers[tuple(file.split("/")[:2])].add(file)
+        named[PurePosixPath(file).name].add(file)
     links = {test: [{test}, used_by(test), helpers[tuple(test.split("/")[:2])]] for test in tests}
     targets = {}
     for subject in read_toml(root, "subjects.toml").values():
         source = matching(files, subject["source"])
         for test in matching(tests, subject.get("tests", ())):
-            links[test].append(source)
+            links[test] += [source, named[PurePosixPath(test).name.removeprefix("test_")] & source]
         if source & changed:
             targets |= dict.fromkeys(subject.get("make", ()), min(source & changed))
 

@@ -66,6 +66,11 @@ def test_the_tests_of_the_changed_source_are_due_and_the_closest_is_first(projec
     assert (list(files), targets) == (due, {})
 
 
+def test_the_test_that_is_named_after_a_changed_module_is_first(project):
+    commit(project, 1, {"admin/tidegate_admin/recovery/restore.py": ""})
+    assert list(choose(project, {"admin/tidegate_admin/recovery/restore.py", ROOM}).files) == [RESTORE, BACKUP]
+
+
 def test_a_helper_program_concerns_the_tests_of_its_folder(project):
     commit(project, 1, {"tests/edge/test_crash.py": "", "tests/edge/programs/child.py": ""})
     assert list(choose(project, {"tests/edge/programs/child.py"}).files) == ["tests/edge/test_crash.py"]
