@@ -263,8 +263,9 @@ async def test_a_remap_changes_nothing_that_todays_sink_has_written_whatever_the
     assert contents(dsn) == before
 
 
+@pytest.mark.parametrize("is_partitioned", [False, True])
 async def test_a_remap_holds_retention_back_leaves_newer_events_to_the_sink_and_yields_to_a_later_remap(
-    dsn, monkeypatch
+    dsn, monkeypatch, is_partitioned
 ):
     async def survey_beside_the_sink(self):
         async def write_and_index(*arguments):
@@ -279,7 +280,7 @@ async def test_a_remap_holds_retention_back_leaves_newer_events_to_the_sink_and_
         async with Lease(settings_of(dsn), "remap").held():
             return await survey(self)
 
-    await write(dsn, [event(0, b'{"tag": "x", "v": 1}')])
+    await write(dsn, [event(0, b'{"tag": "x", "v": 1}')], partition_tables=is_partitioned)
     survey = remapping._Round._survey
     monkeypatch.setattr(remapping._Round, "_survey", survey_beside_the_sink)
     assert await remap(dsn, mapped(device="tag")) == RemapCounts(1, 1, 1, series_removed=1)
