@@ -37,7 +37,8 @@ V311 = ProtocolVersion.V311
 
 def run(directory: Path) -> list[Measurement]:
     config = "max_queued_messages 0\nmax_inflight_messages 100\nset_tcp_nodelay true\nconnection_messages false"
-    with lone_site(directory, 'local = ["local/#"]') as site:
+    # The client that publishes to the waiting sessions needs one more.
+    with lone_site(directory, f'local = ["local/#"]\nsessions_max = {SESSIONS + 1}') as site:
         site.start()
         port = site.gateway.enter_context(mosquitto_broker(require_peer("mosquitto"), directory, extra_config=config))
         brokers = (
