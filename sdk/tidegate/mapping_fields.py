@@ -6,11 +6,13 @@ import fnmatch
 import math
 import re
 import struct
+from bisect import bisect_right
 from collections.abc import Sequence
 from contextlib import suppress
+from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from fractions import Fraction
-from typing import Annotated, Any, Final, Self
+from typing import Annotated, Any, Final, Literal, NamedTuple, Self
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, field_validator, model_validator
 
@@ -23,6 +25,14 @@ _TO_CELSIUS: Final = {
     "K": (Fraction(1), Fraction("-273.15")),
 }
 """The scale and the offset that turn each unit into °C."""
+_SECONDS: Final = {"s": 1, "min": 60, "h": 3_600, "d": 86_400}
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_SCOPE: Final = frozenset({"name", "since", "site", "sensor"})
+"""The settings that say where an entry applies."""
+
+ALWAYS_MS: Final = -1
+"""The start of an entry without `since`. No value has an earlier time."""
+Kind = Literal["measurement", "state", "counter"]
 
 
 def _number(given: object) -> int | float:
@@ -55,6 +65,36 @@ def _error_code(given: object) -> int | float | str:
     return text
 
 
+def _rate(given: object) -> str:
+    amount, _, period = str(given).replace(" ", "").partition("/")
+    if period not in _SECONDS or (number := _number(amount)) <= 0:
+        raise ValueError(f"{given!r} is not a rate: write a positive number and /s, /min, /h or /d, such as 50/h")
+    return f"{number}/{period}"
+
+
+def _since(given: object) -> str:
+    """Return one form for each time: ISO 8601 in UTC, to the millisecond."""
+    with suppress(ValueError, OverflowError):
+        time = datetime.fromisoformat(str(given))
+        if time.tzinfo is not None and time >= _EPOCH and time.year < 2100:
+            return time.astimezone(UTC).isoformat(timespec="milliseconds")[:-6].removesuffix(".000") + "Z"
+    raise ValueError(
+        f"{str(given)!r} is not a time with a zone in the years 1970 to 2099, such as 2027-01-04T09:30+01:00"
+    )
+
+
+def start_ms(since: str | None) -> int:
+    """Return the setting `since` in ms since 1970."""
+    return ALWAYS_MS if since is None else (datetime.fromisoformat(since) - _EPOCH) // timedelta(milliseconds=1)
+
+
+def period_of(starts_ms: Sequence[int], time_ms: int) -> int:
+    """Return the last of these sorted starts that is not after a time. The first of them is `ALWAYS_MS`."""
+    return starts_ms[bisect_right(starts_ms, time_ms, 1) - 1]
+
+
+Since = Annotated[str, BeforeValidator(_since)]
+_Name = Annotated[str, Field(min_length=1, max_length=1_000)]
 _Number = Annotated[int | float, BeforeValidator(_number)]
 _Unit = Annotated[str, Field(min_length=1, max_length=_TEXT_CHARS_MAX, pattern=r"^[^\x00-\x1f]*$")]
 
@@ -66,6 +106,11 @@ class FieldMeaning(BaseModel):
 
     name: str = Field(min_length=1, max_length=1_000)
     """`FIELD` or `SOURCE/FIELD`, in which * matches any text."""
+    since: Since | None = None
+    """The entry applies to the values from this time on."""
+    site: _Name | None = None
+    sensor: _Name | None = None
+    """The entry applies only at this site, and only to the sensor that has this name."""
     error_codes: tuple[Annotated[int | float | str, BeforeValidator(_error_code)], ...] = Field((), max_length=100)
     """What the device sends in place of a reading."""
     scale: Annotated[int | float | str, BeforeValidator(_scale)] | None = None
@@ -76,6 +121,23 @@ class FieldMeaning(BaseModel):
     unit: _Unit | None = None
     min: _Number | None = None
     max: _Number | None = None
+    kind: Kind | None = None
+    wraps_at: _Number | None = None
+    """The first number that a counter no longer reaches, as the device would send it: 65536 for 16 bits."""
+    wraps_to: _Number | None = None
+    """The number that it sends in place of that. Unset: 0."""
+    max_rate: Annotated[str, BeforeValidator(_rate)] | None = None
+    """A counter's highest plausible increase in the result's unit, such as `50/h`."""
+
+    @property
+    def scope(self) -> tuple[str, str | None, str | None, str | None]:
+        """The name, the start, the site and the sensor. No two entries of a mapping have the same."""
+        return self.name, self.since, self.site, self.sensor
+
+    @field_validator("site", "sensor", mode="before")
+    @classmethod
+    def _allow_number(cls, given: object) -> object:
+        return str(given) if given.__class__ is int else given
 
     @field_validator("error_codes", mode="before")
     @classmethod
@@ -84,12 +146,18 @@ class FieldMeaning(BaseModel):
 
     @model_validator(mode="after")
     def _check_together(self) -> Self:
-        if len(self.model_dump(exclude_defaults=True)) == 1:
+        if self.model_dump(exclude_defaults=True).keys() <= _SCOPE:
             raise ValueError("the field has no settings: give it one, such as unit or error_codes")
         if self.min is not None and self.max is not None and self.min > self.max:
             raise ValueError(f"min is {self.min}, which is more than max")
         if self.from_unit is not None and not {self.from_unit, self.unit} <= _TO_CELSIUS.keys():
             raise ValueError("from_unit and unit must each be °C, °F or K. Convert other units with scale and offset")
+        if self.kind != "counter" and (self.wraps_at, self.wraps_to, self.max_rate) != (None, None, None):
+            raise ValueError("wraps_at, wraps_to and max_rate need kind=counter in the same entry")
+        if (self.wraps_at, self.wraps_to) != (None, None) and (
+            self.wraps_at is None or self.wraps_at <= (self.wraps_to or 0)
+        ):
+            raise ValueError("wraps_at must be more than wraps_to, which is 0 unless it is given")
         return self
 
 
@@ -100,7 +168,15 @@ class Meaning:
         settings: dict[str, Any] = {}
         for one in declared:
             settings |= one.model_dump(exclude_defaults=True) | ({"from_unit": one.from_unit} if one.unit else {})
-        self.names = [one.name for one in declared]
+            settings |= {} if one.wraps_at is None else {"wraps_to": one.wraps_to or 0}
+        self.entries = tuple(declared)
+        self.since_ms = max(start_ms(one.since) for one in declared)
+        """The latest start among the entries."""
+        self.kind: Kind = settings.get("kind", "measurement")
+        self.wraps_at: float | None = settings.get("wraps_at")
+        self.wraps_to: float = settings.get("wraps_to", 0)
+        amount, _, period = settings.get("max_rate", "").partition("/")
+        self.max_rate_per_s = float(amount) / _SECONDS[period] if amount else None
         self.unit: str | None = settings.get("unit")
         self.min: float = settings.get("min", -math.inf)
         self.max: float = settings.get("max", math.inf)
@@ -132,31 +208,57 @@ def _numbers_of(code: float | str) -> list[float]:
     return [code, *struct.unpack("f", struct.pack("f", code))] if code % 1 else [code]
 
 
+class Place(NamedTuple):
+    """Where and when a value was measured, as far as a mapping's entries may ask."""
+
+    sources: tuple[str, ...]
+    site: str
+    sensor: str | None
+    """The name that a mapping gives the sensor."""
+    time_ms: int
+
+
 class Meanings:
     """Finds the meaning of a field among the declarations of one mapping."""
 
     def __init__(self, declared: Sequence[FieldMeaning]) -> None:
         ordered = sorted(declared, key=lambda one: (len(one.name.replace("*", "")), -len(one.name), one.name))
         self._patterns = [(re.compile(fnmatch.translate(re.sub(r"[\[?]", r"[\g<0>]", f.name))), f) for f in ordered]
-        # Without a slash, `temp*` would match the humidity of the source `temp-1`.
-        self._with_source = [(pattern, one) for pattern, one in self._patterns if "/" in one.name]
-        self._found: dict[tuple[str, tuple[str, ...]], Meaning | None] = {}
-        self._combined: dict[tuple[str, ...], Meaning] = {}
+        self._has_sources = any("/" in one.name for one in declared)
+        self._sites = {one.site for one in declared}
+        self._starts_ms = sorted({ALWAYS_MS, *(start_ms(one.since) for one in declared)})
+        self.has_sensors = any(one.sensor for one in declared)
+        self._found: dict[tuple[object, ...], Meaning | None] = {}
+        self._combined: dict[tuple[int, ...], Meaning] = {}
 
-    def find(self, field: str, sources: tuple[str, ...]) -> Meaning | None:
-        """A name with a source overrides one without. Otherwise a longer name overrides a shorter one."""
-        key = field, sources if self._with_source else ()
+    def find(self, field: str, place: Place) -> Meaning | None:
+        """Return what is in force for one value."""
+        sources, site, sensor, time_ms = place
+        sources = sources if self._has_sources else ()
+        key = field, sources, site in self._sites and site, sensor, period_of(self._starts_ms, time_ms)
         try:
             return self._found[key]
         except KeyError:
-            matching = {one.name: one for pattern, one in self._patterns if pattern.match(field)}
-        for pattern, one in self._with_source:
-            if any(pattern.match(f"{source}/{field}") for source in sources if source):
-                matching[one.name] = one
+            matching = self._matching(field, place)
         if max(len(self._found), len(self._combined)) >= _REMEMBERED_FIELDS_MAX:
             self._found, self._combined = {}, {}
-        if (meaning := self._combined.get(tuple(matching))) is None and matching:
-            meaning = self._combined[tuple(matching)] = Meaning(list(matching.values()))
-        if all(len(source) <= _REMEMBERED_SOURCE_CHARS_MAX for source in key[1]):
+        if (meaning := self._combined.get(ids := tuple(map(id, matching)))) is None and matching:
+            meaning = self._combined[ids] = Meaning(matching)
+        if all(len(source) <= _REMEMBERED_SOURCE_CHARS_MAX for source in sources):
             self._found[key] = meaning
         return meaning
+
+    def _matching(self, field: str, place: Place) -> list[FieldMeaning]:
+        """Return the entries that apply, the weakest first.
+
+        A sensor counts most, and then a site, a source, a later start and a longer name.
+        """
+        ranked = []
+        for pattern, one in self._patterns:
+            is_here = one.site in (None, place.site) and one.sensor in (None, place.sensor)
+            # Without a slash, `temp*` would match the humidity of the source `temp-1`.
+            sources = place.sources if "/" in one.name and not pattern.match(field) else None
+            is_named = any(pattern.match(f"{each}/{field}") for each in sources if each) if sources else None
+            if is_here and start_ms(one.since) <= place.time_ms and (is_named or pattern.match(field)):
+                ranked.append(((bool(one.sensor), bool(one.site), bool(is_named), start_ms(one.since)), one))
+        return [one for _, one in sorted(ranked, key=lambda pair: pair[0])]

@@ -8,13 +8,14 @@ import hashlib
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import cached_property, lru_cache
+from operator import itemgetter
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, NamedTuple, Self
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, ValidationInfo, field_validator, model_validator
 
 from tidegate.errors import ConfigError
-from tidegate.mapping_fields import FieldMeaning, Meanings
+from tidegate.mapping_fields import ALWAYS_MS, FieldMeaning, Meanings, Since, period_of, start_ms
 from tidegate_wire.mqtt.errors import MalformedPacketError
 from tidegate_wire.mqtt.topics import SHARE_PREFIX, check_topic_filter, filter_matches
 
@@ -28,6 +29,9 @@ NO_PLACE: Final = "$none"
 HARDWARE_ADDRESS: Final = re.compile(r"[0-9a-f]{2}(?:[:-][0-9a-f]{2}){5,7}", re.IGNORECASE)
 WITH_ADDRESS: Final = "\0"
 """Before an address, it asks `sensor_name` for any source with that address, whatever stands beside it."""
+WHOLE_GATEWAY: Final = "#"
+"""The `per_client` of the mapping with this filter also holds under each mapping that leaves it unset."""
+LATEST_MS: Final = 2**63
 
 _APPLIED_AFTER_READING: Final = frozenset({"source", "per_client", "fields", "sensors"})
 _REMEMBERED_TOPICS_MAX: Final = 100_000
@@ -39,6 +43,8 @@ _PLAIN_PATH: Final = re.compile(r"[^.\[\]$@*'\"]+(?:\.[^.\[\]$@*'\"]+)*")
 _Text = Annotated[str, Field(min_length=1, max_length=1_000)]
 _Texts = Annotated[tuple[_Text, ...], Field(max_length=1_000)]
 Selector = tuple[str, str | None, str | None, str | None]
+_NamesOfSource = dict[tuple[str | None, str | None], list[tuple[int, str]]]
+"""The start and the name of each entry, by its device and topic."""
 
 
 class Reference(NamedTuple):
@@ -100,11 +106,17 @@ class NamedSensor(BaseModel):
     topic: _Text | None = Field(default=None, description="The sensor's topic. Unset: any of the mapping's.")
     device: _Text | None = Field(default=None, description="Its client id, or the device that is mapped. Unset: any.")
     source: _Text | None = Field(default=None, description="The source that its payloads state. Unset: any.")
+    since: Since | None = Field(default=None, description="The time from which it has this name. Unset: always.")
 
     @property
     def selector(self) -> Selector:
         """The site, topic, device and source."""
         return self.site, self.topic, self.device, self.source
+
+    @property
+    def scope(self) -> tuple[Selector, str | None]:
+        """The selector and the start. No two entries of a mapping have the same."""
+        return self.selector, self.since
 
     @field_validator("name", "site", "device", "source", mode="before")
     @classmethod
@@ -155,7 +167,9 @@ class TopicMapping(BaseModel):
         description="Where the fields are that tell the sensors of a topic apart. $none: no field does.",
     )
     per_client: bool | None = Field(
-        default=None, description="Whether each MQTT client on a topic is a sensor. Unset: if they keep taking turns."
+        default=None,
+        description="Whether each MQTT client id on a topic is a sensor. Unset: as in the mapping for #, or else yes, "
+        "except for a library's random ids.",
     )
     name: _Texts = Field(
         default=(),
@@ -229,28 +243,43 @@ class TopicMapping(BaseModel):
         """The index of `fields`."""
         return Meanings(self.fields)
 
-    def sensor_name(self, site: str, topic: str, device: str, sources: Collection[str]) -> str | None:
-        """Return the name that the operator has given a sensor. `sources` has its source with and without words.
+    def sensor_name(
+        self, site: str, topic: str, device: str, sources: Collection[str], time_ms: int = LATEST_MS
+    ) -> str | None:
+        """Return the name that a sensor has at a time. `sources` has its source with and without words.
 
-        The most specific entry wins. A source counts more than a device, and a device more than a topic.
+        Of the entries that have started, the most specific wins, and then the latest. A source counts more than a
+        device, and a device more than a topic.
         """
         if (by_source := self._names.get(site)) is None:
             return None
         for source in (*sorted(sources, key=len, reverse=True), None):
             if names := by_source.get(source):
                 for key in ((device, topic), (device, None), (None, topic), (None, None)):
-                    if key in names:
-                        return names[key]
+                    if started := [one for one in names.get(key, ()) if one[0] <= time_ms]:
+                        return max(started, key=itemgetter(0))[1]
         return None
 
+    def names_start_ms(self, site: str, time_ms: int) -> int:
+        """Return the time since which the names at a site have been those of `time_ms`."""
+        return period_of(starts_ms, time_ms) if (starts_ms := self.name_starts_ms.get(site)) else ALWAYS_MS
+
     @cached_property
-    def _names(self) -> dict[str, dict[str | None, dict[tuple[str | None, str | None], str]]]:
-        names: dict[str, dict[str | None, dict[tuple[str | None, str | None], str]]] = {}
-        for one in self.sensors:
-            names.setdefault(one.site, {}).setdefault(one.source, {})[one.device, one.topic] = one.name
-            for part in (one.source or "").split(","):
-                if HARDWARE_ADDRESS.fullmatch(part):
-                    names[one.site].setdefault(WITH_ADDRESS + part, {})[one.device, one.topic] = one.name
+    def name_starts_ms(self) -> dict[str, list[int]]:
+        """The sorted starts of the names at each site that has a dated one."""
+        starts_ms: dict[str, set[int]] = {}
+        for one in (one for one in self.sensors if one.since):
+            starts_ms.setdefault(one.site, {ALWAYS_MS}).add(start_ms(one.since))
+        return {site: sorted(some) for site, some in starts_ms.items()}
+
+    @cached_property
+    def _names(self) -> dict[str, dict[str | None, _NamesOfSource]]:
+        names: dict[str, dict[str | None, _NamesOfSource]] = {}
+        for one in reversed(self.sensors):
+            addresses = [part for part in (one.source or "").split(",") if HARDWARE_ADDRESS.fullmatch(part)]
+            for source in (one.source, *(WITH_ADDRESS + part for part in addresses)):
+                of_source = names.setdefault(one.site, {}).setdefault(source, {})
+                of_source.setdefault((one.device, one.topic), []).append((start_ms(one.since), one.name))
         return names
 
     @cached_property
@@ -345,9 +374,9 @@ class TopicMapping(BaseModel):
     @field_validator("fields")
     @classmethod
     def _check_fields(cls, fields: tuple[FieldMeaning, ...]) -> tuple[FieldMeaning, ...]:
-        by_name: dict[str, FieldMeaning] = {}
+        by_scope: dict[object, FieldMeaning] = {}
         for one in fields:
-            if by_name.setdefault(one.name, one) is not one:
+            if by_scope.setdefault(one.scope, one) is not one:
                 raise ValueError(f"{one.name!r} is declared twice: put its settings into one entry")
         return fields
 
@@ -355,11 +384,11 @@ class TopicMapping(BaseModel):
     @classmethod
     def _check_sensors(cls, sensors: tuple[NamedSensor, ...], info: ValidationInfo) -> tuple[NamedSensor, ...]:
         topic_filter = info.data.get("topic", "#")
-        unique: dict[Selector, NamedSensor] = {}
+        unique: dict[object, NamedSensor] = {}
         for one in sensors:
             if one.topic is not None and not filter_matches(topic_filter.split("/"), one.topic.split("/")):
                 raise ValueError(f"the topic {one.topic!r} of {one.name!r} does not match the filter {topic_filter!r}")
-            if (first := unique.setdefault(one.selector, one)).name != one.name:
+            if (first := unique.setdefault(one.scope, one)).name != one.name:
                 raise ValueError(f"one sensor at {one.site!r} can't be named both {first.name!r} and {one.name!r}")
         return tuple(unique.values())
 
@@ -425,6 +454,12 @@ class TopicMappings:
         self._mappings = tuple(by_filter[topic] for topic in sorted(by_filter))
         self._by_precedence = [(one.topic.split("/"), one) for one in sorted(self._mappings, key=precedence)]
         self._found: dict[str, TopicMapping | None] = {}
+        self._per_client = by_filter[WHOLE_GATEWAY].per_client if WHOLE_GATEWAY in by_filter else None
+
+    def per_client(self, topic: str) -> bool | None:
+        """Return whether each client id on a topic is a sensor, or None if that is not declared."""
+        mapping = self.find(topic)
+        return self._per_client if mapping is None or mapping.per_client is None else mapping.per_client
 
     def find(self, topic: str) -> TopicMapping | None:
         """Return the mapping with the most specific filter that matches a topic."""

@@ -21,7 +21,7 @@ from tidegate.mappings import TopicMapping, TopicMappings
 from tidegate.sensors import Sensors
 from tidegate.sensors.sender import field_prefixes
 from tidegate.values import Problem, Unread, Value, read_values, unread_numbers
-from tidegate.values.meanings import InvalidValue, meanings_of, with_device
+from tidegate.values.meanings import InvalidValue, with_device
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
 from tidegate_wire.kafka.offset_jumps import OffsetJump, count_offsets, offset_before
@@ -78,8 +78,8 @@ def warnings_about(previews: Sequence[Preview]) -> list[str]:
     warnings = list(dict.fromkeys(doubt for one in previews for doubt in one.topic_doubts))
     for mapping in dict.fromkeys(one.mapping for one in previews if one.mapping is not None):
         read = [read_values(one.event) for one in previews if one.mapping == mapping]
-        matched = {name for found in read for one in meanings_of(found, mapping) if one for name in one.names}
         values = [value for found in read for value in found.values]
+        matched = {one.name for value in values if value.meaning for one in value.meaning.entries}
         names = list(dict.fromkeys(value.name for value in values))[:_COMPARED_NAMES_MAX]
         for name in (one.name for one in mapping.fields if one.name not in matched):
             similar = [one for one in names if one.endswith(name)] or difflib.get_close_matches(name, names, 1)

@@ -67,28 +67,30 @@ def rated(found: Collector, members: dict[str, Any], layout: Layout, scope: Scop
     codes = found.mapping.quality_codes if found.mapping else None
     if scope.quality != "good" or (found.mapping is not None and found.mapping.quality is not None):
         return scope
-    stated = [
-        _quality(found, key, members, layout, is_beside_value=is_beside_value)
+    stated = {
+        key: _quality(found, key, members, layout, is_beside_value=is_beside_value)
         if codes is None
         else _value_quality(found, key, raw, codes)
         for key in layout.qualities
         if (raw := members[key]) is not None and raw != "" and not isinstance(raw, list)
-    ]
+    }
     for key in layout.statuses:
         raw = members[key]
         if isinstance(raw, dict):
-            stated.append(quality_of(raw) if is_beside_value else None)
+            stated[key] = quality_of(raw) if is_beside_value else None
         elif codes:
-            stated.append(quality_of(raw, codes))
+            stated[key] = quality_of(raw, codes)
         elif is_beside_value and isinstance(raw, str) and number_of(raw) is None and code_of(raw) is None:
-            stated.append(_only_hint(found, key) if _VERDICT.fullmatch(raw) else quality_of(raw))
+            stated[key] = _only_hint(found, key) if _VERDICT.fullmatch(raw) else quality_of(raw)
         elif raw.__class__ is not int or not 0 <= raw < 2**30:
-            stated.append(_opc_ua_quality(found, key, raw, is_beside_value=is_beside_value))
+            stated[key] = _opc_ua_quality(found, key, raw, is_beside_value=is_beside_value)
     for key in layout.properties if is_beside_value else ():
         if isinstance(inner := members[key], dict):
-            stated += [_value_quality(found, name, inner[name], codes) for name in LAYOUTS[tuple(inner)].qualities]
-    for quality in stated:
+            names = LAYOUTS[tuple(inner)].qualities
+            stated |= {f"{key}.{name}": _value_quality(found, name, inner[name], codes) for name in names}
+    for key, quality in stated.items():
         if quality is not None and quality != "good":
+            found.guessed_quality = "" if codes else key
             return scope._replace(quality=quality)
     return scope
 

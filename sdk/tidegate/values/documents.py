@@ -65,7 +65,6 @@ class Reader(Collector):
     """How many fields look like those of a document."""
     levels_max = LEVELS_MAX
     _is_in_list = False
-    _has_objects = False
 
     def read_payload(self, document: Any, scope: Scope) -> None:
         """Add the values of a whole payload."""
@@ -86,7 +85,7 @@ class Reader(Collector):
                 self._read_members(document, layout, "", 1, scope)
         if layout.bare_value and not layout.has_names and len(document) > 1:
             self.doubt = doubt_of(free_texts(document, layout))
-        if self._has_objects and self.guesses and not self.source:
+        if self.has_objects and self.guesses and not self.source:
             self.source_fields = enveloped_source(document)
 
     def read(self, name: str, raw: Any, level: int, scope: Scope) -> None:
@@ -94,10 +93,10 @@ class Reader(Collector):
         if not isinstance(raw, (dict, list, tuple)):
             self.add(name, raw, scope)
         elif level >= self.levels_max:
-            self._has_objects |= isinstance(raw, dict)
+            self.has_objects |= isinstance(raw, dict)
             self._leave_out_deep(raw)
         elif isinstance(raw, dict):
-            self._has_objects = True
+            self.has_objects = True
             members, layout = self.usable(raw)
             self._read_object(members, layout, f"{name}." if name else "", level + 1, scope)
         elif raw:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from tidegate.mapping_fields import Meaning
+from tidegate.event import Event
+from tidegate.mapping_fields import Meaning, Place
 from tidegate.mappings import TopicMapping
 from tidegate.values.model import DeviceValue, PayloadValues, Value
 from tidegate.values.scalars import NUMBER_END, NUMBER_TINY, number_and_unit_of, number_of
@@ -10,24 +11,29 @@ from tidegate.values.scalars import NUMBER_END, NUMBER_TINY, number_and_unit_of,
 Raw = str | int | float | bool | None
 
 
-class InvalidValue(Value):
-    """A value that a mapping declares to be no reading."""
+class DeclaredValue(Value):
+    """A value whose field a mapping describes."""
 
     device: str | None = None
+    meaning: Meaning | None = None
+
+
+class InvalidValue(DeclaredValue):
+    """A value that a mapping declares to be no reading."""
+
     reason: str = ""
 
 
-def meanings_of(found: PayloadValues, mapping: TopicMapping) -> list[Meaning | None]:
-    """Return what the mapping declares about each value."""
-    find, sources = mapping.meanings.find, (found.source, found.source_fields.id)
-    return [find(value.name, sources) for value in found.values]
-
-
-def apply_meanings(found: PayloadValues, mapping: TopicMapping) -> None:
+def apply_meanings(event: Event, found: PayloadValues, mapping: TopicMapping) -> None:
     """Convert the values of the declared fields. `raw` stays what the device sent."""
-    for index, meaning in enumerate(meanings_of(found, mapping)):
-        if meaning is not None:
-            found.values[index] = _declared(found.values[index], meaning)
+    meanings, site, source = mapping.meanings, event.edge, found.source_fields
+    for index, value in enumerate(found.values):
+        sensor = None
+        if meanings.has_sensors:
+            device = value.device or event.device
+            sensor = mapping.sensor_name(site, event.topic, device, source.spellings, value.time_ms)
+        if meaning := meanings.find(value.name, tuple.__new__(Place, (source[:2], site, sensor, value.time_ms))):
+            found.values[index] = _declared(value, meaning)
 
 
 def reading_of(raw: Raw, number: float | None) -> Raw:
@@ -62,11 +68,12 @@ def _declared(value: Value, meaning: Meaning) -> Value:
             reason = "It is implausibly large after scaling."
         elif abs(number) < NUMBER_TINY:
             number = 0.0
-    if not reason:
-        return with_device(Value(name, number, time_ms, quality, raw, unit, metric), value.device)
-    invalid = InvalidValue(name, None, time_ms, "bad", raw, unit, metric)
-    invalid.device, invalid.reason = value.device, reason
-    return invalid
+    if reason:
+        invalid = InvalidValue(name, None, time_ms, "bad", raw, unit, metric)
+        invalid.reason = reason
+    declared = invalid if reason else DeclaredValue(name, number, time_ms, quality, raw, unit, metric)
+    declared.device, declared.meaning = value.device, meaning
+    return declared
 
 
 def _text(raw: object) -> str:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Final, Literal, NamedTuple
 
+from tidegate.mapping_fields import Kind, Meaning
+from tidegate.mappings import WITH_ADDRESS
 from tidegate_wire.sparkplug.message import Metric, Quality
 
 VALUES_MAX: Final = 10_000
@@ -12,6 +14,7 @@ NAME_CHARS_MAX: Final = 512
 PAYLOAD_BYTES_MAX: Final = 4 * 1024 * 1024
 TEXT_CHARS_MAX: Final = 80
 """A longer payload that is only text is a log line or a document, and not a value."""
+WORD_CHARS_MAX: Final = 200
 LAG_MS_MIN: Final = 28 * 60_000
 """A time is far off from half an hour on, less what an ordinary clock may be wrong by."""
 WHOLE_PAYLOAD: Final = "value"
@@ -44,6 +47,26 @@ class Value(NamedTuple):
         """The device that a mapping gives the value, in place of the event's. It is not an element of the tuple."""
         return None
 
+    @property
+    def meaning(self) -> Meaning | None:
+        """What a mapping declares about the value's field. It is not an element of the tuple either."""
+        return None
+
+    @property
+    def kind(self) -> Kind:
+        """Whether a mapping declares the value's field to be a state or a counter."""
+        return "measurement" if self.meaning is None else self.meaning.kind
+
+    @property
+    def word(self) -> str | None:
+        """The value as a state: what the device sent, as a text. None if that is null, or its quality is not good."""
+        raw = self.raw
+        if raw is None or self.quality != "good":
+            return None
+        if isinstance(raw, str):
+            return raw.strip()[:WORD_CHARS_MAX]
+        return str(raw).lower() if isinstance(raw, bool) or self.number is None else repr(float(raw)).removesuffix(".0")
+
 
 class DeviceValue(Value):
     """A value with a device. Programs unpack the seven elements of a value, so the device can't be an eighth."""
@@ -75,6 +98,11 @@ class Source(NamedTuple):
     paths: tuple[tuple[tuple[str, ...], bool], ...] = ()
     """The keys that lead to each part of the text, and whether that part is in the id."""
 
+    @property
+    def spellings(self) -> tuple[str, ...]:
+        """The texts by which a mapping may name the sensor."""
+        return (self.text, self.id, WITH_ADDRESS + self.id) if self.is_address else (self.text, self.id)
+
 
 NO_SOURCE: Final = Source("", "")
 
@@ -89,6 +117,10 @@ class PayloadValues:
     doubt: str = ""
     """Fields that may either name a sensor or count messages, as `id=41`. Only a sensor's name keeps returning."""
     is_mapped: bool = False
+    has_objects: bool = False
+    """Whether the payload has objects inside it."""
+    guessed_quality: str = ""
+    """The key whose content the built-in rules have taken for a quality that is not good."""
     lag_ms: int = 0
     """If all times in the payload are far off, how far the nearest one lies before the event's. `Clocks` judges it."""
 
@@ -97,7 +129,7 @@ class PayloadValues:
 
     @property
     def source(self) -> str:
-        """The sensor that the payload as a whole names. `tidegate.sensors` says whether a change makes a new one."""
+        """The sensor that the payload as a whole names."""
         return self.source_fields.text
 
     @source.setter
