@@ -119,7 +119,7 @@ CREATE TABLE IF NOT EXISTS {doubts} (
     key bigint PRIMARY KEY, recent bytea NOT NULL, receive_ms bigint NOT NULL, sequence bigint NOT NULL,
     noticed_time timestamptz NOT NULL
 ) WITH (fillfactor = 50)""",
-    # What tells the sensors of a topic apart, as JSON. The row is kept for as long as `series` exists.
+    # What a sink of 0.5.0 has decided about a topic's sensors, as JSON. The row stays while `series` exists.
     "histories": """
 CREATE TABLE IF NOT EXISTS {histories} (
     site bigint, key bigint, series bigint NOT NULL, history text NOT NULL, PRIMARY KEY (site, key)
@@ -153,6 +153,8 @@ ALTER TABLE {{series}} ADD COLUMN IF NOT EXISTS source_id text,
         THEN substr(field, length({_PREFIX}) + 1) ELSE field END
     ) STORED;
 ALTER TABLE {{values}} ADD COLUMN IF NOT EXISTS sent_by text, ADD COLUMN IF NOT EXISTS sent_as text"""
+# The default describes a series that a sink before 0.6.0 has added, or adds later.
+ADD_IS_EARLIER: Final = "\nALTER TABLE {series} ADD COLUMN IF NOT EXISTS is_earlier boolean NOT NULL DEFAULT true"
 ADD_HAS_GAPS: Final = "\nALTER TABLE {complete} ADD COLUMN IF NOT EXISTS has_gaps boolean"
 
 NEEDS_ATTENTION: Final = "(is_open AND (kind = 'mixed' OR noticed_time > now() - interval '1 day'))"

@@ -15,6 +15,7 @@ from tidegate_sinks.postgres.tables.definitions import (
     ADD_COLUMNS,
     ADD_FUNCTIONS,
     ADD_HAS_GAPS,
+    ADD_IS_EARLIER,
     ADD_SENDERS,
     ADDED_TABLES,
     CONDITIONS,
@@ -30,7 +31,7 @@ from tidegate_sinks.postgres.tables.definitions import (
 from tidegate_sinks.postgres.tables.rights import INHERITANCES, KEEP_RIGHTS, KEEP_RIGHTS_BODY, REMEMBER_RELATIONS
 from tidegate_sinks.postgres.tables.summary_definitions import SUMMARY_UPGRADE, SUMMARY_VIEWS
 
-VERSION: Final = 5
+VERSION: Final = 6
 SET_REPLICA_IDENTITIES: Final = "\nDO {set_replica_identities}"
 _MAKE_HYPERTABLE: Final = "\nDO {make_events_hypertable}"
 _MAKE_VALUES_HYPERTABLE: Final = "\nDO {make_values_hypertable}"
@@ -42,7 +43,8 @@ _HAS_COLUMNS: Final = """
         EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass({series_name}) AND attname = 'may_be_mixed'),
         EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass({series_name}) AND attname = 'plain_field')
         AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass({values_name}) AND attname = 'sent_by'),
-        to_regproc({convert_name}) IS NOT NULL
+        to_regproc({convert_name}) IS NOT NULL,
+        EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass({series_name}) AND attname = 'is_earlier')
 """
 _NEEDED: Final = """
     unnest($1::text[], $2::text[]) AS needed (name, privileges), unnest(string_to_array(privileges, ', ')) privilege,
@@ -62,8 +64,9 @@ _WAIT_BRIEFLY: Final = "SELECT current_setting('lock_timeout'), set_config('lock
 _LACKS: Final = {
     1: "they get no values or gaps",
     2: "problems and sources are not recorded",
-    3: "each new client id becomes a new sensor",
+    3: "client ids that count as one device get separate series",
     4: "they get no partitions",
+    5: "they have no views of states and counters",
 }
 _RUN_THE_SCRIPT: Final = "Have their owner run the SQL that `tidegate sink postgres schema --writer ROLE` prints."
 
@@ -114,7 +117,8 @@ class Schema:
     def script(self, *, writer: str | None, readers: Iterable[str], deletes_events: bool) -> str:
         """The SQL that creates or upgrades everything, and grants the privileges. It may run more than once."""
         templates = [*EVENT_TABLES.values(), *ADDED_TABLES.values(), _MAKE_HYPERTABLE, ADD_HAS_GAPS, ADD_COLUMNS]
-        templates += [*SUMMARY_UPGRADE, ADD_SENDERS, *ADD_FUNCTIONS, *VIEWS.values(), TRIGGER, SET_REPLICA_IDENTITIES]
+        templates += [*SUMMARY_UPGRADE, ADD_SENDERS, ADD_IS_EARLIER, *ADD_FUNCTIONS]
+        templates += [*VIEWS.values(), TRIGGER, SET_REPLICA_IDENTITIES]
         lines = ["BEGIN;", "SET LOCAL lock_timeout = '5s';", self.keeping_rights(templates).as_string() + ";\n"]
         grants = {reader: dict.fromkeys(_READ_BY_USERS, "SELECT") for reader in readers}
         if writer is not None:
@@ -168,11 +172,11 @@ class Schema:
         raise error
 
     async def _additions(self, connection: Connection, missing: list[str]) -> list[str]:
-        ((has_gaps, _, has_senders, has_functions),) = await fetch(connection, self.statement(_HAS_COLUMNS))
+        ((has_gaps, _, *has_later_additions),) = await fetch(connection, self.statement(_HAS_COLUMNS))
         tables = [ADDED_TABLES[relation] for relation in missing if relation in ADDED_TABLES]
         views, columns = set(missing), [] if has_gaps else [ADD_HAS_GAPS]
-        if tables or not has_senders or not has_functions:
-            columns += [ADD_COLUMNS, *SUMMARY_UPGRADE, ADD_SENDERS, *ADD_FUNCTIONS]
+        if tables or not all(has_later_additions):
+            columns += [ADD_COLUMNS, *SUMMARY_UPGRADE, ADD_SENDERS, ADD_IS_EARLIER, *ADD_FUNCTIONS]
             views |= {*SUMMARY_VIEWS, "problems"}
             # The view of tables 1 reads the events. `Upkeep` replaces it when their values are complete.
             if await fetch(connection, self.statement(_READS_TABLE), self.quoted("fields"), self.quoted("values")):
@@ -197,7 +201,7 @@ class Schema:
         needed = ("complete", *ADDED_TABLES)
         statement = self.statement(f"{_HAS_COLUMNS}, {_UNUSABLE}")
         names, privileges = list(map(self.quoted, needed)), [PRIVILEGES[relation] for relation in needed]
-        ((has_gaps, has_sources, has_senders, has_functions, unusable, self.missing_right),) = await fetch(
+        ((has_gaps, has_sources, has_senders, has_functions, has_kinds, unusable, self.missing_right),) = await fetch(
             connection, statement, names, privileges
         )
         if not has_gaps or any(self.quoted(relation) in unusable for relation in ("complete", *TABLES_2)):
@@ -206,8 +210,10 @@ class Schema:
             self.version = 2
         elif not has_senders or unusable:
             self.version = 3
+        elif not has_functions:
+            self.version = 4
         else:
-            self.version = VERSION if has_functions else 4
+            self.version = VERSION if has_kinds else 5
         return self.version > 1
 
     @property
