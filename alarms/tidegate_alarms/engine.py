@@ -8,8 +8,10 @@ from math import inf
 
 from tidegate import Event
 from tidegate.event import has_optional_headers, origin_and_position
+from tidegate.mapping_fields import ALWAYS_MS
 from tidegate.mappings import TopicMappings
 from tidegate.sensors import Doubt
+from tidegate.sensors.sender import runs_of
 from tidegate.values import Value, read_values
 from tidegate_admin.fleet.sites.labels import Labels
 from tidegate_alarms.clocks import by_bridge_clock
@@ -66,10 +68,10 @@ class Engine(Shared):
             found = read_values(event)
             values = with_doubts(found) if found.problems else found.values
             if found.is_mapped:
-                for device, own in _by_device(values):
-                    site.route(rules, (event, found, device), origin, own)
+                for (device, since_ms), own in _by_sensor(event, values):
+                    site.route(rules, (event, found, device, since_ms), origin, own)
             else:
-                site.route(rules, (event, found, None), origin, values)
+                site.route(rules, (event, found, None, ALWAYS_MS), origin, values)
 
     def use(self, mappings: TopicMappings | None) -> None:
         """Take the gateway's mappings. A sensor that has got a name keeps its alarms, also if it sends no more."""
@@ -195,8 +197,9 @@ class Engine(Shared):
         return self._sites[name]
 
 
-def _by_device(values: Sequence[Value]) -> Iterable[tuple[str | None, list[Value]]]:
-    by_device: dict[str | None, list[Value]] = {} if values else {None: []}
-    for value in values:
-        by_device.setdefault(value.device, []).append(value)
-    return by_device.items()
+def _by_sensor(event: Event, values: Sequence[Value]) -> Iterable[tuple[tuple[str | None, int], list[Value]]]:
+    """A series takes an event only once, so it must get all of its values together."""
+    by_sensor: dict[tuple[str | None, int], list[Value]] = {}
+    for device, since_ms, run in runs_of(event, values):
+        by_sensor.setdefault((device, since_ms), []).extend(run)
+    return by_sensor.items()

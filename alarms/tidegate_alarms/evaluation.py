@@ -108,7 +108,7 @@ class Evaluation:
             yield Problem(f"alarms: {key}", text, rules=self.engine.rules_at(), hint=_ROUTING_HINT)
         doubted: dict[tuple[str, str], tuple[str, Doubt]] = {}
         for site, topic, doubt in self.engine.doubts(recent_only=True):  # one mapping settles a topic at all sites
-            if doubt.kind != "clock":  # the rules allow for that
+            if doubt.kind not in {"clock", "quality"}:  # the rules allow for the first, and report the second
                 doubted.setdefault((topic, doubt.kind), (site, doubt))
         for (topic, kind), (site, doubt) in sorted(doubted.items())[:_DOUBTS_MAX]:
             yield Problem(

@@ -52,8 +52,7 @@ class RuleSet(dict[str, Plan]):
         """Return the plan of one sensor's field."""
         if not (self.prefixes and name and sensor):
             return self[name]
-        first = sensor._replace(sender=sensor.sender._replace(device=sensor.device, source=sensor.source))
-        own = sensor.chosen_by(self.prefixes) | first.chosen_by(self.prefixes)
+        own = sensor.chosen_by(self.prefixes)
         return self._plan_of(name, ["", *own]) if own else self[name]
 
     def _plan_of(self, name: str, prefixes: Sequence[str]) -> Plan:

@@ -8,6 +8,7 @@ from typing import Annotated, Any, Final
 from pydantic import Field
 
 from tidegate.alarms import Alarm
+from tidegate.mapping_fields import ALWAYS_MS
 from tidegate.sensors.sender import Sender, Sensor, path_of
 from tidegate_alarms.episodes import Episode, alarm_id
 from tidegate_alarms.plan import TEXT_CHARS_MAX
@@ -29,16 +30,21 @@ class SensorField:
     name: str
     sender: Sender | None = None
     """That of the last value."""
+    since_ms: int = ALWAYS_MS
+    """The period of the sensor's name in which that value lies."""
     sensor: Annotated[Sensor | None, Field(exclude=True)] = None
 
-    def belong_to(self, sensor: Sensor, *, per_client: bool | None) -> None:
-        """Take the names of the sensor. `per_client` is the rules' setting."""
+    def belong_to(self, sensor: Sensor, *, per_client: bool | None, has_other_clients: bool) -> None:
+        """Take the names of the sensor. `per_client` is the rules' setting.
+
+        An alarm names a client id only where that is needed, so that a mute or a route for the topic alone covers it.
+        """
         self.sensor, self.sender, self.topic = sensor, sensor.sender, sensor.sender.topic
-        name, self.source = sensor.stated
-        name, has_both, _ = name.partition(CLIENT_SEPARATOR)
+        name, has_both, _ = sensor.device.partition(CLIENT_SEPARATOR)
         is_client = not (sensor.is_named or has_both) and (per_client or not sensor.sender.is_own)
-        is_telling = sensor.label not in (sensor.sender.source, sensor.sender.source_id)
-        self.client, self.device = (name if is_telling else "", "") if is_client else ("", name)
+        is_telling = bool(per_client or has_other_clients or self.client)
+        self.client, self.device = (sensor.parts[0] if is_telling else "", "") if is_client else ("", name)
+        self.source, self.since_ms = sensor.source, sensor.since_ms
 
     def subject(self) -> Alarm:
         """Return a record that only names the sensor."""

@@ -65,6 +65,8 @@ class Series(SensorField):
     """The fields beside the source that may name the sensor. A mapping may declare one of them later."""
     is_passing: bool = False
     """Whether its source has joined others only for a moment so far, like a car's tyre. Its silence is no alarm."""
+    advice: tuple[Position, str] | None = None
+    """What to do if the client id that has followed its own is the same sensor. It holds until its next message."""
     key: Annotated[tuple[str, str, str], Field(exclude=True)] = ("", "", "")
     plan: Annotated[Plan, Field(exclude=True)] = field(default=Plan())
     wake_ms: Annotated[float, Field(exclude=True)] = inf
@@ -358,14 +360,23 @@ class Series(SensorField):
         value = None if rule.silent_ms else reading_of(self.raw, self.number)
         unit = storable(self.unit) if self.unit and value is not None else ""
         text = rule.describe(self.name)
-        return self._alarm(
-            episode, is_clear=is_clear, rule=rule.name, text=text, field=self.name, value=value, unit=unit
+        return self._advised(
+            self._alarm(episode, is_clear=is_clear, rule=rule.name, text=text, field=self.name, value=value, unit=unit)
         )
+
+    def _advised(self, alarm: Alarm) -> Alarm:
+        if self.advice is None or self.advice[0] != self.position or alarm.state != "raised":
+            return alarm
+        hint = self.advice[1]
+        text = alarm.text.removesuffix(alarm.hint).rstrip(". ")
+        return alarm.model_copy(update={"text": f"{text}. {hint}", "hint": hint})
 
     def _gap_record(self, gap: Gap) -> Alarm:
         rules = [rule.name for rule in self.plan.limits + self.plan.states]
         words, is_clear = gap.describe(self.name, rules), gap.episode.ended_ms is not None
-        return self._alarm(gap.episode, is_clear=is_clear, rule=STATUS_RULE, unapplied_rules=rules, **words)
+        return self._advised(
+            self._alarm(gap.episode, is_clear=is_clear, rule=STATUS_RULE, unapplied_rules=rules, **words)
+        )
 
     def _hear(self, heard_ms: int) -> Iterator[Change]:
         for rule in self.plan.rules:

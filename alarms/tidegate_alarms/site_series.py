@@ -1,20 +1,21 @@
 """Holds the series of one site under the keys of their sensors, which `tidegate.sensors` decides. It does no I/O.
 
-A series remembers its last sender. When the verdict on that sender changes, the series follows it with its alarms.
+A series remembers its last sender. If a mapping makes that sender another sensor, the series follows with its alarms.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Container, Iterator
 from dataclasses import replace
-from itertools import chain
+from itertools import chain, islice
 from typing import Final
 
 from tidegate import Event
 from tidegate.mappings import NO_PLACE
 from tidegate.sensors import Sensor, Sensors
-from tidegate.sensors.sender import Sender, node_topic
+from tidegate.sensors.sender import Sender
 from tidegate.values import read_values
 from tidegate_alarms.sensor_field import CLIENT_SEPARATOR
 from tidegate_alarms.series import Series
@@ -38,8 +39,10 @@ class SiteSeries:
         self.by_sensor: dict[tuple[str, str], dict[str, Series]] = {}
         """By the sensor's topic and label, and then by the field's name."""
         self._count = 0
-        self.revision = 0
-        """The revision of `sensors` to which the keys belong."""
+        self._clients: dict[tuple[str, str], Counter[str]] = {}
+        """By topic and source: how many series each device has."""
+        self._source_ids: dict[str, str | None] = {}
+        """By topic: the id in its payloads, or None once there have been two."""
         self.unclaimed: dict[str, list[Series]] = {}
         """By topic: the series that version 0.4.0 has saved. They have no sender until their next event."""
         self._claimers: set[Sender] = set()
@@ -55,11 +58,20 @@ class SiteSeries:
         return self.by_sensor.get(key[:2], {}).get(key[2])
 
     def key_of(self, series: Series) -> Key:
-        """Return the key that a series has by the present verdict."""
+        """Return the key that a series has under the present mappings."""
         if series.sender is None:
             return series.topic, f"\0{series.client}\0{series.device}\0{series.source}", series.name
-        sensor = self.sensors.sensor_of(series.sender)
+        sensor = self.sensors.sensor_of(series.sender, series.since_ms)
         return sensor.topic, sensor.label, series.name
+
+    def other_clients(self, sensor: Sensor) -> set[str]:
+        """Return up to two other devices that have series on a sensor's topic, with its source."""
+        devices = islice(self._clients.get((sensor.topic, sensor.parts[1]), ()), 3)
+        return set(devices) - {sensor.parts[0]}
+
+    def has_neighbours(self, sender: Sender) -> bool:
+        """Whether the payloads of a sender's topic have had several ids."""
+        return self._source_ids.get(sender.topic, sender.source_id) != sender.source_id
 
     def add(self, series: Series) -> None:
         """Add a series whose key is free."""
@@ -68,6 +80,10 @@ class SiteSeries:
         self._count += 1
         if series.sender is None:
             self.unclaimed.setdefault(series.topic, []).append(series)
+        elif (sensor := series.sensor) is not None:
+            self._clients.setdefault((sensor.topic, sensor.parts[1]), Counter())[sensor.parts[0]] += 1
+            if (sender := series.sender).source_id:
+                self._source_ids[sender.topic] = None if self.has_neighbours(sender) else sender.source_id
 
     def remove(self, series: Series) -> None:
         """Forget a series."""
@@ -75,33 +91,41 @@ class SiteSeries:
         if not self.by_sensor[series.key[:2]]:
             del self.by_sensor[series.key[:2]]
         self._count -= 1
+        if (sensor := series.sensor) is not None:
+            counts = self._clients[key := (sensor.topic, sensor.parts[1])]
+            counts[device := sensor.parts[0]] -= 1
+            if not counts[device]:
+                del counts[device]
+            if not counts:
+                del self._clients[key]
         if series in (others := self.unclaimed.get(series.key[0], [])):
             others.remove(series)
             if not others:
                 del self.unclaimed[series.key[0]]
 
-    def moved(self, topic: str | None = None) -> list[Series]:
-        """Return the series whose key is outdated. A verdict concerns only the topic that has led to it."""
-        self.revision, node = self.sensors.revision, topic and node_topic(topic)
-        concerned = (one for one in self if node in (None, node_topic(one.topic)))
-        return [one for one in concerned if self.key_of(one) != one.key]
+    def moved(self) -> list[Series]:
+        """Return the series whose key is outdated."""
+        return [one for one in self if self.key_of(one) != one.key]
+
+    def keep_topics(self, topics: Container[str]) -> None:
+        """Forget the ids of all other topics."""
+        self._source_ids = {topic: one for topic, one in self._source_ids.items() if topic in topics}
 
     def claim(self, sender: Sender) -> list[Series]:
-        """Give a sender the series that version 0.4.0 had for it, and return those. What it kept apart stays apart."""
+        """Give a sender the series that version 0.4.0 had for it, and return those."""
         if sender in self._claimers:
             return []
         if len(self._claimers) > 2 * len(self):
             self._claimers.clear()
         self._claimers.add(sender)
         earlier, names = self.unclaimed[sender.topic], {"", *sender.device.split(CLIENT_SEPARATOR)}
-        group = [
-            one for one in earlier if one.device in names and (not one.name or sender.may_share_id_with(one.source))
+        own = [
+            one
+            for one in earlier
+            if one.device in names
+            and (one.client in names or one.device == sender.device)
+            and (sender.has_source(one.source) or not (one.name or one.source))
         ]
-        sources = {one.source for one in group} if sender.is_address else {"", sender.source_id, sender.source}
-        has_clients, has_words = any(one.client for one in group), any(one.source not in sources for one in group)
-        if has_clients or has_words:
-            self.sensors.separate(sender, clients=has_clients, words=has_words)
-        own = [one for one in group if one.source in sources and (one.client in names or one.device == sender.device)]
         for one in own:
             one.sender = sender._replace(source=one.source) if one.name else sender
         return own

@@ -9,9 +9,10 @@ from math import inf
 from typing import Any, Final
 
 from tidegate import Event
+from tidegate.mapping_fields import ALWAYS_MS
 from tidegate.mappings import TopicMappings
 from tidegate.sensors import Sensor
-from tidegate.sensors.sender import Sender
+from tidegate.sensors.sender import Sender, path_of
 from tidegate.sensors.tracker import Memory
 from tidegate.values import PayloadValues, Value
 from tidegate.values.collector import new
@@ -35,8 +36,8 @@ _MERGED: Final = "its sensor has turned out to be one that has its own alarm, or
 _FORGOTTEN: Final = "its sensor has been silent for longer than forget_after"
 _RETIRED: Final = "its sensor was retired"
 
-_Message = tuple[Event, PayloadValues, str | None]
-"""An event, its values, and the device that a mapping gives some of them."""
+_Message = tuple[Event, PayloadValues, str | None, int]
+"""An event and its values, with the device and the period of names that a mapping gives some of them."""
 
 
 @dataclass(slots=True)
@@ -96,11 +97,12 @@ class SiteWatch:
 
     def route(self, rules: RuleSet, message: _Message, origin: object, values: Sequence[Value]) -> None:
         """Give one device's values to their series, and tell its other series that they have got none."""
-        held, arrival, (event, found, device) = self.series, self.arrival, message
-        sensor = held.sensors.recognise(event, found, device, origin, arrival.position)
-        if sensor is None and not self._is_wanted(rules, event, values):
+        held, arrival, (event, found, device, since_ms) = self.series, self.arrival, message
+        key = origin, found.source_fields[0], device, since_ms
+        if sensor := held.sensors.cached(event, key):
+            held.sensors.note(sensor, event, found, arrival.position)
+        elif (sensor := self._identify(rules, message, key) if self._is_wanted(rules, event, values) else None) is None:
             return
-        sensor = sensor or self._identify(rules, event, found, device)
         fields = held.by_sensor.get(sensor[1:3], {})
         if has_message := (rules.watches_messages or "" in fields) and not arrival.is_will:
             values = [*values, new(Value, ("", 0.0, arrival.position[0], "good", 0, None, None))]
@@ -118,7 +120,7 @@ class SiteWatch:
         if len(grouped) < len(fields) or rules.required:
             self._note_missing(rules, message, sensor, values, arrival)
         # A message that names no sensor, such as a hub's greeting, stands for the whole topic.
-        if has_message and sensor.label and (whole := held.get((sensor.topic, "", ""))):
+        if has_message and sensor.parts[1] and (whole := held.get((sensor.topic, sensor.parts[0], ""))):
             grouped[whole] = [values[-1]]
         for series, own in grouped.items():
             if series.retired_ms and _is_dead_probe(series, fields.values()):
@@ -154,6 +156,7 @@ class SiteWatch:
     def use_rules(self, rules: int) -> None:
         """Take the rules that its new labels give it."""
         self.rules, self.topics = rules, {}
+        self.series.sensors.revise()
         self._follow(list(self.series), is_edit=True)
 
     def apply_retirements(self) -> None:
@@ -166,13 +169,15 @@ class SiteWatch:
         series = list(self.series)
         clients = {one.topic: {"take_turns": True} if one.client else {} for one in series}
         self.topics = {topic: rules for topic, rules in self.topics.items() if topic in clients}
-        self.series.sensors.keep_only(one.sender for one in series)
+        self.series.keep_topics(clients)
         return SiteState(self.uptime, clients, series, self.series.sensors.memory())
 
     def load(self, state: SiteState) -> None:
         """Add the series that are not here yet."""
         self.uptime = self.uptime if self.series else state.uptime
-        self.series.sensors.recall(state.sensors)
+        oldest_first = sorted(state.series, key=lambda one: one.position)
+        self.series.sensors.recall(state.sensors, [one.sender for one in oldest_first if one.sender])
+        self._follow(self.series.moved())
         unclaimed = set(self.series.unclaimed)
         for series in state.series:
             is_forgotten = series.needed_ms + self._shared.forget_ms < self.uptime.alive_ms
@@ -188,7 +193,7 @@ class SiteWatch:
                 self._resume(series, is_edit=True)
 
     def _is_wanted(self, rules: RuleSet, event: Event, values: Sequence[Value]) -> bool:
-        """Whether a message may concern a series. The senders of other messages get no history."""
+        """Whether a message may concern a series. The senders of other messages get no advice."""
         is_watched = rules.watches_messages or rules.required or event.topic in self.topics
         if (is_watched and not event.is_will) or any(map(rules.may_watch, values)):
             return True
@@ -213,7 +218,8 @@ class SiteWatch:
                 if changes or (series.gap and series.gap.episode.due_ms):
                     self._set_timer(series)
 
-    def _identify(self, rules: RuleSet, event: Event, found: PayloadValues, device: str | None) -> Sensor:
+    def _identify(self, rules: RuleSet, message: _Message, key: object) -> Sensor:
+        event, found, device, since_ms = message
         sender, held = Sender.of(event, found, device), self.series
         if sender.topic not in self.topics:
             sender = sender._replace(topic=data_topic(sender.topic))
@@ -221,12 +227,13 @@ class SiteWatch:
             sender = sender._replace(is_own=rules.per_client)
         elif rules.per_client:
             sender = sender._replace(device=sender.device + CLIENT_SEPARATOR + event.client_id)
-        claimed = held.claim(sender) if sender.topic in held.unclaimed else None
-        sensor = held.sensors.note(sender, event, found, device)
-        if held.revision != held.sensors.revision:
-            self._follow(held.moved(sender.topic))
-        elif claimed:
-            self._follow(claimed)
+        if sender.topic in held.unclaimed:
+            self._follow(held.claim(sender))
+        sensor = held.sensors.add(key, sender, since_ms)
+        held.sensors.note(sensor, event, found, self.arrival.position)
+        if sender.under(event.mappings).is_own is None and (replaced := held.sensors.advisor.predecessor(sensor)):
+            for series in held.by_sensor.get(replaced[0][1:3], {}).values():
+                series.advice = series.position, replaced[1].detail
         return sensor
 
     def _meet(self, event: Event, found: PayloadValues, sensor: Sensor, name: str) -> Series | None:
@@ -235,25 +242,24 @@ class SiteWatch:
         series, rules = held.get(key), self.rules_of(sender.topic)
         if series is None and not rules.plan(name, sensor).rules:
             return None
-        if series and series.is_alarming and series.sender != sender and held.sensors.may_be_other_sensor(sender):
-            return None  # if it is the same sensor, its next value clears the alarm
         mapping = event.mappings.find(event.topic) if event.mappings else None
         is_declared = mapping is not None and bool(mapping.source or mapping.device or not mapping.guess)
         earlier = held.undeclared(event, sensor, name) if is_declared else []
         if series and series.topic != sender.topic and series not in earlier:  # a replacement has taken over the name
             earlier.append(series)
+        if sensor.since_ms != ALWAYS_MS and not (unnamed := held.sensors.sensor_of(sender, ALWAYS_MS)).is_named:
+            first = held.get((unnamed.topic, unnamed.label, name))  # a sensor keeps its alarms when it gets a name
+            earlier += [first] if first and first is not series and first not in earlier else []
         for one in earlier:
-            one.sender = sender
+            one.sender, one.since_ms = sender, sensor.since_ms
         self._follow(earlier)
         if held.get(key) is None:
             is_passing = (
-                not (name or is_declared or sensor.is_named)
-                and bool(sender.source_id)
-                and held.sensors.has_neighbours(sender)
+                not (name or is_declared or sensor.is_named) and bool(sender.source_id) and held.has_neighbours(sender)
             )
-            self._add(Series(self.name, sender.topic, "", "", "", name, sender=sender, is_passing=is_passing))
+            self._add(Series(self.name, sender.topic, "", "", "", name, sender, sensor.since_ms, is_passing=is_passing))
         if series := held.get(key):
-            series.belong_to(sensor, per_client=rules.per_client)
+            self._name(series, sensor)
             series.is_declared, series.doubt, self.topics[series.topic] = is_declared, found.doubt, rules
         return series
 
@@ -277,10 +283,10 @@ class SiteWatch:
             self._set_timer(series)
 
     def _add(self, series: Series, *, is_edit: bool = False) -> bool:
-        sensor = series.sender and self.series.sensors.sensor_of(series.sender)
+        sensor = series.sender and self.series.sensors.sensor_of(series.sender, series.since_ms)
         rules = self.rules_of(sensor.sender.topic if sensor else series.topic)
         if sensor:
-            series.belong_to(sensor, per_client=rules.per_client)
+            self._name(series, sensor)
         series.plan, series.wake_ms = rules.plan(series.name, sensor), inf
         is_kept = series.is_left_out or (is_edit and any(one.raised_ms for one in series.all_episodes()))
         series.is_left_out = is_kept and not series.plan.rules
@@ -292,10 +298,17 @@ class SiteWatch:
             self._shared.full_sites.add(self.name)
             return False
         self.series.add(series)
+        if sensor and len(others := self.series.other_clients(sensor)) == 1:  # its alarms must now name the first too
+            for first in self.series.by_sensor.get((sensor.topic, path_of(*others, sensor.parts[1])), {}).values():
+                self._name(first, first.sensor or sensor)
         self.topics[series.topic] = rules
         self._shared.series_count += 1
         self._retire(series)
         return True
+
+    def _name(self, series: Series, sensor: Sensor) -> None:
+        per_client = self.rules_of(sensor.sender.topic).per_client
+        series.belong_to(sensor, per_client=per_client, has_other_clients=bool(self.series.other_clients(sensor)))
 
     def _retire(self, series: Series) -> None:
         if retirements := self._shared.retirements.get(self.name):

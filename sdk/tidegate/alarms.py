@@ -55,7 +55,7 @@ class Alarm(BaseModel):
     unit: str = ""
     """The unit of `value` and `peak`, if the payload or a mapping gives one."""
     hint: str = ""
-    """The end of `text` that tells an operator what to do. This and the rest belong to the rule `status`."""
+    """The end of `text` that tells an operator what to do. The rest belongs to the rule `status`."""
     unapplied_rules: tuple[str, ...] = ()
     """The rules that are not being applied because of this problem."""
     unwatched_sensors: tuple[str, ...] = ()

@@ -4,28 +4,29 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache, partial
-from itertools import groupby
-from operator import attrgetter
 from typing import Final
 
+from tidegate.counters import increases
 from tidegate.errors import ConfigError
 from tidegate.event import Event
+from tidegate.mapping_fields import Meaning
+from tidegate.mappings import TopicMappings
 from tidegate.sensors import Sensor, Sensors
-from tidegate.sensors.sender import Sender, field_prefixes, prefixes_in
+from tidegate.sensors.sender import field_prefixes, node_topic, prefixes_in
 from tidegate.values import PayloadValues, Value, read_values
 from tidegate_wire.mqtt.errors import MalformedPacketError
 from tidegate_wire.mqtt.topics import check_topic_filter, filter_matches
 
 Row = tuple[object, ...]
+_Runs = Sequence[tuple[Sensor, Sequence[Value]]]
 
 _TIMES_MS: Final = range(-62_135_596_800_000, 253_402_300_800_000)
 """The range of times in the years 1 to 9999."""
 _EXAMPLES_MAX: Final = 10
 _SEQUENCES: Final = range(2**63)
-_device_of: Final = attrgetter("device")
 
 _log = logging.getLogger("tidegate.frames")
 
@@ -66,9 +67,9 @@ class _Rows:
         self._unseen = set(self._wanted)
         self._other_names: set[str] = set()
 
-    def _note(self, event: Event, found: PayloadValues, sensors: Mapping[str | None, Sensor]) -> None:
-        for value in found.values if self._unseen else ():
-            self._unseen.difference_update(self._choices(value, sensors[value.device]))
+    def _note(self, event: Event, found: PayloadValues, runs: _Runs) -> None:
+        for sensor, value in _flat(runs) if self._unseen else ():
+            self._unseen.difference_update(self._choices(value, sensor))
             if len(self._other_names) < _EXAMPLES_MAX:
                 self._other_names.add(value.name)
         for problem in (one for one in found.problems if one.kind != "hint") if found.problems else ():
@@ -108,48 +109,76 @@ class ValueRows(_Rows):
             **dict.fromkeys(("edge", "device", "field"), "string"),
             "value": "float64",
             **dict.fromkeys(("text", "unit", "quality", "source", "topic", "stream", "id"), "string"),
-            "sender": "int32",
+            **dict.fromkeys(("plain_field", "sensor", "kind"), "string"),
+            "increase": "int32",
         }
-        """The last one stands for the sensor, which is known for certain only after the last event."""
-        self._senders: dict[Sender, int] = {}
-        self._cells: dict[Sensor, tuple[str, str, str | None, str, int]] = {}
+        """Until the last event is read, `increase` holds the number of the row's sender."""
+        self._cells: dict[Sensor, tuple[str, str, str | None, str, str, int]] = {}
+        self._mappings: TopicMappings | None = None
+        self._count = 0
+        self._counters: dict[tuple[object, ...], list[tuple[int, int, int, float, Meaning]]] = {}
+        """The samples of each counter: their time, their event's receive time, their row, number and meaning."""
 
     def rows_of(self, event: Event) -> list[Row]:
         """Return the rows of the selected samples, in the order of `columns`."""
         found, period_ms, wanted = read_values(event), self._period_ms, self._wanted
-        values = [value for value in found.values if value.time_ms in period_ms]
-        if not values and event.event_time_ms not in period_ms:
+        if event.event_time_ms not in period_ms and not any(value.time_ms in period_ms for value in found.values):
             return []
-        sensors = self._sensors.by_device(event, found)
+        runs, self._mappings = self._sensors.by_sensor(event, found), event.mappings
         rows: list[Row] = []
         if self._unseen or found.problems:
-            self._note(event, found, sensors)
-        if self._prefixes:
-            values = [one for one in values if self._choices(one, sensors[one.device])]
-        elif wanted:
-            values = [one for one in values if one.name in wanted]
+            self._note(event, found, runs)
         event_id = event.id
-        for mapped, some in groupby(values, _device_of) if found.is_mapped else zip(sensors, (values,), strict=False):
-            sensor = sensors[mapped]
-            edge, device, source, topic, number = self._cells.get(sensor) or self._add(sensor)
+        for sensor, run in runs:
+            values = [value for value in run if value.time_ms in period_ms]
+            if self._prefixes:
+                values = [one for one in values if self._choices(one, sensor)]
+            elif wanted:
+                values = [one for one in values if one.name in wanted]
+            if not values:
+                continue
+            edge, device, source, topic, label, number = self._cells.get(sensor) or self._add(sensor)
             rows += [
                 (
                     time_ms, edge, device, name, value, None if raw is None or raw == value else str(raw),
-                    unit, quality, source, topic, event.stream, event_id, number,
+                    unit, quality, source, topic, event.stream, event_id, name, label, "measurement", number,
                 )
-                for name, value, time_ms, quality, raw, unit, _ in some
+                for name, value, time_ms, quality, raw, unit, _ in values
             ]  # fmt: skip
+            if found.is_mapped:
+                self._apply_kinds(event, sensor, values, rows)
+        self._count += len(rows)
         return rows
 
-    def _add(self, sensor: Sensor) -> tuple[str, str, str | None, str, int]:
-        (device, source), number = sensor.stated, self._senders.setdefault(sensor.sender, len(self._senders))
-        cells = self._cells[sensor] = sensor.edge, device, source or None, sensor.sender.topic, number
-        return cells
+    def _add(self, sensor: Sensor) -> tuple[str, str, str | None, str, str, int]:
+        cells = sensor.edge, sensor.device, sensor.source or None, sensor.sender.topic, sensor.label, len(self._cells)
+        return self._cells.setdefault(sensor, cells)
 
-    def labels_and_prefixes(self) -> tuple[list[str], list[str]]:
-        """Return for each number in the column `sender` the sensor's label, and what its fields begin with."""
-        sensors = list(map(self._sensors.sensor_of, self._senders))
-        return [one.label for one in sensors], field_prefixes(self._senders, sensors)
+    def _apply_kinds(self, event: Event, sensor: Sensor, values: Sequence[Value], rows: list[Row]) -> None:
+        """Complete the last rows, which are those of `values`."""
+        for index, value in enumerate(values, len(rows) - len(values)):
+            if (meaning := value.meaning) is None or meaning.kind == "measurement":
+                continue
+            row = rows[index]
+            text = value.word if meaning.kind == "state" and value.word is not None else row[5]
+            rows[index] = (*row[:5], text, *row[6:-2], meaning.kind, row[-1])
+            if meaning.kind == "counter" and value.number is not None:
+                key = sensor.edge, event.stream, node_topic(sensor.topic), sensor.label, value.name, value.unit
+                sample = value.time_ms, event.receive_time_ms or 0, self._count + index, value.number, meaning
+                self._counters.setdefault(key, []).append(sample)
+
+    def prefixes(self) -> list[str]:
+        """Return for the number of each sender what its fields begin with."""
+        return field_prefixes(self._cells, self._mappings)
+
+    def increases(self) -> dict[int, float | None]:
+        """Return by row how much a counter has grown since its previous sample."""
+        found: dict[int, float | None] = {}
+        for samples in self._counters.values():
+            samples.sort()
+            steps = increases([(time_ms, number, meaning) for time_ms, _, _, number, meaning in samples])
+            found |= zip((sample[2] for sample in samples), steps, strict=True)
+        return found
 
 
 class EventRows(_Rows):
@@ -212,25 +241,22 @@ class EventRows(_Rows):
         if not self._fields and (event.mappings is None or event.mappings.find(event.topic) is None):
             return event.device, {}
         found = read_values(event)
-        sensors = self._sensors.by_device(event, found)
+        runs = self._sensors.by_sensor(event, found)
         if self._fields:
-            self._note(event, found, sensors)
-            for value in found.values:
+            self._note(event, found, runs)
+            for sensor, value in _flat(runs):
                 if value.number is None and value.raw is not None:
-                    self._without_number.update(self._choices(value, sensors[value.device]))
+                    self._without_number.update(self._choices(value, sensor))
         numbers = {value.name: value.number for value in found.values}
         if not (found.is_mapped or found.source or self._prefixes) and len(numbers) == len(found.values):
             return event.device, numbers
-        devices = {sensor.stated[0] for sensor in sensors.values()}
+        devices = {sensor.device for sensor, _ in runs}
         device = devices.pop() if len(devices) == 1 else event.device
-        return device, self._kept_apart(found, sensors, device)
+        return device, self._kept_apart(runs, device)
 
-    def _kept_apart(
-        self, found: PayloadValues, sensors: Mapping[str | None, Sensor], row_device: str
-    ) -> dict[str, float | None]:
+    def _kept_apart(self, runs: _Runs, row_device: str) -> dict[str, float | None]:
         by_name: dict[str, list[Value]] = {}
-        for value in found.values:
-            sensor = sensors[value.device]
+        for sensor, value in _flat(runs):
             device, source = sensor.stated
             for choice in self._choices(value, sensor):
                 if device != row_device and (choice == value.name or not choice.startswith(f"{device}/")):
@@ -250,6 +276,10 @@ class EventRows(_Rows):
         if len(values) > 1:
             self._left_out[name] += len(values) - 1
         return numbers.pop()
+
+
+def _flat(runs: _Runs) -> Iterator[tuple[Sensor, Value]]:
+    return ((sensor, value) for sensor, values in runs for value in values)
 
 
 def _listed(names: Sequence[str]) -> list[str]:

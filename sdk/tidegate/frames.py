@@ -77,7 +77,7 @@ def to_arrow(
         for chunk in _chunks(filter(selection.has_topic, events), layout)
     ]
     if isinstance(layout, ValueRows):
-        batches = _with_sensors(batches or [pa.RecordBatch.from_pylist([], schema)], layout)
+        batches = _completed(batches or [pa.RecordBatch.from_pylist([], schema)], layout)
         schema = batches[0].schema
     layout.warn()
     return pa.Table.from_batches(batches, schema)
@@ -135,17 +135,21 @@ def _chunks(events: Iterable[Event], layout: EventRows | ValueRows) -> Iterator[
         yield chunk
 
 
-def _with_sensors(batches: list[Any], layout: ValueRows) -> list[Any]:
-    """Name each row's sensor. Only the last chunk may show that two client ids take turns."""
+def _completed(batches: list[Any], layout: ValueRows) -> list[Any]:
+    """Fill in the two columns that depend on other rows: the sources in `field`, and `increase`."""
     pa, compute = _library("pyarrow"), _library("pyarrow.compute")
-    labels, prefixes = layout.labels_and_prefixes()
-    has_prefixes, labels, prefixes = any(prefixes), pa.array(labels, pa.string()), pa.array(prefixes, pa.string())
+    prefixes, increases, start = layout.prefixes(), layout.increases(), 0
+    has_prefixes, prefixes = any(prefixes), pa.array(prefixes, pa.string())
     for number, batch in enumerate(batches):
         columns = dict(zip(batch.schema.names, batch.columns, strict=True))
-        senders = columns.pop("sender")
-        columns |= {"plain_field": columns["field"], "sensor": labels.take(senders)}
         if has_prefixes:
-            columns["field"] = compute.binary_join_element_wise(prefixes.take(senders), columns["field"], "")
+            columns["field"] = compute.binary_join_element_wise(
+                prefixes.take(columns["increase"]), columns["field"], ""
+            )
+        rows, start = range(start, start + len(batch)), start + len(batch)
+        columns["increase"] = (
+            pa.array(map(increases.get, rows), pa.float64()) if increases else pa.nulls(len(rows), pa.float64())
+        )
         batches[number] = pa.RecordBatch.from_pydict(columns)
     return batches
 

@@ -12,6 +12,10 @@ from tidegate_edge.upgrade import installer
 
 REPLACED = {
     "sdk/tidegate/sources.py",
+    "sdk/tidegate/sensors/history.py",
+    "sdk/tidegate/sensors/turns.py",
+    "sinks/tidegate_sinks/postgres/histories.py",
+    "sinks/tidegate_sinks/postgres/separation.py",
     "sinks/tidegate_sinks/postgres/doubts.py",
     "sinks/tidegate_sinks/postgres/client_ids.py",
 }

@@ -6,14 +6,14 @@ import shlex
 from dataclasses import replace
 
 import pytest
+from tidegate.sensors.history import FOR_CLIENTS
+from tidegate.sensors.turns import Turns
 
 from tests.sdk.sensor_events import START_MS, EventFactory, mappings_of
 from tidegate import Event
 from tidegate.frames import to_arrow
 from tidegate.sensors import Sensors
-from tidegate.sensors.history import FOR_CLIENTS
 from tidegate.sensors.sender import Sender
-from tidegate.sensors.turns import Turns
 from tidegate.values import read_values
 
 HOUR_S, DAY_S = 3600, 86_400

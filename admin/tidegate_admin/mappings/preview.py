@@ -119,21 +119,21 @@ def preview(events: Sequence[Event], mappings: TopicMappings) -> list[Preview]:
     """Read events with the given mappings, in place of their own."""
     mapped = [replace(event, mappings=mappings) for event in events]
     sensors = Sensors()
-    read = [(event, found := read_values(event), sensors.by_device(event, found)) for event in mapped]
-    final = {one.sender: sensors.sensor_of(one.sender) for _, _, by_device in read for one in by_device.values()}
-    prefixes, doubts = dict(zip(final, field_prefixes(final, final.values()), strict=True)), sensors.doubts()
+    read = [(event, found := read_values(event), sensors.by_sensor(event, found)) for event in mapped]
+    distinct = dict.fromkeys(sensor for _, _, runs in read for sensor, _ in runs)
+    prefixes, doubts = dict(zip(distinct, field_prefixes(distinct, mappings), strict=True)), sensors.doubts()
     previews = []
-    for event, found, by_device in read:
-        senders = [by_device[value.device].sender for value in found.values]
+    for event, found, runs in read:
+        owned = [(sensor, value) for sensor, values in runs for value in values]
         previews.append(
             Preview(
                 event=event,
                 mapping=mappings.find(event.topic),
                 values=[
-                    with_device(value._replace(name=prefixes[sender] + value.name), final[sender].stated[0] or None)
-                    for value, sender in zip(found.values, senders, strict=True)
+                    with_device(value._replace(name=prefixes[sensor] + value.name), sensor.device or None)
+                    for sensor, value in owned
                 ],
-                labels=[final[sender].label for sender in senders],
+                labels=[sensor.label for sensor, _ in owned],
                 problems=found.problems,
                 source=found.source,
                 doubt=found.doubt,

@@ -1,10 +1,10 @@
 """Says which sensor a value belongs to. The sinks, the alarms, the monitor and frames all ask here. It does no I/O.
 
-sender     what one event and its mapping say
-turns      whether client ids, or words, follow one another or keep taking turns
-history    the turns of one topic
-doubts     the reports about them
-tracker    all histories of one reader, in memory
+sender     the sensor, as a function of one event and the mappings
+tracker    that function with a cache, and the advice that one reader has collected
+advisor    watches the events for what looks wrong, and changes nothing
+doubts     the wording of its reports
+joined     the ids that version 0.5.0 has joined
 """
 
 from tidegate.sensors.doubts import Doubt

@@ -1,101 +1,143 @@
-"""Words each guess about a topic's sensors, with the mapping that settles it."""
+"""Words each of the advisor's reports, with the mapping that settles it."""
 
 from __future__ import annotations
 
 import json
 import re
 import shlex
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final, Literal, NamedTuple
 
 from tidegate.mappings import NO_PLACE
-from tidegate.sensors.sender import Sender
-from tidegate.sensors.turns import Turns, shortened
+from tidegate.sensors.joined import shortened
+from tidegate.sensors.sender import Sender, node_topic
 from tidegate.values.model import WHOLE_PAYLOAD, Source
 
 _TOPIC_CHARS_MAX: Final = 200
 _ESCAPED_BACKTICK: Final = "\\u0060"
-_GENERATED: Final = re.compile(r"(?=[a-f]{0,2}[0-9])[0-9a-f]{3}|[0-9a-z]{16}", re.IGNORECASE)
-_DOUBTED_KEY: Final = re.compile(r"(?:^|,)([^,=]+)=")
+_GOOD: Final = "'good'"
 _PLAIN_KEY: Final = re.compile(r"[A-Za-z_]\w*", re.ASCII)
+
+Path = tuple[str, ...]
 
 
 class Doubt(NamedTuple):
-    """A guess about the sensors of a topic, and the mapping that settles it."""
+    """Something that looks wrong about the sensors of a topic, and the mapping that settles it."""
 
-    kind: Literal["ambiguous", "client_ids", "source", "clock"]
+    kind: Literal["ambiguous", "client_ids", "source", "clock", "quality", "records"]
     detail: str
     """Whole sentences with the command. They may quote the names that a device has sent."""
     needs_attention: bool = True
-    """If not, it only records a verdict, and ends an earlier doubt of its kind."""
+    """If not, it only records a fact, and ends an earlier doubt of its kind."""
 
     def about(self, edge: str, topic: str) -> str:
         """Return the detail after the site and the topic."""
         return f"Check the topic {topic[:_TOPIC_CHARS_MAX]!r} at {_quoted(edge)}. {self.detail}"
 
 
-SEPARATED: Final = Doubt(
-    "ambiguous", "The sensors that a field seemed to name have been separated.", needs_attention=False
+SEVERAL_CLIENTS: Final = Doubt(
+    "client_ids", "Several clients share this topic, and each is a sensor.", needs_attention=False
 )
+SOURCES_RETURN: Final = Doubt(
+    "source", "The topic carries several sensors, whose sources keep returning.", needs_attention=False
+)
+RECORDS_RETURN: Final = Doubt("records", "The names of the topic's records keep returning.", needs_attention=False)
 
 
-def doubted_keys(doubt: str) -> list[str]:
-    """Return the keys in a payload's `doubt`."""
-    return _DOUBTED_KEY.findall(doubt)
-
-
-def about_clients(turns: Turns, sender: Sender) -> Doubt:
-    """Describe the verdict on client ids. Random ids are usual, but ids that a person has chosen may be a fleet."""
-    if turns.split is not None:
-        start = "Several clients share this topic, and each counts as a sensor. If they are one, run"
-        return Doubt("client_ids", f"{start} {_command(sender, ['--no-per-client'])}.", needs_attention=False)
-    names = [run.name for run in turns.runs]
-    is_chosen = names.count(names[-1]) == 1 < len(names) and not any(map(_GENERATED.search, names))
-    latest = " and ".join(map(_quoted, names[-2:])) if len(names) > 1 else "they"
-    detail = (
-        f"Client ids follow one another on this topic, so {latest} count as one sensor. If each is a sensor, run "
-        f"{_command(sender, ['--per-client'])}. To confirm that they are one, give --no-per-client."
+def about_following_ids(earlier: Sender, sender: Sender) -> Doubt:
+    """Describe client ids that are apart, and of which each began after the one before it."""
+    return Doubt(
+        "client_ids",
+        f"The client id {_quoted(sender.device)} has followed {_quoted(earlier.device)}, and counts as another sensor. "
+        f"If they are one, run {_command(sender, ['--no-per-client'])}. If each is a sensor, give --per-client.",
     )
-    return Doubt("client_ids", detail, is_chosen or turns.is_contested)
 
 
-def about_words(turns: Turns, sender: Sender, source: Source) -> Doubt:
-    """Describe the verdict on the words in a source."""
-    several = _source_options(_place(path) for path, _ in source.paths)
-    one = _source_options(_place(path) for path, is_id in source.paths if is_id)
-    if turns.split is not None:
-        start = f"Texts such as {_quoted(sender.source)} keep taking turns, so each is a sensor. If they are one, run"
-        return Doubt("source", f"{start} {_command(sender, one)}.", needs_attention=False)
-    detail = (
-        f"The payload has changed to {_quoted(sender.source)}, and still counts as the same sensor. If that text names "
-        f"another one, run {_command(sender, several)}. If it does not, give {shlex.join(one)}."
+def about_alternating_ids(earlier: Sender, sender: Sender) -> Doubt:
+    """Describe client ids that count as one device, although they publish side by side."""
+    return Doubt(
+        "client_ids",
+        f"The client ids {_quoted(earlier.device)} and {_quoted(sender.device)} alternate, but count as one sensor. "
+        f"If each is a sensor, run {_command(sender, ['--per-client'])}. If they are one, give --no-per-client.",
     )
-    return Doubt("source", detail, len(turns.runs) > 1)
 
 
-def about_field(sender: Sender, source: Source, doubt: str) -> Doubt:
-    """Describe a field that is no part of the source, and keeps returning."""
+def about_joined_ids(sender: Sender, first: str) -> Doubt:
+    """Describe client ids that version 0.5.0 has joined."""
+    return Doubt(
+        "client_ids",
+        f"Version 0.5.0 has joined this topic's client ids under {_quoted(first)}, and they stay one sensor here. "
+        f"If they are one, run {_command(sender, ['--no-per-client'])}. If each is a sensor, give --per-client.",
+    )
+
+
+def about_joined_words(sender: Sender, source: Source) -> Doubt:
+    """Describe words that version 0.5.0 has joined."""
+    start = f"Version 0.5.0 has joined {_quoted(sender.source)} with other sources, and they stay one sensor here."
+    return _about_source(start, sender, [path for path, is_id in source.paths if is_id], source)
+
+
+def about_word(earlier: Sender, sender: Sender, source: Source, kept: Sequence[Path]) -> Doubt:
+    """Describe two sources that differ in a word, or in an optional part. `kept` leads to the parts that both have."""
+    first, second = (_quoted(one.source) if one.source else "no source" for one in (earlier, sender))
+    return _about_source(f"Payloads with {first} and with {second} count as two sensors.", sender, kept, source)
+
+
+def about_new_sources(sender: Sender, source: Source, kept: Sequence[Path]) -> Doubt:
+    """Describe a source that may be the id of its message."""
+    start = (
+        f"So far, nearly every message has had a new source, such as {_quoted(sender.source)}, and each is a sensor."
+    )
+    return _about_source(start, sender, kept, source)
+
+
+def _about_source(start: str, sender: Sender, kept: Sequence[Path], source: Source) -> Doubt:
+    one, several = _source_options(map(_place, kept)), _source_options(_place(path) for path, _ in source.paths)
+    settle = f"If they are one, run {_command(sender, one)}. If each is a sensor, give {shlex.join(several)}."
+    return Doubt("source", f"{start} {settle}")
+
+
+def about_new_records(sender: Sender, name: str) -> Doubt:
+    """Describe records whose name has a part that may count messages."""
+    return Doubt(
+        "records",
+        f"So far, nearly every message has had a new field, such as {_quoted(name)}, so each has a series of its own. "
+        f"To say what names a record, run {_command(sender, ['--records', 'PATH', '--name', 'KEY'])}.",
+    )
+
+
+def about_field(sender: Sender, source: Source, text: str, paths: Iterable[Path]) -> Doubt:
+    """Describe fields that are no part of the source, and keep returning. A path of one key may be inside a list."""
     known = [_place(path) for path, _ in source.paths]
-    doubted = [f"$..{_place((key,))}" for key in doubted_keys(doubt)]  # it may be inside a list
+    doubted = [f"$..{_place(path)}" if len(path) == 1 else _place(path) for path in paths]
     return Doubt(
         "ambiguous",
-        f"The field in {_quoted(doubt)} keeps returning to earlier values, so it seems to name sensors, whose readings "
+        f"The field in {_quoted(text)} keeps returning to earlier values, so it seems to name sensors, whose readings "
         f"are mixed. To separate them, run {_command(sender, _source_options([*known, *doubted]))}. "
         f"If it is one sensor, give {shlex.join(_source_options(known))}.",
     )
 
 
-def about_topics(sender: Sender, topic: str) -> Doubt:
+def about_topics(sender: Sender, name: str) -> Doubt:
     """Describe a name that several topics with bare numbers use at the same time."""
-    command = _command(sender._replace(topic=topic), ["--name", "$topic[-1]"])
     return Doubt(
         "ambiguous",
-        f"Several topics keep sending the field {WHOLE_PAYLOAD} of {_quoted(sender.device)}, so they are mixed. "
-        f"If they measure different things, run {command}, and the same for the other topics.",
+        f"Several topics keep sending the field {WHOLE_PAYLOAD} of {_quoted(name)}, so they are mixed. If they measure "
+        f"different things, run {_command(sender, ['--name', '$topic[-1]'])}, and the same for the other topics.",
     )
 
 
-def _place(path: tuple[str, ...]) -> str:
+def about_quality(sender: Sender, key: str, name: str) -> Doubt:
+    """Describe a number that the built-in rules have blanked."""
+    return Doubt(
+        "quality",
+        f"The field {_quoted(name)} has no number, because {_quoted(key)} is read as its quality. If that is wrong, "
+        f"run {_command(sender, ['--quality', _GOOD])}. If it is right, give "
+        f"{shlex.join(['--quality', _place(tuple(key.split('.')))])}.",
+    )
+
+
+def _place(path: Path) -> str:
     if all(map(_PLAIN_KEY.fullmatch, path)):
         return ".".join(path)
     return "".join(f"[{json.dumps(key).replace('`', _ESCAPED_BACKTICK)}]" for key in path)
@@ -106,10 +148,11 @@ def _source_options(places: Iterable[str]) -> list[str]:
 
 
 def _command(sender: Sender, options: list[str]) -> str:
-    topic = sender.group[1]
+    topic = node_topic(sender.topic)
     topic += "/#" if topic != sender.topic else ""
     is_typable = 0 < len(topic) <= _TOPIC_CHARS_MAX and topic.isprintable() and "`" not in topic and topic[0] != "-"
-    return f"`tidegate mapping set {shlex.join([topic if is_typable else 'TOPIC', '--merge', *options])}`"
+    words = [f'"{word}"' if word == _GOOD else shlex.quote(word) for word in options]
+    return f"`tidegate mapping set {shlex.quote(topic) if is_typable else 'TOPIC'} --merge {' '.join(words)}`"
 
 
 def _quoted(name: str) -> str:

@@ -1,4 +1,4 @@
-"""Finds the sensor that a whole payload names. `tidegate.sensors` decides what follows from that."""
+"""Finds the sensor that a whole payload names."""
 
 from __future__ import annotations
 
@@ -94,6 +94,14 @@ def enveloped_source(members: dict[str, Any]) -> Source:
     parts = sensor_parts(inner, layout, 0, has_value=False)
     parts = {key: text for key, text in parts.items() if key in layout.devices or is_sensor_key(key)}
     return _source_of(parts, inner, layout, keys[0], are_ids=bool(layout.values))
+
+
+def may_name_sensor(path: tuple[str, ...]) -> bool:
+    """Whether the last of these keys is that of an id, and the others lead to no list and no receiver or network."""
+    layout, outer = LAYOUTS[path[-1:]], [spelling_of(key) for key in path[:-1]]
+    is_id = bool(layout.devices or layout.names or layout.sensors) and path[-1].lower() != "n"
+    stems = {*outer, *layout.guessed.values()}
+    return is_id and stems.isdisjoint(_CIRCUMSTANCES) and not any(key.isdecimal() or is_gateways(key) for key in outer)
 
 
 def declared_part(key: object, raw: object) -> str:

@@ -65,7 +65,7 @@ def _row_groups(events: Sequence[Event], values: ValueColumn | None) -> Iterator
             size_bytes += sum(_VALUE_BYTES + len(device) + len(name) for device, _, name, *_ in cell)
         if size_bytes >= ROW_GROUP_BYTES or end == len(events):
             table = _table(events[end - len(texts) : end], texts)
-            yield table.append_column(FIELD, values.array(cells)) if values else table
+            yield table.append_column(FIELD, pa.array(cells, FIELD.type)) if values else table
             texts, cells, size_bytes = [], [], 0
 
 

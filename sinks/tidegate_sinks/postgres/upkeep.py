@@ -31,7 +31,7 @@ from tidegate_sinks.postgres.tables.marker import Marker
 from tidegate_sinks.postgres.tables.schema import SET_REPLICA_IDENTITIES, VERSION, Schema
 from tidegate_sinks.postgres.turns import turn
 from tidegate_sinks.postgres.values.earlier_values import DELETE_OLD_MAPPINGS
-from tidegate_sinks.postgres.values.histories import DELETE_UNUSED_HISTORIES
+from tidegate_sinks.postgres.values.hosts import DELETE_UNUSED_HISTORIES
 from tidegate_sinks.postgres.values.problems import expire_problems
 from tidegate_sinks.postgres.values.spans import READ_ACTIVITY, catch_up, copy_gaps
 from tidegate_sinks.postgres.values.value_writer import ValueWriter

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import hashlib
+import math
 import struct
-from collections.abc import Iterable, Mapping
-from typing import Final
+from collections.abc import Container, Iterable, Mapping, Sequence
+from typing import Final, NamedTuple
 
 from tidegate import Event
 from tidegate.event import origin_and_position
-from tidegate.sensors.history import doubted_text
-from tidegate.sensors.sender import Sender
+from tidegate.mapping_fields import ALWAYS_MS, Meaning
+from tidegate.sensors import Doubt
+from tidegate.sensors.sender import Sender, Sensor, runs_of
 from tidegate.values import PayloadValues, Problem, Value, read_values
 from tidegate.values.clocks import Clocks
 from tidegate.values.model import Source
@@ -51,40 +53,79 @@ Origin = tuple[str, str, str, str]
 """Edge, stream, device and topic."""
 
 
+class Known(NamedTuple):
+    """What a catalog remembers of a series' row."""
+
+    id: int
+    checksum: int
+    device: str
+    source: str
+    doubts: tuple[Doubt, ...] = ()
+    """The advice if the row is the series' only because version 0.5.0 has joined its sender."""
+
+
+class Sent:
+    """One sender's values in one stream."""
+
+    __slots__ = ("fields", "identity", "is_declared", "origin", "sender", "sensor", "source")
+
+    def __init__(self, stream: str, sensor: Sensor, sender: Sender, source: Source) -> None:
+        self.sensor = sensor
+        self.sender = sender
+        """After the mappings were applied to it."""
+        self.source = source
+        self.is_declared = sensor.is_named or bool(sensor.sender.is_own)
+        """Whether the device is more than a client id, so that no other client id continues its series."""
+        self.origin: Origin = sender.edge, stream, sender.device, sensor.sender.topic
+        self.identity = hash((sender.edge, stream, self.origin[3], sender.is_own, sender.parts))
+        self.fields: dict[str, Series] = {}
+
+
 class Series:
-    """The values that were encoded for one field of one source, in one unit."""
+    """The values that were encoded for one field of one sender, in one unit."""
 
     __slots__ = (
         "event",
         "id",
+        "is_only_words",
         "key",
+        "meanings",
         "name",
         "origin",
         "other_units",
         "points",
         "repeats",
         "rows",
-        "sender",
+        "sent",
         "source",
         "unit",
     )
 
-    def __init__(self, origin: Origin, source: str, name: str, unit: str | None, sender: Sender) -> None:
-        self.sender = sender
-        self.origin = origin
-        self.source = source
+    def __init__(self, sent: Sent, name: str, unit: str | None) -> None:
+        self.sent = sent
+        self.origin = sent.origin
+        self.source = sent.sender.source
+        """These two are the names of its row. `SeriesCatalog` changes them if another id of the sensor came first."""
         self.name = name
         self.unit = unit
-        self.key = hash((origin, source, name, unit))
+        self.key = hash((sent.identity, name, unit))
         """It stands for the series within this process."""
         self.id = 0
         """The id in the rows. `SeriesCatalog` finds the right one."""
         self.rows: list[bytes] = []
         self.points: list[Point] = []
+        self.meanings: set[Meaning | None] = set()
+        """Those of its values that a mapping has read."""
+        self.is_only_words = True
+        """Whether its values only end earlier ones. It then gets no row of its own in the table of series."""
         self.event: Event | None = None
         self.repeats = 0
         """How many earlier values `event` has with this name. Only the first series of a name counts them."""
         self.other_units: dict[str | None, Series] | None = None
+
+    def rename(self, device: str, source: str) -> None:
+        """Take the names of the sensor's row."""
+        self.origin, self.source = (*self.origin[:2], device, self.origin[3]), source
 
     @property
     def plain_id(self) -> int:
@@ -104,7 +145,7 @@ class Series:
 
     def rows_with_sender(self) -> list[bytes]:
         """Return the rows with `SENT_COLUMNS`."""
-        sender, start = self.sender, len(SENT_COLUMNS).to_bytes(2)
+        sender, start = self.sent.sender, len(SENT_COLUMNS).to_bytes(2)
         is_own = (sender.device, sender.source) == (self.origin[2], self.source)
         end = (
             NULL + NULL
@@ -114,36 +155,16 @@ class Series:
         return [start + row[len(start) :] + end for row in self.rows]
 
 
-class Sent:
-    """The events and series of one sender in one stream."""
-
-    __slots__ = ("doubts", "events", "fields", "origin", "sender", "source")
-
-    def __init__(self, origin: Origin, sender: Sender, source: Source) -> None:
-        self.origin = origin
-        self.sender = sender
-        self.source = source
-        self.events: list[Event] = []
-        self.doubts: dict[int, str] = {}
-        """By the `id()` of the event."""
-        self.fields: dict[str, Series] = {}
-
-    def give_to(self, device: str, source: str) -> None:
-        """Name the series after the sensor that the sender is."""
-        origin = self.origin[0], self.origin[1], device, self.origin[3]
-        for first in self.fields.values() if (origin, source) != (self.origin, self.sender.source) else ():
-            for one in (first, *(first.other_units or {}).values()):
-                one.origin, one.source, one.key = origin, source, hash((origin, source, one.name, one.unit))
-
-
 class ValueEncoder:
     """Encodes the values of one statement.
 
-    `known` has the id of a series as the first element under its key. The rows of those series are collected in
-    `ready`. Any other series keeps its rows, until it is admitted.
+    The rows of the series in `known` are collected in `ready`. Any other series keeps its rows, until it is admitted.
+    `only_words` has the keys of the fields that have no series to end.
     """
 
-    def __init__(self, known: Mapping[int, tuple[int, int]], clocks: Clocks, *, separates_sources: bool) -> None:
+    def __init__(
+        self, known: Mapping[int, Known], only_words: Container[int], clocks: Clocks, *, separates_sources: bool
+    ) -> None:
         self.events: list[Event] = []
         self.series: list[Series] = []
         self.ready: list[bytes] = []
@@ -151,98 +172,102 @@ class ValueEncoder:
         """A row with the time and id of each Sparkplug B event."""
         self.remarkable: list[tuple[Event, tuple[Problem, ...], bool]] = []
         """The events with problems or a mapping, each with its problems and whether it is mapped."""
-        self.sent: dict[tuple[Origin, Sender], Sent] = {}
+        self.readings: list[tuple[Sensor, Event, PayloadValues, tuple[int, int]]] = []
+        """What the advisor needs of each event."""
         self.count = 0
-        self._known, self._clocks = known, clocks
+        self._known, self._only_words, self._clocks = known, only_words, clocks
         self._by_event: dict[tuple[object, ...], Sent] = {}
+        self._by_sender: dict[tuple[object, ...], Sent] = {}
         self._separates_sources = separates_sources
 
-    def add(self, events: Iterable[Event], count_min: int) -> bool:  # noqa: PLR0912 # hot loop
+    def add(self, events: Iterable[Event], count_min: int) -> bool:
         """Take events from an iterator until there are `count_min` more values. Return False if it ended before."""
         count_end = self.count + count_min
         for event in events:
             self.events.append(event)
             read, (origin, position) = read_values(event), origin_and_position(event)
             receive_ms, sequence = position or (event.receive_time_ms, event.sequence)
-            is_mapped = read.is_mapped
-            device = read.values[0].device if is_mapped and read.values else None
-            key = origin, read.source_fields[0], device, is_mapped and id(event.mappings)
-            sent = self._by_event.get(key) or self._add_sender(key, event, read, device)
-            sent.events.append(event)
-            fields, receive_field, (edge, _, _, topic) = sent.fields, time_field(receive_ms), sent.origin
-            good_end = receive_field + NULL + NULL
+            receive_field = time_field(receive_ms)
             receive_ms = _clamped(event.event_time_ms if receive_ms is None else receive_ms)
-            event_id = _key(event, edge, receive_ms, sequence)
-            if topic.startswith("spBv1.0/"):
+            runs = runs_of(event, read.values) if read.is_mapped else ((None, ALWAYS_MS, read.values),)
+            for device, since_ms, values in runs:
+                key = origin, read.source_fields[0], device, since_ms, id(event.mappings)
+                sent = self._by_event.get(key) or self._add_sender(key, event, read, device, since_ms)
+                self.readings.append((sent.sensor, event, read, (receive_ms, sequence or 0)))
+                stamp = _key(event, sent.origin[0], receive_ms, sequence), receive_ms, receive_field
+                self._add_values(sent, event, values, stamp, is_mapped=read.is_mapped)
+            if sent.origin[3].startswith("spBv1.0/"):
                 self.sparkplug_keys.append(b"\0\2" + time_field(event.event_time_ms) + text_field(event.id))
-            for value in read.values:
-                name, number, time_ms, quality, raw, unit, metric = value
-                if (number is None and quality == "good" and (metric is None or not isinstance(raw, str))) or (
-                    metric is not None and metric.is_transient
-                ):
-                    continue
-                if is_mapped and value.device != device:
-                    device = value.device
-                    key = (*key[:2], device, key[3])
-                    sent = self._by_event.get(key) or self._add_sender(key, event, read, device)
-                    sent.events.append(event)
-                    fields = sent.fields
-                unit = unit or (ANY_UNIT if number is None else None)
-                if (series := fields.get(name)) is None:
-                    series = fields[name] = self._add_series(
-                        Series(sent.origin, sent.sender.source, name, unit, sent.sender)
-                    )
-                if series.event is event:
-                    series.repeats += 1
-                    value_id = (event_id + series.repeats) & _ID_MASK
-                else:
-                    series.event, series.repeats, value_id = event, 0, event_id
-                if unit != series.unit:
-                    series = self._with_unit(series, unit, event)
-                time_us = time_ms * 1000 - POSTGRES_EPOCH_US
-                if number is None:
-                    start = _start_without_number(7, 8, series.id, 8, time_us, 8, value_id)
-                    series.rows.append(start + NULL + receive_field + _quality_and_text(value))
-                else:
-                    series.rows.append(
-                        _start_with_number(7, 8, series.id, 8, time_us, 8, value_id, 8, number) + good_end
-                    )
-                    series.points.append((value_id, time_ms, number, receive_ms))
-                self.count += 1
-            if is_mapped or read.problems or read.doubt or read.lag_ms:
-                self._remark(event, read, sent)
+            clock = self._clocks.note(event, read) if read.lag_ms else None
+            if read.is_mapped or read.problems or clock:
+                self.remarkable.append((event, (*read.problems, clock) if clock else read.problems, read.is_mapped))
             if self.count >= count_end:
                 return True
         return False
 
-    def _remark(self, event: Event, read: PayloadValues, sent: Sent) -> None:
-        clock = self._clocks.note(event, read) if read.lag_ms else None
-        if read.is_mapped or read.problems or clock:
-            self.remarkable.append((event, (*read.problems, clock) if clock else read.problems, read.is_mapped))
-        if doubt := doubted_text(sent.sender, event, read):
-            sent.doubts[id(event)] = doubt
+    def _add_values(  # noqa: PLR0912 # hot loop
+        self, sent: Sent, event: Event, values: Sequence[Value], stamp: tuple[int, int, bytes], *, is_mapped: bool
+    ) -> None:
+        (event_id, receive_ms, receive_field), fields = stamp, sent.fields
+        good_end = receive_field + NULL + NULL
+        for value in values:
+            name, number, time_ms, quality, raw, unit, metric = value
+            word, is_stray = value.word if is_mapped and value.kind == "state" else None, False
+            if metric is not None and metric.is_transient:
+                continue
+            if number is None and quality == "good" and word is None:
+                if metric is not None and isinstance(raw, str):
+                    word = raw[:TEXT_CHARS_MAX]
+                elif _is_word(raw) and (name in fields or hash((sent.identity, name)) not in self._only_words):
+                    quality, unit, is_stray = "uncertain", None, True
+                else:
+                    continue
+            unit = unit or (ANY_UNIT if number is None else None)
+            if (series := fields.get(name)) is None:
+                series = fields[name] = self._add_series(Series(sent, name, unit))
+            if series.event is event:
+                series.repeats += 1
+                value_id = (event_id + series.repeats) & _ID_MASK
+            else:
+                series.event, series.repeats, value_id = event, 0, event_id
+            if unit != series.unit:
+                series = self._with_unit(series, unit, event)
+            if is_mapped:
+                series.meanings.add(value.meaning)
+            time_us = time_ms * 1000 - POSTGRES_EPOCH_US
+            end = good_end if word is None else receive_field + NULL + text_field(word)
+            if number is None:
+                end = end if quality == "good" else receive_field + text_field(quality) + NULL
+                series.rows.append(_start_without_number(7, 8, series.id, 8, time_us, 8, value_id) + NULL + end)
+            else:
+                series.rows.append(_start_with_number(7, 8, series.id, 8, time_us, 8, value_id, 8, number) + end)
+                series.points.append((value_id, time_ms, number, receive_ms))
+            series.is_only_words &= is_stray
+            self.count += 1
 
-    def _add_sender(self, key: tuple[object, ...], event: Event, read: PayloadValues, device: str | None) -> Sent:
-        """Several keys may lead to one sender, such as a named sensor and its replacement."""
-        sender = Sender.of(event, read, device)
-        origin = sender.edge, event.stream, (declared := sender.under(event.mappings)).device, sender.topic
+    def _add_sender(
+        self, key: tuple[object, ...], event: Event, read: PayloadValues, device: str | None, since_ms: int
+    ) -> Sent:
+        """Several keys may lead to one sender, such as two probes that a mapping gives one name."""
+        sensor = Sensor.of(Sender.of(event, read, device), event.mappings, since_ms)
+        sender = sensor.sender.under(event.mappings, since_ms)
         if not self._separates_sources:
-            declared = declared._replace(source="", source_id="")
-        sent = self._by_event[key] = self.sent.setdefault(
-            (origin, declared), Sent(origin, declared, read.source_fields)
-        )
+            sender = sender._replace(source="", source_id="")
+        sent = Sent(event.stream, sensor, sender, read.source_fields)
+        sent = self._by_event[key] = self._by_sender.setdefault((sent.origin, sender), sent)
         return sent
 
     def _with_unit(self, first: Series, unit: str | None, event: Event) -> Series:
         others = first.other_units = first.other_units or {}
         if unit not in others:
-            others[unit] = self._add_series(Series(first.origin, first.source, first.name, unit, first.sender))
+            others[unit] = self._add_series(Series(first.sent, first.name, unit))
         others[unit].event = event
         return others[unit]
 
     def _add_series(self, series: Series) -> Series:
-        if known := self._known.get(series.key):
-            series.id, series.rows = known[0], self.ready
+        known = self._known.get(series.key)
+        if known and (known.device, known.source) == (series.origin[2], series.source):  # it needs no `sent_by`
+            series.id, series.rows = known.id, self.ready
         self.series.append(series)
         return series
 
@@ -264,10 +289,9 @@ def _key(event: Event, edge: str, receive_ms: int, sequence: int | None) -> int:
     return digest(event.id)
 
 
-def _quality_and_text(value: Value) -> bytes:
-    if value.quality == "good":
-        return NULL + text_field(str(value.raw)[:TEXT_CHARS_MAX])
-    return text_field(value.quality) + NULL
+def _is_word(raw: object) -> bool:
+    """A probe that fails sends `error` or `nan`. A null or an empty text often only means that nothing is new."""
+    return bool(raw) if isinstance(raw, str) else isinstance(raw, float) and not math.isfinite(raw)
 
 
 def _clamped(time_ms: int) -> int:

@@ -40,17 +40,16 @@ class SensorKey(NamedTuple):
     """The sensor that the payload names, if it does."""
 
     @classmethod
-    def of(cls, sensors: sdk.Sensors, event: Event, found: PayloadValues, value: Value) -> SensorKey:
-        """Return the key of one of an event's numbers, by what `sensors` has learned so far."""
-        sensor = sensors.sensor_of(Sender.of(event, found, value.device))
+    def of(cls, event: Event, found: PayloadValues, value: Value) -> SensorKey:
+        """Return the key of one of an event's numbers."""
+        sensor = sdk.Sensor.of(Sender.of(event, found, value.device), event.mappings, value.time_ms)
         return cls.of_field(sensor, sparkplug.sensor_topic(event), value.name, value.unit or "")
 
     @classmethod
     def of_field(cls, sensor: sdk.Sensor, topic: str, field: str, unit: str = "") -> SensorKey:
         """Return the key of a sensor's field."""
-        return cls(
-            sensor.edge, sensor.device, ANY_TOPIC if sensor.topic == ANY_TOPIC else topic, field, unit, sensor.source
-        )
+        device, source = sensor.parts
+        return cls(sensor.edge, device, ANY_TOPIC if sensor.is_named else topic, field, unit, source)
 
     @property
     def field_label(self) -> str:
@@ -82,11 +81,8 @@ class Sensor(NamedTuple):
     publisher: str = ""
     """The device of its last event, which may not be the sensor's."""
     sender: Sender | None = None
-    """That of the last value."""
-    other: Sender | None = None
-    """The sender before that one. If it turns out to be another sensor, the history is mixed."""
-    own_values: int = 0
-    """How many of the newest values are from the last sender."""
+    since_ms: int = 0
+    """The sender of the last value, and the period of its name."""
 
     @property
     def shown_key(self) -> SensorKey:
@@ -94,7 +90,8 @@ class Sensor(NamedTuple):
         key = self.key
         topic = self.sender.topic if self.sender and key.topic == ANY_TOPIC else key.topic
         is_shown = not key.source or set(key.source.split(",")) <= {key.device, *topic.split("/")}
-        return key._replace(topic=topic, field=key.field if is_shown else f"{key.source}/{key.field}")
+        device = key.device or self.publisher
+        return key._replace(device=device, topic=topic, field=key.field if is_shown else f"{key.source}/{key.field}")
 
 
 def reading_time_ms(event: Event) -> int:
@@ -122,11 +119,11 @@ class SensorIndex:
 
     def sensors(self) -> list[Sensor]:
         """Return the sensors as they are now."""
-        self._follow_verdicts()
+        self._follow_mappings()
         return list(self._sensors.values())
 
-    def _follow_verdicts(self) -> None:
-        """Give each last value to the sensor that its sender has turned out to be."""
+    def _follow_mappings(self) -> None:
+        """Give each last value to the sensor that its sender is under the latest mappings."""
         if self._revision == self.identities.revision:
             return
         self._revision, rows = self.identities.revision, list(self._sensors.values())
@@ -134,18 +131,9 @@ class SensorIndex:
         for row in rows:
             key = row.key
             if row.sender is not None:
-                key = SensorKey.of_field(
-                    self.identities.sensor_of(row.sender), row.shown_key.topic, key.field, key.unit
-                )
-            is_mixed = row.other is not None and not self._is_same(row.other, row.sender)
-            self._sensors[key] = (
-                row._replace(key=key, history=row.history[max(len(row.history) - row.own_values, 0) :], other=None)
-                if is_mixed
-                else row._replace(key=key)
-            )
-
-    def _is_same(self, one: Sender, other: Sender | None) -> bool:
-        return other is not None and self.identities.sensor_of(one).label == self.identities.sensor_of(other).label
+                sensor = self.identities.sensor_of(row.sender, row.since_ms)
+                key = SensorKey.of_field(sensor, row.shown_key.topic, key.field, key.unit)
+            self._sensors[key] = row._replace(key=key)
 
     def add(self, events: Iterable[Event]) -> None:
         """Record the readings in these events. A copy of a latest value outranks the backlog that it has overtaken."""
@@ -157,17 +145,17 @@ class SensorIndex:
 
     def _add(self, event: Event, found: PayloadValues) -> None:
         edge, topic, arrival = event.edge, sparkplug.sensor_topic(event), Arrival.of(event)
-        sensors = self.identities.by_device(event, found)
+        sensors = {id(one): sensor for sensor, run in self.identities.by_sensor(event, found) for one in run}
         self._note_withheld(SensorKey(edge, event.device, topic, WITHHELD_FIELD), event, found, arrival)
         fields = labelled(found)
         for value in (measurements(fields) if event.sparkplug_context is None else fields).values():
-            sensor = sensors[value.device]
+            sensor = sensors[id(value)]
             key = SensorKey.of_field(sensor, topic, value.name)
             if value.unit and sum(map(len, key)) <= NAME_CHARS_MAX:
                 self._units[key] = value.unit
             if unit := value.unit or (value.number is None and self._units.get(key)):  # a failure states no unit
                 key = key._replace(unit=unit)
-            self._put(key, event, shown(value), value.number, arrival, sender=sensor.sender)
+            self._put(key, event, shown(value), value.number, arrival, sensor=sensor)
         while len(self._sensors) > self._sensors_max:
             self._sensors.popitem(last=False)
             self.is_incomplete = True
@@ -190,7 +178,7 @@ class SensorIndex:
         number: float | None,
         arrival: Arrival,
         *,
-        sender: Sender | None = None,
+        sensor: sdk.Sensor | None = None,
     ) -> None:
         if sum(map(len, key)) > NAME_CHARS_MAX:
             self.is_incomplete = True
@@ -203,10 +191,8 @@ class SensorIndex:
         if number is not None:
             history = (*history[1 - HISTORY_VALUES :], number)
         kept = value[:TEXT_CHARS_MAX] if isinstance(value, str) else value
-        other, own_values = before and before.sender, int(number is not None)
-        if before is not None and other == sender:
-            other, own_values = before.other, before.own_values + own_values
         publisher = event.device[:NAME_CHARS_MAX]
+        sender, since_ms = (sensor.sender, sensor.since_ms) if sensor else (None, 0)
         self._sensors[key] = Sensor(
-            key, event.stream, kept, key.unit, arrival.time_ms, history, arrival, publisher, sender, other, own_values
+            key, event.stream, kept, key.unit, arrival.time_ms, history, arrival, publisher, sender, since_ms
         )

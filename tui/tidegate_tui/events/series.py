@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from typing import Final
 
 from tidegate.event import Event
-from tidegate.sensors import Sensors
 from tidegate.sensors.sender import ANY_TOPIC
 from tidegate_tui.events import sparkplug
 from tidegate_tui.events.fields import read_payload
@@ -47,12 +46,10 @@ class SensorSeries:
     Args:
         key: The sensor.
         slot_widths_ms: The widths that the slots take in turn as the series grows. Each divides the next.
-        identities: What has given the sensor its key.
     """
 
-    def __init__(self, key: SensorKey, slot_widths_ms: Sequence[int] = SLOT_WIDTHS_MS, *, identities: Sensors) -> None:
+    def __init__(self, key: SensorKey, slot_widths_ms: Sequence[int] = SLOT_WIDTHS_MS) -> None:
         self.key = key
-        self._identities = identities
         self.values = 0
         """Values that were taken in."""
         self.too_old = 0
@@ -76,11 +73,8 @@ class SensorSeries:
         if event.edge != key.edge or key.topic not in (ANY_TOPIC, sparkplug.sensor_topic(event)):
             return None
         found = read_payload(event)
-        self._identities.by_device(event, found)
         named = (value for value in found.values if value.name == key.field)
-        return next(
-            (value.number for value in named if SensorKey.of(self._identities, event, found, value) == key), None
-        )
+        return next((value.number for value in named if SensorKey.of(event, found, value) == key), None)
 
     def add_value(self, time_ms: int, value: float) -> None:
         """Take a value in."""
@@ -147,9 +141,9 @@ FUTURE_MS_MAX: Final = 60_000
 class RangeSeries:
     """Collects several sensors over one time range that ends at the present."""
 
-    def __init__(self, keys: Sequence[SensorKey], range_ms: int, identities: Sensors) -> None:
+    def __init__(self, keys: Sequence[SensorKey], range_ms: int) -> None:
         self.range_ms = range_ms
-        self.series = [SensorSeries(key, (max(1, range_ms // SLOTS_MAX),), identities=identities) for key in keys]
+        self.series = [SensorSeries(key, (max(1, range_ms // SLOTS_MAX),)) for key in keys]
         self.read_to_ms: int | None = None
         """The time of the last event that was read, from any sensor. It shows the progress of a long read."""
         self.from_the_future = 0

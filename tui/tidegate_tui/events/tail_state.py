@@ -7,9 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple, TypeAlias
 
 from tidegate.event import Event, metadata_bytes
-from tidegate.sensors import Sensors
 from tidegate_tui.events.difference import LastPayloads
-from tidegate_tui.events.fields import read_payload
 from tidegate_tui.events.filter import EventFilter
 from tidegate_tui.events.series import SensorSeries
 
@@ -186,14 +184,6 @@ class TailState:
         """Show the newest again."""
         self._held = None
         self.came_while_frozen = 0
-
-    def identities_like(self, event: Event) -> Sensors:
-        """Learn the sensors of an event's topic from the buffered events."""
-        identities, place = Sensors(), (event.edge, event.topic)
-        for row in self.followed.copy():
-            if (row.event.edge, row.event.topic) == place:
-                identities.by_device(row.event, read_payload(row.event))
-        return identities
 
     def plot(self, series: SensorSeries | None) -> None:
         """Collect a field's values for a plot, starting with the buffered events. None stops the plot."""

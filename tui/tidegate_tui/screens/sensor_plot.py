@@ -13,7 +13,6 @@ from textual.events import Resize
 from textual.widgets import Static
 
 from tidegate.event import Event
-from tidegate.sensors import Sensors
 from tidegate_admin import units
 from tidegate_admin.observe.state.model import Snapshot, Source
 from tidegate_tui.context import MonitorContext
@@ -60,12 +59,12 @@ class SensorPlotScreen(MonitorScreen):
         Binding("c", "copy", "Copy", show=False),
     ]
 
-    def __init__(self, context: MonitorContext, sensors: Sequence[Sensor], identities: Sensors) -> None:
+    def __init__(self, context: MonitorContext, sensors: Sequence[Sensor]) -> None:
         super().__init__(context)
-        self._sensors, self._identities = sensors, identities
+        self._sensors = sensors
         self._own_scales = False
         self._error = ""
-        self._range = RangeSeries([sensor.key for sensor in sensors], 1000 * FIRST_RANGE_S, identities)
+        self._range = RangeSeries([sensor.key for sensor in sensors], 1000 * FIRST_RANGE_S)
         self._end_ms = context.now_ms()
         self._points: list[list[Point]] = [[] for _ in sensors]
 
@@ -116,7 +115,7 @@ class SensorPlotScreen(MonitorScreen):
 
     def _read_range(self, range_s: int) -> None:
         self.workers.cancel_group(self, "plot")
-        self._range = RangeSeries([sensor.key for sensor in self._sensors], 1000 * range_s, self._identities)
+        self._range = RangeSeries([sensor.key for sensor in self._sensors], 1000 * range_s)
         self._error = ""
         for stream in {sensor.stream for sensor in self._sensors}:
             self.run_worker(self._read(stream, self._range), name=f"plot of {stream}", group="plot")

@@ -229,7 +229,7 @@ class SensorsScreen(TableScreen):
         if not sensors and (selected := self._selected_with_numbers()) is not None:
             sensors = [selected]
         if sensors:
-            self.app.push_screen(SensorPlotScreen(self.context, sensors, self.index.identities))
+            self.app.push_screen(SensorPlotScreen(self.context, sensors))
 
     def on_live_table_opened(self) -> None:
         """Enter plots too."""

@@ -374,9 +374,8 @@ class TailScreen(MonitorScreen):
         hint = "To plot several sensors over a time range, use Sensors (key 0)."
         index = await self.app.push_screen_wait(ChoiceDialog("Field to plot", options, hint))
         if index is not None:
-            identities = self.state.identities_like(row.event)
-            key = SensorKey.of(identities, row.event, found, fields[paths[index]])
-            self._plot(SensorSeries(key, identities=identities))
+            key = SensorKey.of(row.event, found, fields[paths[index]])
+            self._plot(SensorSeries(key))
 
     def _plot(self, series: SensorSeries | None) -> None:
         self.state.plot(series)

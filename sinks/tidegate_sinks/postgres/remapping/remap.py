@@ -22,7 +22,7 @@ from psycopg import errors
 from tidegate import Event
 from tidegate.errors import RefusedError
 from tidegate.mappings import TopicMappings
-from tidegate.sensors import Sensors
+from tidegate.sensors.sender import Sender
 from tidegate.values import read_values
 from tidegate_sinks.postgres.database import Connection, Database, fetch, transaction
 from tidegate_sinks.postgres.lease import NOTE_FINISHED, NOTE_UNFINISHED, Lease
@@ -186,9 +186,7 @@ class _Round:
         self._lease = lease
         self._show = show
         self._scans = Scans(connection, schema, selection)
-        self._sensors = Sensors()
-        """It sees all events before the first one is written, so their verdicts are final."""
-        self._writer = ValueWriter(schema, settings, self._sensors)
+        self._writer = ValueWriter(schema, settings)
         self._counts = RemapCounts()
         self._unfinished: dict[int, tuple[str, str]] = {}  # the edge and topic of the last event, by its place
 
@@ -224,9 +222,9 @@ class _Round:
             for number, event in (await self._read(page.entries)).items():
                 read = read_values(event)
                 has_numbers = any(value.number is not None for value in read.values)
-                sensors = self._sensors.by_device(event, read).values() if has_numbers else ()
+                source = Sender.of(event, read).under(event.mappings).parts[1] if has_numbers else ""
                 if has_numbers or not is_only_cbor(event):
-                    index.add_readable(page.entries[number], next((one.source for one in sensors), ""))
+                    index.add_readable(page.entries[number], source)
             self._show("Finding sensors", done := done + len(page.entries), total)
         await self._scans.index_series(index)
         done = 0

@@ -20,7 +20,7 @@ from typing import Final
 from tidegate import Event
 from tidegate.errors import ConfigError
 from tidegate.mappings import TopicMapping, TopicMappings
-from tidegate.sensors.sender import Sender
+from tidegate.sensors.sender import Sender, runs_of
 from tidegate.values import read_values
 from tidegate.values.scalars import time_ms_of
 from tidegate_sinks.postgres.database import Connection, fetch
@@ -122,17 +122,18 @@ def _places(event: Event, used: Iterable[TopicMappings]) -> set[tuple[str, int]]
     variants += [replace(event, mappings=None)] if mapping_of(event) else []
     for variant in variants:
         read = read_values(variant)
-        senders = {
-            one: Sender.of(variant, read, one).under(variant.mappings)
-            for one in {value.device for value in read.values}
+        named = {
+            (Sender.of(variant, read, device).under(variant.mappings, since_ms).device, value.time_ms)
+            for device, since_ms, values in runs_of(variant, read.values)
+            for value in values
         }
-        places |= {(senders[value.device].device, value.time_ms) for value in read.values}
+        places |= named
         if not read.is_mapped and any(problem.kind == "time" for problem in read.problems):
             # The released rules kept any time of SenML and Sparkplug B. Today's keep one that is before the event's.
             values = read_values(replace(variant, event_time_ms=_YEAR_2100_MS - 1)).values
             places |= {(event.device, value.time_ms) for value in values}
         if (mapping := mapping_of(variant)) and mapping.time_zone:  # 0.4.0 took the first of the two autumn hours
-            places |= {(senders[value.device].device, value.time_ms - _HOUR_MS) for value in read.values}
+            places |= {(device, time_ms - _HOUR_MS) for device, time_ms in named}
     # Version 0.4.0 also took times that today's rules leave alone, such as `created_at`.
     written = (value.raw for value in read.values)
     times_ms = {one for one in map(time_ms_of, written) if one and 0 < one <= event.event_time_ms + _HOUR_MS}

@@ -215,7 +215,9 @@ def mapping_key(mapping: TopicMapping | None) -> int:
 
 
 def _mapping_key_of(event: Event) -> int:
-    return mapping_key(mapping_of(event))
+    mapping, per_client = mapping_of(event), event.mappings.per_client(event.topic) if event.mappings else None
+    is_inherited = per_client is not None and not (mapping and mapping.per_client is not None)
+    return mapping_key(mapping) ^ (1 + bool(per_client) if is_inherited else 0)
 
 
 def _limits(settings: PostgresSettings) -> str:

@@ -2,8 +2,10 @@
 
 A series is one field of one source in one unit. The first series of a field has the id that tables 2 gave the field.
 
-- A series is never renamed. A topic of a device is shared once it has shown two sources, or a mapping declares
-  them. Its later series are named `SOURCE/FIELD`.
+- A series is never renamed. A topic of a device is shared once it has shown two sources, or a field with and without
+  one, or a mapping declares them. Its later series are named `SOURCE/FIELD`.
+- Several client ids, or several spellings of an address, may be one sensor. The module `hosts` finds its names.
+- Earlier sinks gave the values without a source to the topic's only source. Their series continue that way.
 - A series that tables 2 filled may mix the sources, so it belongs to none once its topic is shared.
 - A unit never changes. But a series without one takes the unit of its first number, if it has held no number yet, or
   only numbers from tables 2, whose sink read fewer spellings of units.
@@ -15,27 +17,35 @@ the rows in each transaction. So a rollback, a restore or another sink can't mis
 from __future__ import annotations
 
 import re
+import time
 from collections import defaultdict
 from collections.abc import Container, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
 from tidegate.mappings import NO_PLACE
+from tidegate.sensors import Doubt
+from tidegate.sensors.advisor import Advisor
 from tidegate.sensors.sender import WITHOUT_SOURCE
 from tidegate_sinks.postgres.database import Connection, fetch
 from tidegate_sinks.postgres.rows import as_lists, storable_text
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.schema import Schema
-from tidegate_sinks.postgres.value_rows import ANY_UNIT, Origin, Series, received_ms
+from tidegate_sinks.postgres.value_rows import ANY_UNIT, Known, Origin, Sent, Series, received_ms
+from tidegate_sinks.postgres.values.hosts import Host, find_hosts
 from tidegate_sinks.postgres.values.problems import MIXED, SHARED, Findings, mapping_of, quoted
 from tidegate_sinks.postgres.values.series_limits import SeriesLimits
 
 _REMEMBERED_MAX: Final = 500_000
+_ONLY_WORDS_S: Final = 300.0
+"""For this long, a field that had no series is taken to have none. Only another sink or a remap can add one unseen."""
 
+_COLUMNS_4: Final = "id, field, nullif(unit, ''), source, is_shared, is_unit_open, source_id, is_declared, is_named"
 _COLUMNS: Final = {
-    4: "id, field, nullif(unit, ''), source, is_shared, is_unit_open, source_id, is_declared, is_named",
-    3: "id, field, nullif(unit, ''), source, is_shared, is_unit_open, '', true, true",
-    2: "id, field, nullif(unit, ''), '', false, nullif(unit, '') IS NULL, '', true, true",
+    6: f"{_COLUMNS_4}, is_earlier, may_be_mixed",
+    4: f"{_COLUMNS_4}, true, may_be_mixed",
+    3: "id, field, nullif(unit, ''), source, is_shared, is_unit_open, '', true, true, true, may_be_mixed",
+    2: "id, field, nullif(unit, ''), '', false, nullif(unit, '') IS NULL, '', true, true, true, true",
 }
 """What a statement selects for a `_Row`, by the version of the tables. A missing column has nothing to learn."""
 _BY_ID: Final = "SELECT COLUMNS FROM {series} WHERE id = ANY($1::bigint[])"
@@ -77,13 +87,15 @@ _GIVEN: Final = """
 """
 _STORED_3: Final = "edge, stream, device, topic, id, field, unit, source, is_shared, is_unit_open"
 _UPDATED_3: Final = "unit = excluded.unit, source = excluded.source, is_unit_open = excluded.is_unit_open"
-_STORE: Final = {
-    4: f"""
-    INSERT INTO {{series}} ({_STORED_3}, source_id, is_declared, is_named, may_be_mixed)
-    SELECT *, false FROM {_GIVEN} ORDER BY id
+_STORE_4: Final = f"""
+    INSERT INTO {{series}} ({_STORED_3}, source_id, is_declared, is_named, may_be_mixed MORE)
+    SELECT *, false MORE FROM {_GIVEN} ORDER BY id
     ON CONFLICT (id) DO UPDATE SET {_UPDATED_3},
         source_id = excluded.source_id, is_declared = excluded.is_declared, is_named = excluded.is_named
-    """,
+"""
+_STORE: Final = {
+    6: _STORE_4.replace(" MORE", ", is_earlier", 1).replace(" MORE", ", false"),
+    4: _STORE_4.replace(" MORE", ""),
     3: f"""
     INSERT INTO {{series}} ({_STORED_3}, may_be_mixed) SELECT {_STORED_3}, false FROM {_GIVEN} ORDER BY id
     ON CONFLICT (id) DO UPDATE SET {_UPDATED_3}
@@ -108,6 +120,8 @@ class _Row:
     is_declared: bool = False
     """Whether the device is more than a client id, so that no other client id continues the series."""
     is_named: bool = False
+    is_earlier: bool = False
+    may_be_mixed: bool = False
 
     @property
     def name(self) -> str:
@@ -116,7 +130,12 @@ class _Row:
 
     def columns(self) -> tuple[Any, ...]:
         released = self.id, self.field, self.unit, self.source, self.is_shared, self.is_unit_open
-        return *released, self.source_id, self.is_declared, self.is_named
+        return *released, self.source_id, self.is_declared, self.is_named, self.is_earlier, self.may_be_mixed
+
+    def takes(self, source: str) -> bool:
+        """Whether it may hold values with this source. Tables 2 stored no source, so their series take the first."""
+        is_open = self.is_earlier and not (self.is_shared or (source and not self.may_be_mixed))
+        return self.source == source or is_open
 
 
 class _Wanted:
@@ -130,13 +149,13 @@ class _Wanted:
         self.origin: Origin = edge, stream, device, topic
         self.takes_any_unit = series.unit == ANY_UNIT
         self.unit = None if self.takes_any_unit else series.unit and storable_text(series.unit)
-        self.source_id, self.is_named = storable_text(series.sender.source_id), series.sender.is_named
-        self.is_declared = bool(series.sender.is_own)
+        self.source_id, self.is_named = storable_text(series.sent.sender.source_id), series.sent.sender.is_named
+        self.is_declared = series.sent.is_declared
         self.rows: list[_Row] = []
 
     def best_row(self) -> _Row | None:
-        """The row that may hold the values. While a topic is not shared, values without a source are its source's."""
-        rows = [row for row in self.rows if row.source == self.source or not row.is_shared]
+        """The row that may hold the values."""
+        rows = [row for row in self.rows if row.takes(self.source)]
         if not rows and NO_PLACE in _declared_source(self.series):  # all sources are one sensor
             rows = [row for row in self.rows if row.field == self.name]
         if not self.takes_any_unit:
@@ -161,46 +180,83 @@ class _Wanted:
 class SeriesCatalog:
     """Finds and adds the series for one connection."""
 
-    def __init__(self, schema: Schema, settings: PostgresSettings) -> None:
-        self.known: dict[int, tuple[int, int]] = {}
-        """By the key of a series: its id, and a hash of its row."""
+    def __init__(self, schema: Schema, settings: PostgresSettings, advisor: Advisor) -> None:
+        self.known: dict[int, Known] = {}
+        """By the key of a series."""
+        self.only_words: set[int] = set()
+        """The fields of sensors that have had words and no series."""
+        self._only_words_s = time.monotonic()
         self._schema = schema
         self._limits = SeriesLimits(schema, settings)
+        self._advisor = advisor
 
     async def admit(self, connection: Connection, all_series: Sequence[Series], findings: Findings) -> dict[int, int]:
         """Add the series that the table lacks, within the limits. Return the id for the key of each that it has now."""
         remembered = {one.key: known for one in all_series if (known := self.known.get(one.key))}
-        rows = await self._select(connection, _BY_ID, [known[0] for known in remembered.values()]) if remembered else []
+        rows = await self._select(connection, _BY_ID, [known.id for known in remembered.values()]) if remembered else []
         confirmed = {(row[0], hash(row)) for row in rows}
-        ids = {key: known[0] for key, known in remembered.items() if known in confirmed}
-        if len(ids) == len(all_series) or all(one.key in ids for one in all_series):
-            return ids
+        found = {key: known for key, known in remembered.items() if known[:2] in confirmed}
+        if len(found) < len(all_series) and any(one.key not in found for one in all_series):
+            await self._look_up(connection, all_series, found, findings)
+        for one in all_series:
+            if known := found.get(one.key):
+                if known.device != one.origin[2] or known.source != one.source:
+                    one.rename(known.device, known.source)
+                for doubt in known.doubts:
+                    assert one.event is not None
+                    findings.add(one.event, doubt.kind, doubt.detail, [received_ms(one.event)], needs_attention=True)
+        if time.monotonic() - self._only_words_s > _ONLY_WORDS_S or len(self.only_words) > _REMEMBERED_MAX:
+            self.only_words, self._only_words_s = set(), time.monotonic()
+        return {key: known.id for key, known in found.items()}
+
+    async def _look_up(
+        self, connection: Connection, all_series: Sequence[Series], found: dict[int, Known], findings: Findings
+    ) -> None:
+        """Add the series to `found` that were not remembered. Only a change needs the lock, and is then made anew."""
         if len(self.known) > _REMEMBERED_MAX:
             self.known.clear()
-        wanted = [_Wanted(one) for one in all_series if one.key not in ids]
+        hosts = {one.sent: Host(*found[one.key][2:]) for one in all_series if one.key in found}
+        wanted, doubts = await self._wanted(connection, [one for one in all_series if one.key not in found], hosts)
         await self._load_rows(connection, wanted)
-        found = {one: row for one in wanted if (row := one.best_row()) and not one.changes(row)}
-        if origins := {one.series.origin for one in wanted if one not in found}:
+        rows = {one: row for one in wanted if (row := one.best_row()) and not one.changes(row)}
+        if topics := {_topic_of(one.series) for one in wanted if one not in rows and not one.series.is_only_words}:
+            await connection.execute(self._schema.statement(_LOCK_EDGES), [[storable_text(one[0]) for one in topics]])
             # A second source also affects the series that were found.
-            wanted = [_Wanted(one) for one in all_series if one.origin in origins]
-            found = {one: row for one, row in found.items() if one.series.origin not in origins}
-            found |= await self._change(connection, wanted, findings)
+            affected = [one for one in all_series if _topic_of(one) in topics]
+            again, more = await self._wanted(connection, affected, hosts)
+            rows = {one: row for one, row in rows.items() if _topic_of(one.series) not in topics}
+            rows |= await self._change(connection, again, findings)
+            wanted, doubts = wanted + again, doubts | more
         for one in wanted:
-            ids.pop(one.series.key, None)
+            found.pop(one.series.key, None)
             self.known.pop(one.series.key, None)
-        for one, row in found.items():
-            ids[one.series.key] = row.id
-            self.known[one.series.key] = row.id, hash(row.columns())
-        return ids
+            self.only_words.add(hash((one.series.sent.identity, one.series.name)))
+        for one, row in rows.items():
+            series = one.series
+            known = Known(row.id, hash(row.columns()), series.origin[2], series.source, doubts.get(series.sent, ()))
+            found[series.key] = self.known[series.key] = known
+            self.only_words.discard(hash((series.sent.identity, series.name)))
+
+    async def _wanted(
+        self, connection: Connection, some: Sequence[Series], hosts: dict[Sent, Host]
+    ) -> tuple[list[_Wanted], dict[Sent, tuple[Doubt, ...]]]:
+        """Give the series the names of their sensors. Also return the advice on each sender that 0.5.0 has joined."""
+        if self._schema.version > 3:
+            new = [one for one in some if one.sent not in hosts]
+            hosts = hosts | await find_hosts(connection, self._schema, new, self._advisor)
+        for one in some:
+            if host := hosts.get(one.sent):
+                one.rename(host.device, host.source)
+        return list(map(_Wanted, some)), {sent: host.doubts for sent, host in hosts.items()}
 
     def forget(self, ids: Container[int]) -> None:
         """Stop remembering these series, because some of their keys now lead to others."""
-        self.known = {key: known for key, known in self.known.items() if known[0] not in ids}
+        self.known = {key: known for key, known in self.known.items() if known.id not in ids}
 
     @property
     def _version(self) -> int:
         """The version of the tables that last changed the table of series."""
-        return min(max(self._schema.version, 2), 4)
+        return max(one for one in _COLUMNS if one <= max(self._schema.version, 2))
 
     async def _select(self, connection: Connection, template: str, *parameters: object) -> list[tuple[Any, ...]]:
         statement = self._schema.statement(template.replace("COLUMNS", _COLUMNS[self._version]))
@@ -227,12 +283,15 @@ class SeriesCatalog:
                 askers[number].rows.append(row)
 
     async def _change(self, connection: Connection, wanted: list[_Wanted], findings: Findings) -> dict[_Wanted, _Row]:
-        await connection.execute(self._schema.statement(_LOCK_EDGES), [list({one.origin[0] for one in wanted})])
-        wanted = [one for one in wanted if self._limits.allows_names(one.series, findings)]
+        words = [one for one in wanted if one.series.is_only_words]
+        wanted = [
+            one for one in wanted if not one.series.is_only_words and self._limits.allows_names(one.series, findings)
+        ]
         if not wanted:
             return {}
-        shared = await self._share(connection, wanted, findings) if self._schema.version > 2 else set()
         await self._load_rows(connection, wanted)
+        shared = await self._share(connection, wanted, findings) if self._schema.version > 2 else set()
+        await self._load_rows(connection, wanted + words)
         # An earlier value may close the unit of a row that a later one counted on, so any of them may need a new row.
         unsettled = [one.series for one in wanted if (row := one.best_row()) is None or one.changes(row)]
         taken = {row[0] for row in await self._select(connection, _BY_ID, [one.plain_id for one in unsettled])}
@@ -260,7 +319,8 @@ class SeriesCatalog:
                     row.unit, row.is_unit_open = one.unit, False
                 changed[row.id] = one.origin, row
             found[one] = row
-        if rows := [(*origin, *row.columns()) for origin, row in changed.values()]:
+        found |= {one: row for one in words if (row := one.best_row()) and not one.changes(row)}
+        if rows := [(*origin, *row.columns()[:-2]) for origin, row in changed.values()]:
             await connection.execute(self._schema.statement(_STORE[self._version]), as_lists(rows))
         return found
 
@@ -282,8 +342,12 @@ class SeriesCatalog:
     async def _share(self, connection: Connection, wanted: Sequence[_Wanted], findings: Findings) -> set[Origin]:
         """Mark the series of each origin that shows its second source now. Return all that are shared."""
         sources: defaultdict[Origin, dict[str, Series]] = defaultdict(dict)
+        of_fields: defaultdict[tuple[Origin, str], set[str]] = defaultdict(set)
         for one in wanted:
             sources[one.origin].setdefault(one.source, one.series)
+            if not any(row.takes(one.source) for row in one.rows) and NO_PLACE not in _declared_source(one.series):
+                of_fields[one.origin, one.name] |= {one.source, *(row.source for row in one.rows)}
+        contested = {origin for (origin, _), some in of_fields.items() if len(some) > 1}
         rows = await fetch(connection, self._schema.statement(_READ_SOURCES), *as_lists(sources))
         stored, shared = {row[:4]: row[4:] for row in rows}, set()
         for origin, by_source in sources.items():
@@ -291,7 +355,7 @@ class SeriesCatalog:
             names = [name for name in dict.fromkeys([first, *by_source]) if name]
             # A declared source does not continue a series without one, which is likely to mix several.
             is_declared = any(source and _declared_source(one) for source, one in by_source.items())
-            if not (is_shared or len(names) > 1 or is_declared):
+            if not (is_shared or len(names) > 1 or is_declared or origin in contested):
                 continue
             shared.add(origin)
             if not is_shared:
@@ -299,6 +363,10 @@ class SeriesCatalog:
             if not is_shared and len(names) > 1:
                 _report_shared(by_source[names[1]], names, findings, may_be_mixed=may_be_mixed)
         return shared
+
+
+def _topic_of(series: Series) -> tuple[str, str]:
+    return series.origin[0], series.origin[3]
 
 
 def _declared_source(series: Series) -> tuple[str, ...]:

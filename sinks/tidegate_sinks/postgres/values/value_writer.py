@@ -11,22 +11,22 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain
+from operator import itemgetter
 from typing import Final, NamedTuple
 
 from psycopg.sql import Composed
 
 from tidegate import Event
-from tidegate.sensors import Sensors
+from tidegate.sensors.advisor import Advisor
 from tidegate.values.clocks import Clocks
 from tidegate_sinks.postgres.database import Connection, fetch
 from tidegate_sinks.postgres.rows import COPY_HEADER, COPY_TRAILER, as_arrays, unnest_of
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.schema import VERSION, Schema
-from tidegate_sinks.postgres.value_rows import SENT_COLUMNS, VALUE_COLUMNS, Series, ValueEncoder
+from tidegate_sinks.postgres.value_rows import SENT_COLUMNS, VALUE_COLUMNS, Known, Series, ValueEncoder
 from tidegate_sinks.postgres.values.earlier_values import read_otherwise, remember_mappings
-from tidegate_sinks.postgres.values.histories import Histories, Verdict
+from tidegate_sinks.postgres.values.kinds import store_kinds
 from tidegate_sinks.postgres.values.problems import Findings
-from tidegate_sinks.postgres.values.separation import separate
 from tidegate_sinks.postgres.values.series import SeriesCatalog
 from tidegate_sinks.postgres.values.summaries import add_points
 
@@ -65,19 +65,18 @@ class _Admitted(NamedTuple):
     encoder: ValueEncoder
     ids: dict[int, int]
     """By the key of a series."""
-    verdicts: list[Verdict]
     findings: Findings
 
 
 class ValueWriter:
     """Writes values for one connection. What it remembers is only a hint, so a rollback or restore does no harm."""
 
-    def __init__(self, schema: Schema, settings: PostgresSettings, survey: Sensors | None = None) -> None:
+    def __init__(self, schema: Schema, settings: PostgresSettings) -> None:
         self._schema = schema
         self._statement = schema.statement
         self._settings = settings
-        self._catalog = SeriesCatalog(schema, settings)
-        self._histories = Histories(schema, survey)
+        self._advisor = Advisor()
+        self._catalog = SeriesCatalog(schema, settings, self._advisor)
         self._clocks = Clocks()
 
     async def write(
@@ -108,11 +107,9 @@ class ValueWriter:
                 await self._store_times(connection, encoder)
                 admitted = await self._admit(connection, self._encoded(again))
             series = self._merged(admitted)
+            await store_kinds(connection, self._schema, series, is_remap=False)
             had_duplicates |= await self._store_rows(connection, series, expects_duplicates=expects_duplicates)
             await add_points(connection, self._schema, series, is_retry=is_retry)
-            for verdict in admitted.verdicts:
-                if verdict.has_changed:
-                    await separate(connection, self._schema, self._catalog, verdict, admitted.findings)
             await self._store_remarks(connection, admitted, may_repeat=expects_duplicates)
         return had_duplicates
 
@@ -121,7 +118,9 @@ class ValueWriter:
         await self._notice_upgrade(connection)
         admitted = await self._admit(connection, self._encoded(events))
         await self._store_remarks(connection, admitted, may_repeat=False)
-        return self._merged(admitted)
+        series = self._merged(admitted)
+        await store_kinds(connection, self._schema, series, is_remap=True)
+        return series
 
     async def introduce(self, connection: Connection, events: Iterable[Event]) -> None:
         """Add the series of events that will be written later."""
@@ -139,8 +138,8 @@ class ValueWriter:
     def _with_columns(self, template: str, columns: Mapping[str, str]) -> Composed:
         return self._statement(template.replace("COLUMNS", ", ".join(columns)).replace("GIVEN", unnest_of(columns)))
 
-    def _encoder(self, known: Mapping[int, tuple[int, int]]) -> ValueEncoder:
-        return ValueEncoder(known, self._clocks, separates_sources=self._schema.version > 2)
+    def _encoder(self, known: Mapping[int, Known]) -> ValueEncoder:
+        return ValueEncoder(known, self._catalog.only_words, self._clocks, separates_sources=self._schema.version > 2)
 
     def _encoded(self, events: Iterable[Event]) -> ValueEncoder:
         encoder, remaining = self._encoder({}), iter(events)
@@ -150,12 +149,7 @@ class ValueWriter:
 
     async def _admit(self, connection: Connection, encoder: ValueEncoder) -> _Admitted:
         findings = Findings()
-        verdicts = await self._histories.judge(
-            connection, encoder.sent.values() if self._schema.version > 3 else (), findings
-        )
-        ids = await self._catalog.admit(connection, encoder.series, findings)
-        await self._histories.store(connection, verdicts, ids)
-        return _Admitted(encoder, ids, list(verdicts.values()), findings)
+        return _Admitted(encoder, await self._catalog.admit(connection, encoder.series, findings), findings)
 
     async def _to_encode_again(
         self, connection: Connection, admitted: _Admitted, *, expects_duplicates: bool
@@ -167,7 +161,7 @@ class ValueWriter:
                 self._catalog.forget(stale)
             return encoder.events if stale else None
         rows = [row for one in _with_ids(admitted) for row in one.rows]
-        hosts = {(sent.origin, one.history.clients.first) for one in admitted.verdicts for sent in one.sent}
+        hosts = {(one.sent.origin, one.origin[2]) for one in encoder.series}
         stored = await read_otherwise(connection, self._schema, encoder.events, rows, hosts) if encoder.series else None
         return [event for index, event in enumerate(encoder.events) if index not in stored] if stored else None
 
@@ -179,6 +173,7 @@ class ValueWriter:
             if (first := merged.setdefault(one.id, one)) is not one:
                 first.rows += one.rows
                 first.points += one.points
+                first.meanings |= one.meanings
         return list(merged.values())
 
     async def _store_rows(self, connection: Connection, series: Sequence[Series], *, expects_duplicates: bool) -> bool:
@@ -227,6 +222,9 @@ class ValueWriter:
             return
         for event, problems, is_mapped in encoder.remarkable:
             findings.add_payload(event, problems, is_mapped=is_mapped)
+        for sensor, event, read, at in sorted(encoder.readings, key=itemgetter(3)):
+            for doubt in self._advisor.note(sensor, event, read, at):
+                findings.add(event, doubt.kind, doubt.detail, [at[0]], needs_attention=doubt.needs_attention)
         await remember_mappings(connection, self._schema, [one[0] for one in encoder.remarkable if one[2]])
         await findings.store(connection, self._schema, self._settings, may_repeat=may_repeat)
 

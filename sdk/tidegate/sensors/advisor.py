@@ -1,0 +1,293 @@
+"""Watches the events for sensors that look wrongly split or joined. It only reports, so it may guess and forget.
+
+Each name, such as a client id, has a span from its first event to its last. Two names *alternate* if their spans
+overlap, and otherwise one *follows* the other. So neither a replay nor the order of partitions changes a report.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from functools import lru_cache
+from typing import Final, TypeVar
+
+from tidegate.event import Event
+from tidegate.mappings import WHOLE_GATEWAY, TopicMapping
+from tidegate.sensors import doubts
+from tidegate.sensors.doubts import Doubt, Path
+from tidegate.sensors.sender import Sensor, node_topic
+from tidegate.values.keys import LAYOUTS
+from tidegate.values.meanings import InvalidValue
+from tidegate.values.model import NO_SOURCE, WHOLE_PAYLOAD, PayloadValues, Source
+from tidegate.values.scalars import number_of
+from tidegate.values.source import may_name_sensor
+
+Position = tuple[int, int]
+"""An event's receive time in ms, and its sequence."""
+
+_REMEMBERED_MAX: Final = 200_000
+_NAMES_CHARS_MAX: Final = 2_048
+_FIELDS_MAX: Final = 10_000
+_CHANGES_MAX: Final = 100
+"""How many changes of a doubtful field are remembered. A counter that wraps after 64 or more never fits twice."""
+_STORED: Final = (-2, 0), (-1, 0)
+"""The span of a sensor that a reader has stored before it started."""
+_DOUBTED_KEY: Final = re.compile(r"(?:^|,)([^,=]+)=")
+_DIGIT_OR_TAG: Final = re.compile("[0-9=]")
+
+K = TypeVar("K")
+V = TypeVar("V")
+
+
+@dataclass(slots=True)
+class _Seen:
+    """What is kept of one name."""
+
+    sensor: Sensor
+    first: Position
+    last: Position
+    field: str = ""
+    """One of its fields with a number, if any is known."""
+    source: Source = NO_SOURCE
+
+
+@dataclass(slots=True)
+class _Names:
+    """The client ids, the sources or the fields that may be one and the same."""
+
+    current: _Seen
+    previous: _Seen | None = None
+    news: int = 1
+    repeats: int = 0
+    """How many events have had a new name, and how many a known one."""
+    streak: int = 0
+    """The events since a name began to follow another one, or the negative number of alternations in a row."""
+    is_reported: bool = False
+
+    @property
+    def are_ever_new(self) -> bool:
+        return self.news > 2 * self.repeats + 2
+
+
+@dataclass(slots=True)
+class _Changes:
+    """The recent contents of a field that either counts messages or names sensors.
+
+    A counter moves on, and a sensor's id returns. One retransmission or one restart of a counter is not enough.
+    """
+
+    recent: list[int] = field(default_factory=list)
+    last: Position = (-1, -1)
+
+    def has_returned(self, text: str, at: Position) -> bool:
+        """Take an event, and return whether the contents have each come twice on average, as in A, B, A, B."""
+        recent, key = self.recent, hash(text)
+        if (recent and recent[-1] == key) or (at < self.last and at[1] <= self.last[1]):
+            return False
+        is_known, self.last = key in recent, at
+        recent.append(key)
+        del recent[:-_CHANGES_MAX]
+        return is_known and len(recent) >= 2 * len(set(recent))
+
+
+class Advisor:
+    """Gives one reader's advice, in bounded memory."""
+
+    def __init__(self) -> None:
+        self._only: dict[tuple[str, str], _Seen | None] = {}
+        """By edge and topic: its only sender, or None once it has had several. Most topics need no more than this."""
+        self._groups: dict[tuple[str, ...], _Names] = {}
+        self._seen: dict[tuple[tuple[str, ...], str], _Seen] = {}
+        self._changes: dict[int, _Changes] = {}
+
+    def knows(self, edge: str, topic: str) -> bool:
+        """Whether it has had an event of this topic, or its stored sensors."""
+        return (edge, topic) in self._only
+
+    def recall(self, stored: Iterable[Sensor]) -> None:
+        """Take the sensors that a reader already has, the newest last. They are no news."""
+        for sensor in stored:
+            key = sensor.sender[:2]
+            if key not in self._only:
+                put(self._only, key, _Seen(sensor, *_STORED), _REMEMBERED_MAX)
+                continue
+            self._share(key)
+            for group, name in _groups_of(sensor):
+                if (group, name) not in self._seen:
+                    names = self._add(group, name, _Seen(sensor, *_STORED))
+                    names.news = names.streak = 0
+                    names.previous = None
+
+    def note(self, sensor: Sensor, event: Event, found: PayloadValues, at: Position) -> Sequence[Doubt]:
+        """Take an event of a sensor, and return what there is to report."""
+        sender = sensor.sender
+        reports: Sequence[Doubt] = ()
+        only = self._only.get(sender[:2])
+        if only is not None and only.sensor.sender == sender:
+            only.last = at
+        elif sum(map(len, (sender.topic, sender.device, sender.source))) <= _NAMES_CHARS_MAX:
+            reports = tuple(self._compare(sensor, event, found, at))
+        if found.doubt or found.has_objects or found.guessed_quality or (found.is_mapped and sensor.is_named):
+            return [*reports, *self._check_payload(sensor, event, found, at)]
+        return reports
+
+    def predecessor(self, sensor: Sensor) -> tuple[Sensor, Doubt] | None:
+        """Return the sensor whose client id this one's has just followed, with the advice about them."""
+        names = self._groups.get(_groups_of(sensor)[0][0])
+        if not (names and names.previous and names.streak > 0 and names.current.sensor.sender == sensor.sender):
+            return None
+        earlier = names.previous.sensor
+        return (
+            None if earlier.key == sensor.key else (earlier, doubts.about_following_ids(earlier.sender, sensor.sender))
+        )
+
+    def _compare(self, sensor: Sensor, event: Event, found: PayloadValues, at: Position) -> Iterator[Doubt]:
+        key, fields = sensor.sender[:2], [value.name for value in found.values if value.number is not None]
+        seen = _Seen(sensor, at, at, fields[-1] if fields else "", found.source_fields)
+        if not found.values or event.is_will:
+            return
+        if key not in self._only:
+            put(self._only, key, seen, _REMEMBERED_MAX)
+            return
+        self._share(key)
+        mapping = event.mappings.find(event.topic) if event.mappings else None
+        clients, sources = _groups_of(sensor)
+        if sensor.sender.is_own is None and (names := self._add(*clients, seen)).previous:
+            per_client = event.mappings.per_client(event.topic) if event.mappings else None
+            is_own_setting = mapping is not None and mapping.per_client is not None and mapping.topic != WHOLE_GATEWAY
+            if not (per_client or is_own_setting):
+                yield from _about_clients(names, names.previous.sensor, sensor, at)
+        is_declared = sensor.is_named or (mapping is not None and bool(mapping.source))
+        if fields and not is_declared and (names := self._add(*sources, seen)).previous:
+            yield from _about_sources(names, names.previous, fields, at)
+
+    def _share(self, key: tuple[str, str]) -> None:
+        """Give a topic's only sender its place among the others."""
+        if (only := self._only[key]) is not None:
+            self._only[key] = None
+            for group, name in _groups_of(only.sensor):
+                self._add(group, name, only).repeats += only.first != only.last
+
+    def _add(self, group: tuple[str, ...], name: str, new: _Seen) -> _Names:
+        """Widen the span of a name, and count the event unless the span had it."""
+        if (seen := self._seen.get((group, name))) is None:
+            seen = _Seen(new.sensor, new.first, new.last, new.field, new.source)
+            put(self._seen, (group, name), seen, _REMEMBERED_MAX)
+            is_new, is_counted = True, True
+        else:
+            is_new, is_counted = False, not seen.first <= new.last <= seen.last
+            seen.sensor, seen.first, seen.last = new.sensor, min(seen.first, new.first), max(seen.last, new.last)
+        if (names := self._groups.get(group)) is None:
+            put(self._groups, group, names := _Names(seen), _REMEMBERED_MAX)
+            return names
+        if has_changed := seen is not names.current:
+            names.previous, names.current = names.current, seen
+        names.news += is_new
+        names.repeats += is_counted and not is_new
+        if (previous := names.previous) and is_counted:
+            if previous.first < seen.last and seen.first < previous.last:
+                names.streak = min(names.streak, 0) - has_changed or -1
+            else:
+                names.streak = max(names.streak, 0) + 1
+        return names
+
+    def _check_payload(self, sensor: Sensor, event: Event, found: PayloadValues, at: Position) -> Iterator[Doubt]:
+        sender, mapping = sensor.sender, event.mappings.find(event.topic) if event.mappings else None
+        if found.guessed_quality and (name := _blanked_field(found)):
+            yield doubts.about_quality(sender, found.guessed_quality, name)
+        if sensor.is_named:
+            is_bare = any(value.name == WHOLE_PAYLOAD for value in found.values)
+            if is_bare and self._has_returned(sensor, (), event.topic, at):
+                yield doubts.about_topics(sender, sensor.device)
+            return
+        for text, paths in _possible_names(found, mapping):
+            if self._has_returned(sensor, paths, text, at):
+                yield doubts.about_field(sender, found.source_fields, text, paths)
+        if found.values and "," in (name := found.values[-1].name) and not (mapping and mapping.name):
+            names = self._add(("records", *sensor.key), name.rpartition("/")[0] or name, _Seen(sensor, at, at))
+            if names.are_ever_new or names.is_reported:
+                names.is_reported = names.are_ever_new
+                yield doubts.about_new_records(sender, name) if names.is_reported else doubts.RECORDS_RETURN
+
+    def _has_returned(self, sensor: Sensor, paths: tuple[Path, ...], text: str, at: Position) -> bool:
+        if (changes := self._changes.get(key := hash((sensor.key, paths)))) is None:
+            put(self._changes, key, changes := _Changes(), _FIELDS_MAX)
+        return changes.has_returned(text, at)
+
+
+def _groups_of(sensor: Sensor) -> tuple[tuple[tuple[str, ...], str], ...]:
+    """Return the group of its client id and the group of its source, each with its name there."""
+    edge, topic, device = sensor.sender[:3]
+    source = sensor.sender.parts[1]
+    return (("clients", edge, node_topic(topic), source), device), (("sources", edge, topic, sensor.parts[0]), source)
+
+
+def _about_clients(names: _Names, earlier: Sensor, sensor: Sensor, at: Position) -> Iterator[Doubt]:
+    """One message from another client is a test, and one return is the sensor after that test."""
+    if earlier.parts == sensor.parts:
+        if names.streak <= -2 and not sensor.is_named:
+            yield doubts.about_alternating_ids(earlier.sender, sensor.sender)
+    elif names.streak == 2 or (names.streak > 2 and names.current.first == at):
+        if not (earlier.is_named and sensor.is_named):
+            yield doubts.about_following_ids(earlier.sender, sensor.sender)
+    elif names.streak == -1:
+        yield doubts.SEVERAL_CLIENTS
+
+
+def _about_sources(names: _Names, earlier: _Seen, fields: Sequence[str], at: Position) -> Iterator[Doubt]:
+    seen = names.current
+    if seen.first != at:
+        if names.is_reported and not names.are_ever_new:
+            names.is_reported = False
+            yield doubts.SOURCES_RETURN
+        return
+    if earlier.sensor.is_named or (earlier.field and earlier.field not in fields):
+        return
+    senders = earlier.sensor.sender, seen.sensor.sender
+    old, new = (set(one.source.split(",")) - {""} for one in senders)
+    source = seen.source if len(new) >= len(old) else earlier.source
+    texts = source.text.split(",")
+    if len(texts) != len(source.paths):  # a part has a comma of its own, as tags have
+        return
+    kept = [path for (path, _), text in zip(source.paths, texts, strict=True) if text in old & new]
+    changed = [LAYOUTS[path[-1:]] for path, _ in source.paths if path not in kept]
+    has_ids = any(path[-1].lower().endswith("id") for path, _ in source.paths if path not in kept)
+    is_word = not (has_ids or any(one.devices for one in changed) or any(map(_DIGIT_OR_TAG.search, old ^ new)))
+    is_word |= senders[0].source_id == senders[1].source_id
+    if is_word or old < new or new < old:
+        yield doubts.about_word(*senders, source, kept)
+    elif names.are_ever_new and not source.is_address and len(changed) == 1 and not changed[0].devices:
+        names.is_reported = True
+        yield doubts.about_new_sources(senders[1], source, kept)
+
+
+def _possible_names(found: PayloadValues, mapping: TopicMapping | None) -> Iterator[tuple[str, tuple[Path, ...]]]:
+    """Yield the fields that may name a sensor and are not in the source, as a text and with their paths."""
+    if found.doubt:
+        yield found.doubt, tuple((key,) for key in _DOUBTED_KEY.findall(found.doubt))
+    if found.has_objects and not (mapping and (mapping.source or mapping.device or not mapping.guess)):
+        for value in found.values:
+            if (path := _naming_path(value.name)) and value.raw.__class__ in {str, int}:
+                yield f"{value.name}={value.raw}", (path,)
+
+
+@lru_cache(maxsize=50_000)
+def _naming_path(name: str) -> Path | None:
+    """Return the keys of a nested field that may name a sensor. In a record, such a field is in the record's name."""
+    path = tuple(name.split("."))
+    return path if len(path) > 1 and "/" not in name and may_name_sensor(path) else None
+
+
+def _blanked_field(found: PayloadValues) -> str | None:
+    blanked = (one for one in found.values if one.quality != "good" and not isinstance(one, InvalidValue))
+    key = found.guessed_quality
+    return next((one.name for one in blanked if number_of(one.raw) is not None and not one.name.endswith(key)), None)
+
+
+def put(table: dict[K, V], key: K, value: V, size_max: int) -> None:
+    """Add an entry. A full table forgets its oldest tenth."""
+    if len(table) >= size_max and key not in table:
+        for old in list(table)[: size_max // 10 + 1]:
+            del table[old]
+    table[key] = value

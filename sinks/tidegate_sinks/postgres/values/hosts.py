@@ -1,0 +1,155 @@
+"""Finds the names under which a sensor already has series, inside the caller's transaction.
+
+A sensor may publish under several client ids, or with several spellings of its address. The columns `device` and
+`source` show one of them that was really sent, and are never changed. This module does not decide what a sensor is.
+It compares the `parts` of a sender with those of the stored names, and the match with the newest value is the *host*.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from tidegate.sensors import Doubt, Sensor
+from tidegate.sensors.advisor import Advisor
+from tidegate.sensors.doubts import about_joined_ids, about_joined_words
+from tidegate.sensors.joined import Joined, group_of
+from tidegate.sensors.sender import Sender, node_topic
+from tidegate_sinks.postgres.database import Connection, fetch
+from tidegate_sinks.postgres.rows import as_lists, storable_text
+from tidegate_sinks.postgres.stored_event import StoredEvent
+from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_sinks.postgres.value_rows import Sent, Series, digest
+
+_READ_NAMES: Final = """
+    SELECT edge, topic, device, source, coalesce(max(source_id), source), bool_or(is_declared) FROM (
+        SELECT s.*, min(ARRAY[device, source]) OVER of_node <> max(ARRAY[device, source]) OVER of_node AS has_others
+        FROM {series} AS s, LATERAL (SELECT CASE WHEN topic LIKE 'spBv1.0/%/%/%'
+            THEN 'spBv1.0/' || split_part(topic, '/', 2) || '/+/' || split_part(topic, '/', 4) ELSE topic
+        END AS node) AS one
+        WHERE edge = ANY($1::text[]) AND (edge, node) IN (SELECT * FROM unnest($1::text[], $2::text[])) AND NOT is_named
+        WINDOW of_node AS (PARTITION BY edge, node)
+    ) AS s GROUP BY 1, 2, 3, 4
+    ORDER BY max(CASE WHEN has_others THEN (
+        SELECT coalesce(receive_time, event_time) FROM {values} WHERE series = s.id ORDER BY event_time DESC LIMIT 1
+    ) END) NULLS FIRST, device, source
+"""
+_READ_JOINED: Final = """
+    SELECT key, history FROM {histories} WHERE (site, key) IN (SELECT * FROM unnest($1::bigint[], $2::bigint[]))
+"""
+DELETE_UNUSED_HISTORIES: Final = """
+    DELETE FROM {histories} WHERE (site, key) IN (
+        SELECT site, key FROM {histories} AS h WHERE NOT EXISTS (SELECT FROM {series} WHERE id = h.series)
+        FOR UPDATE SKIP LOCKED
+    )
+"""
+
+
+class Host(NamedTuple):
+    """The names of a sender's series."""
+
+    device: str
+    source: str
+    doubts: tuple[Doubt, ...] = ()
+    """The advice, if they are its names only because version 0.5.0 has joined it."""
+
+
+class _Stored(NamedTuple):
+    topic: str
+    device: str
+    source: str
+    source_id: str
+    is_declared: bool
+
+
+class _Topic:
+    """The stored names of a topic, the newest last. A receiver may have heard thousands, so they are indexed."""
+
+    def __init__(self) -> None:
+        self.names: list[_Stored] = []
+        self._by_part: defaultdict[str, list[_Stored]] = defaultdict(list)
+        self._by_device: dict[str, bool] = {}
+
+    def add(self, stored: _Stored) -> None:
+        self.names.append(stored)
+        self._by_device[stored.device] = stored.is_declared or self._by_device.get(stored.device, False)
+        for part in set(stored.source.split(",")):
+            self._by_part[part].append(stored)
+
+    def host_of(self, sent: Sent, joined: Joined | None, *, is_stored: bool) -> Host:
+        """Return a sender's host. A sensor without series becomes the host of its later senders.
+
+        A stored event does not tell whether a stream had declared its device, but the device's series do.
+        """
+        sender, doubts = sent.sender, list[Doubt]()
+        if is_stored and self._by_device.get(sender.device):
+            sender = sender._replace(is_own=True)
+        if joined and (source := joined.source_of(sender)) is not None:
+            doubts += [about_joined_words(sender, sent.source)] if sender.has_words else []
+            sender = sender._replace(source=source)
+        if joined and (device := joined.device_of(sender)) is not None:
+            doubts.append(about_joined_ids(sender, device))
+            if sender.device not in self._by_device:  # what 0.4.0 has stored apart stays apart
+                sender = sender._replace(device=device)
+        if found := self._newest(sender):
+            return Host(found.device, found.source if sender.source else "", tuple(doubts))
+        self.add(_Stored(sender.topic, sender.device, sender.source, sender.source_id, sent.is_declared))
+        return Host(sender.device, sender.source, tuple(doubts))
+
+    def _newest(self, sender: Sender) -> _Stored | None:
+        parts = (sender.source_id if sender.is_address else sender.source).split(",")
+        for one in reversed(min((self._by_part[part] for part in parts), key=len)):
+            is_same = one.device == sender.device or (
+                not one.is_declared and sender._replace(device=one.device).parts[0] == sender.parts[0]
+            )
+            if is_same and sender.has_source(one.source):
+                return one
+        return None
+
+
+async def find_hosts(
+    connection: Connection, schema: Schema, all_series: Sequence[Series], advisor: Advisor
+) -> dict[Sent, Host]:
+    """Return the host of each sender that has no name from a mapping. Show the advisor the topics that it lacks."""
+    events = {one.sent: one.event for one in all_series if not one.sent.sender.is_named}
+    if not events:
+        return {}
+    keys = {sent: (storable_text(sent.sender.edge), storable_text(node_topic(sent.sender.topic))) for sent in events}
+    topics: defaultdict[tuple[str, str], _Topic] = defaultdict(_Topic)
+    for edge, topic, *rest in await fetch(connection, schema.statement(_READ_NAMES), *as_lists(set(keys.values()))):
+        topics[edge, node_topic(topic)].add(_Stored(topic, *rest))
+    for sent, event in events.items():
+        if not advisor.knows(*(sender := sent.sensor.sender)[:2]):
+            stored = _senders(sender, topics[keys[sent]].names)
+            advisor.recall(Sensor.of(one, event.mappings if event else None) for one in stored)
+    joined = await _read_joined(connection, schema, events)
+    return {
+        sent: topics[keys[sent]].host_of(sent, joined.get(sent), is_stored=isinstance(event, StoredEvent))
+        for sent, event in events.items()
+    }
+
+
+def _senders(like: Sender, names: Sequence[_Stored]) -> list[Sender]:
+    """Return the stored senders of a sender's topic. If it is among them, it comes last."""
+    senders = [
+        like
+        if one.device == like.device and like.has_source(one.source)
+        else Sender(like.edge, like.topic, one.device, one.is_declared or None, one.source, one.source_id)
+        for one in names
+        if one.topic == like.topic
+    ]
+    return sorted(senders, key=lambda one: one is like)
+
+
+async def _read_joined(
+    connection: Connection, schema: Schema, all_sent: Iterable[Sent]
+) -> Mapping[Sent, Joined | None]:
+    keys = {sent: (digest(sent.sender.edge), digest(*group_of(sent.sender))) for sent in all_sent}
+    joined = {}
+    for key, text in await fetch(connection, schema.statement(_READ_JOINED), *as_lists(set(keys.values()))):
+        with suppress(ValueError):
+            joined[key] = Joined.read(json.loads(text))
+    return {sent: joined.get(key) for sent, (_, key) in keys.items()}
