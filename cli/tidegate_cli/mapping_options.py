@@ -16,10 +16,13 @@ if TYPE_CHECKING:
 ENTRY_HELP: Final = {
     "fields": "What a field means, such as 'temp* error_codes=-1270,ERR scale=0.1 unit=°C min=-40 max=85'. "
     "The error_codes are as the device sends them. Then scale and offset apply, and from_unit=°F converts to unit. "
-    "min and max limit the result.",
+    "min and max limit the result. kind is state or counter, and a counter may have wraps_at, wraps_to and max_rate. "
+    "since, site and sensor limit the entry to a period, a site and a named sensor.",
     "sensors": "A sensor's name, such as 'freezer site=shop-1 topic=rtl/events source=TH,58'. "
     "`tidegate mapping name` adds one and checks it.",
 }
+ALWAYS: Final = "always"
+"""As the `since` of an entry, it keeps --since from dating that entry."""
 _LISTED_NAMES_MAX: Final = 20
 
 
@@ -28,19 +31,19 @@ def flag_of(setting: str) -> str:
     return f"--{setting.removesuffix('s') if setting in ENTRY_HELP else setting.replace('_', '-')}"
 
 
-def parse_entry(setting: str, text: str) -> dict[str, Any]:
+def parse_entry(setting: str, text: str, *, may_be_bare: bool = False) -> dict[str, Any]:
     """Parse `NAME KEY=VALUE ...`, which is quoted as in a shell, or raise `ConfigError`."""
     flag = flag_of(setting)
     hint = f"write {flag} 'NAME KEY=VALUE KEY=VALUE', with double quotes around a name or a value that has spaces"
     try:
-        return _entry_of(*shlex.split(text))
+        if len(entry := _entry_of(*shlex.split(text))) == 1 and not may_be_bare:
+            raise ValueError("no settings follow the name")  # noqa: TRY301 # it gets the same hint
     except (ValueError, csv.Error) as error:
         raise ConfigError(f"{flag} {text!r}: {error}", hint=hint) from None
+    return entry
 
 
 def _entry_of(name: str = "", *words: str) -> dict[str, Any]:
-    if not words:
-        raise ValueError("no settings follow the name")
     entry: dict[str, Any] = {"name": name}
     for key, is_pair, value in (word.partition("=") for word in words):
         if not is_pair or key in entry:
@@ -58,13 +61,15 @@ def as_options(mapping: TopicMapping) -> str:
     return " ".join([*options_of(mapping).values(), *names])
 
 
-def options_of(mapping: TopicMapping) -> dict[str, str]:
+def options_of(mapping: TopicMapping) -> dict[object, str]:
     """Return the options for each setting and each field, without the names of sensors."""
-    options: dict[str, str] = {}
+    options: dict[object, str] = {}
     for setting, given in mapping.model_dump(mode="json", exclude_defaults=True, exclude={"topic", "sensors"}).items():
         flag = flag_of(setting)
         if setting == "fields":
-            options |= {f"field {entry['name']}": f"{flag} {_entry_text(entry)}" for entry in given}
+            options |= {
+                one.scope: entry_option(setting, entry) for one, entry in zip(mapping.fields, given, strict=True)
+            }
         elif isinstance(given, bool):
             options[setting] = flag if given else flag_of(f"no_{setting}")
         else:
@@ -75,7 +80,12 @@ def options_of(mapping: TopicMapping) -> dict[str, str]:
 
 def name_option(sensor: NamedSensor) -> str:
     """Return the option that gives a sensor its name."""
-    return f"--sensor {_entry_text(sensor.model_dump(exclude_defaults=True))}"
+    return entry_option("sensors", sensor.model_dump(exclude_defaults=True))
+
+
+def entry_option(setting: str, entry: dict[str, Any]) -> str:
+    """Return the option that gives an entry, of which `entry` has the JSON form."""
+    return f"{flag_of(setting)} {_entry_text(entry)}"
 
 
 def differences(before: TopicMapping, after: TopicMapping | None, kept: Collection[NamedSensor]) -> Iterator[str]:

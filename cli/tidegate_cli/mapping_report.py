@@ -18,18 +18,22 @@ _REASONS_MAX: Final = 40
 _TEXT_CHARS_MAX: Final = 60
 
 
-def text_report(previews: Sequence[Preview]) -> str:
+Increases = Sequence[float | None]
+"""One for each value of an event."""
+
+
+def text_report(previews: Sequence[Preview], increases: Sequence[Increases]) -> str:
     """Return a heading, a table of values and the problems for each event. Devices' text is escaped."""
-    return "\n\n".join("\n".join(_lines(preview)) for preview in previews)
+    return "\n\n".join("\n".join(_lines(*one)) for one in zip(previews, increases, strict=True))
 
 
-def _lines(preview: Preview) -> list[str]:
+def _lines(preview: Preview, increases: Increases) -> list[str]:
     event, values = preview.event, preview.values
     origin = f"{event.topic} at {event.edge or '-'}, {event.stream} {event.partition}:{event.offset}"
     what = origin if event.stream else event.topic or "the payload"
     how = "built-in rules" if preview.mapping is None else f"mapping {preview.mapping.topic}"
     lines = [printable(f"{what} ({how})" + (f", from the sensor {preview.source}" if preview.source else ""))]
-    rows = [
+    rows: list[tuple[str, ...]] = [
         (
             value.device or event.device or "-",
             value.name,
@@ -40,7 +44,12 @@ def _lines(preview: Preview) -> list[str]:
         )
         for value in values[:_ROWS_MAX]
     ]
-    lines.append(table(("device", "field", "value", "unit", "time", "quality"), rows) if rows else "no values")
+    heading: tuple[str, ...] = ("device", "field", "value", "unit", "time", "quality")
+    declared = preview.declared()
+    if any(one.kind != "measurement" for one in declared):
+        heading += ("kind",)
+        rows = [(*row, _kind_text(one, rise)) for row, one, rise in zip(rows, declared, increases, strict=False)]
+    lines.append(table(heading, rows) if rows else "no values")
     if len(values) > _ROWS_MAX:
         lines.append(f"and {len(values) - _ROWS_MAX:,} more values, which --json shows")
     lines += _without_number(preview)
@@ -50,6 +59,12 @@ def _lines(preview: Preview) -> list[str]:
         printable(f"{'problem' if problem.needs_attention else 'note'}: {problem.detail}")
         for problem in preview.problems
     ]
+
+
+def _kind_text(value: Value, increase: float | None) -> str:
+    if value.kind == "state" and value.word is not None:
+        return f"state: {value.word[:_TEXT_CHARS_MAX]}"
+    return value.kind if increase is None else f"counter: {increase:+.12g}"
 
 
 def _without_number(preview: Preview) -> list[str]:
@@ -83,12 +98,13 @@ def _value_text(value: Value) -> str:
     return f"{number} ({sent})" if isinstance(value.raw, str | bool) or value.raw != value.number else number
 
 
-def json_report(previews: Sequence[Preview], warnings: Sequence[str]) -> str:
+def json_report(previews: Sequence[Preview], increases: Sequence[Increases], warnings: Sequence[str]) -> str:
     """Return one JSON object in ASCII. A payload that came from no stream has null as its position."""
-    return json.dumps({"events": [_event_fields(preview) for preview in previews], "warnings": warnings})
+    events = [_event_fields(*one) for one in zip(previews, increases, strict=True)]
+    return json.dumps({"events": events, "warnings": warnings})
 
 
-def _event_fields(preview: Preview) -> dict[str, Any]:
+def _event_fields(preview: Preview, increases: Increases) -> dict[str, Any]:
     event = preview.event
     position = {"stream": event.stream, "partition": event.partition, "offset": event.offset, "edge": event.edge}
     return {
@@ -109,8 +125,13 @@ def _event_fields(preview: Preview) -> dict[str, Any]:
                 "quality": value.quality,
                 "reason": reason,
                 "sensor": label,
+                "kind": declared.kind,
+                "word": declared.word if declared.kind == "state" else None,
+                "increase": increase,
             }
-            for value, reason, label in zip(preview.values, preview.reasons(), preview.labels, strict=True)
+            for value, reason, label, declared, increase in zip(
+                preview.values, preview.reasons(), preview.labels, preview.declared(), increases, strict=True
+            )
         ],
         "unread": [{"path": one.path, "raw": _for_json(one.raw), "reason": one.reason} for one in preview.unread()],
         "problems": [one._asdict() | {"needs_attention": one.needs_attention} for one in preview.problems],

@@ -72,7 +72,7 @@ def _rate(given: object) -> str:
     return f"{number}/{period}"
 
 
-def _since(given: object) -> str:
+def since_of(given: object) -> str:
     """Return one form for each time: ISO 8601 in UTC, to the millisecond."""
     with suppress(ValueError, OverflowError):
         time = datetime.fromisoformat(str(given))
@@ -93,7 +93,7 @@ def period_of(starts_ms: Sequence[int], time_ms: int) -> int:
     return starts_ms[bisect_right(starts_ms, time_ms, 1) - 1]
 
 
-Since = Annotated[str, BeforeValidator(_since)]
+Since = Annotated[str, BeforeValidator(since_of)]
 _Name = Annotated[str, Field(min_length=1, max_length=1_000)]
 _Number = Annotated[int | float, BeforeValidator(_number)]
 _Unit = Annotated[str, Field(min_length=1, max_length=_TEXT_CHARS_MAX, pattern=r"^[^\x00-\x1f]*$")]

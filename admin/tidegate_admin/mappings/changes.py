@@ -46,8 +46,8 @@ class MappingRegistry:
         self.notices += [Notice("warning", problem) for problem in records.problems()]
         return list(records.mappings())
 
-    async def change(self, edit: Callable[[Plan], None]) -> list[Change]:
-        """Save what `edit` does to the mappings. Let all who read events read them."""
+    async def change(self, edit: Callable[[Plan], None]) -> Plan:
+        """Save what `edit` does to the mappings, and return that. Let all who read events read them."""
         records = await self._read()
         edit(plan := Plan(records.mappings(), records.skipped))
         if len(plan.mappings) > MAPPINGS_MAX:
@@ -68,7 +68,7 @@ class MappingRegistry:
         for batch in batches:
             await self._write(batch)
         self.notices += plan.notices()
-        return changes
+        return plan
 
     async def _read(self) -> MappingRecords:
         return await read_mapping_records(self.core, self.login)

@@ -8,40 +8,32 @@ from dataclasses import replace
 from typing import Final
 
 from tidegate.event import Event
-from tidegate.mappings import NamedSensor, TopicMapping, TopicMappings
+from tidegate.mappings import NamedSensor, TopicMappings
+from tidegate.sensors.sender import device_of
 from tidegate.values import read_values
-from tidegate_admin.mappings.changes import MappingRegistry
-from tidegate_admin.mappings.preview import latest_events
-from tidegate_admin.notices import Notice
-from tidegate_wire.errors import RefusedError, UnreachableError
+from tidegate_admin.mappings.preview import Recent
 
-_EVENTS_MAX: Final = 1_000
 _SHOWN_MAX: Final = 8
 
 
-async def check_name(registry: MappingRegistry, mapping: TopicMapping, sensor: NamedSensor) -> None:
-    """Add a warning to the registry's notices if the name fits no sensor, or several."""
-    try:
-        events = await latest_events(
-            registry.admin,
-            registry.core,
-            registry.login,
-            topic_filter=sensor.topic or mapping.topic,
-            streams=(),
-            count=_EVENTS_MAX,
-            site=sensor.site,
-        )
-    except RefusedError as error:
-        warning = f"no recent event fits, so check --site and --topic: {error}"
-    except UnreachableError as error:
-        warning = f"the name was not checked against recent events: {error}"
-    else:
-        warning = _misfit(events, mapping, sensor)
-    registry.notices += [Notice("warning", warning)] if warning else []
+def name_misfit(recent: Recent | str, mappings: TopicMappings, sensor: NamedSensor) -> str:
+    """Return a warning if the name fits no sensor, or several. `recent` is a text if the search has failed."""
+    if isinstance(recent, str):
+        return f"the name was not checked against recent events: {recent}"
+    if not recent.events:
+        where = f"{sensor.topic!r} at {sensor.site} in {recent.searched}"
+        return f"no recent event fits, so check --site and --topic: no topic matches {where}"
+    return _misfit(recent.events, mappings, sensor)
 
 
-def _misfit(events: Sequence[Event], mapping: TopicMapping, sensor: NamedSensor) -> str:
-    mappings = TopicMappings([mapping])
+def count_devices(client_ids: Iterable[str], *, per_client: bool | None) -> int:
+    """Return how many devices the client ids of one topic are."""
+    return 1 if per_client is False else len(set(client_ids if per_client else map(device_of, client_ids)))
+
+
+def _misfit(events: Sequence[Event], mappings: TopicMappings, sensor: NamedSensor) -> str:
+    mapping, per_client = mappings.find(events[0].topic), mappings.per_client(events[0].topic)
+    has_device = bool(mapping and mapping.device)
     read = [(event, read_values(replace(event, mappings=mappings))) for event in reversed(events)]
     seen = dict.fromkeys(
         (value.device, event.device, found.source_fields) for event, found in read for value in found.values
@@ -54,14 +46,17 @@ def _misfit(events: Sequence[Event], mapping: TopicMapping, sensor: NamedSensor)
         return f"no recent event fits --source; the topic's recent sources are: {sources}"
     devices = [mapped or client for mapped, client, _ in of_source]
     fitting = [one for one, device in zip(of_source, devices, strict=True) if sensor.device in (None, device)]
-    advice = "" if mapping.device else ". If the client changes its id, name the sensor without --device"
+    advice = "" if has_device else ". If the client changes its id, name the sensor without --device"
     if not fitting:
         return f"no recent event fits --device; the recent devices are: {_listed(devices)}{advice}"
-    if advice and not mapping.per_client and sensor.device not in (None, devices[0]):
-        return f"the newest event is from another client, {_listed(devices[:1])}{advice}"
+    if advice and sensor.device is not None:
+        if sensor.device != devices[0] and count_devices((sensor.device, devices[0]), per_client=per_client) == 1:
+            return f"the newest event is from another client, {_listed(devices[:1])}{advice}"
+        if not per_client and device_of(sensor.device) != sensor.device:
+            return "the client draws a new id whenever it starts, so name the sensor without --device"
     if len(ids := {source.id for _, _, source in fitting} - {""}) > 1:
         return f"the name fits several sensors; unname it, and choose one with --source: {_listed(sorted(ids))}"
-    if sensor.device is None and len(set(devices)) > 1 and (mapping.device or mapping.per_client is not False):
+    if sensor.device is None and count_devices(devices, per_client=has_device or per_client) > 1:
         return f"the name fits several devices; unless they are one sensor, it needs --device: {_listed(devices)}"
     return ""
 

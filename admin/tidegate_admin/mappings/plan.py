@@ -12,11 +12,14 @@ from itertools import zip_longest
 from typing import Any, Final
 
 from tidegate.mapping_records import version_of
-from tidegate.mappings import NamedSensor, Selector, TopicMapping, TopicMappings, precedence
+from tidegate.mappings import WHOLE_GATEWAY, NamedSensor, Selector, TopicMapping, TopicMappings, precedence
+from tidegate_admin.mappings.entries import Entry, merged_fields, merged_sensors
 from tidegate_admin.notices import Notice
 from tidegate_wire.errors import RefusedError
 
 _SHOWN_FILTERS_MAX: Final = 5
+_RELEASES: Final = {2: "0.5.0", 3: "0.6.0"}
+"""The first release that reads each version of a record."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,6 +29,10 @@ class Change:
     topic: str
     before: TopicMapping | None
     after: TopicMapping | None
+
+
+class NameTakenError(RefusedError):
+    """The sensor has another name from the same time on."""
 
 
 class Plan:
@@ -38,6 +45,16 @@ class Plan:
         self._notices: list[Notice] = []
         self.mappings = dict(self._saved)
 
+    @property
+    def saved(self) -> list[TopicMapping]:
+        """The mappings as they were before the command."""
+        return list(self._saved.values())
+
+    @property
+    def asked(self) -> list[Change]:
+        """The changes of the filters that the command is about. The other mappings only gain or lose names."""
+        return self.changes()[: len(set(self._asked))]
+
     def changes(self) -> list[Change]:
         """Return the filters that the command is about, even if unchanged, and then the others that change."""
         others = [topic for topic, before in self._saved.items() if before != self.mappings.get(topic)]
@@ -48,8 +65,9 @@ class Plan:
     def notices(self) -> list[Notice]:
         """Return what the operator should know once the changes are saved."""
         versions = [[version_of(one) if one else 1 for one in (each.before, each.after)] for each in self.changes()]
-        if any(before < after for before, after in versions):
-            return [*self._notices, Notice("note", "sinks and SDK programs need 0.5.0 or later for this mapping")]
+        if raised := [after for before, after in versions if before < after]:
+            text = f"sinks and SDK programs need {_RELEASES[max(raised)]} or later for this mapping"
+            return [*self._notices, Notice("note", text)]
         return self._notices
 
     def replace(self, given: Sequence[TopicMapping]) -> None:
@@ -58,7 +76,8 @@ class Plan:
         for one in given:
             names = one.sensors if one.topic in stated else self._names_for(one.topic)
             self._put(one.with_settings(sensors=names))
-        new = [one.topic for one in given if one.topic not in self._saved]
+        earlier = {one.topic for one in _hiding_ones(self._saved.values())}
+        new = [one.topic for one in _hiding_ones(self.mappings[one.topic] for one in given) if one.topic not in earlier]
         # `mapping name` has created these. They would hide a broader mapping from the very sensors that have names.
         absorbed = [
             self.mappings.pop(topic)
@@ -69,20 +88,25 @@ class Plan:
             and any(_covers(broader, topic) for broader in new)
         ]
         self._move_names(absorbed, stated)
-        for one in given:
-            if self.mappings[one.topic] != self._saved.get(one.topic):
-                self._report_overlaps(self.mappings[one.topic])
+        for one in _hiding_ones(self.mappings[one.topic] for one in given):
+            if one != self._saved.get(one.topic):
+                self._report_overlaps(one)
 
-    def merge(self, topic: str, settings: Mapping[str, Any]) -> None:
-        """Set a mapping that keeps the other settings of the one that now applies, also those of each field."""
+    def merge(
+        self, topic: str, settings: Mapping[str, Any], dropped: Sequence[Entry] = (), *, replace_undated: bool = False
+    ) -> None:
+        """Set a mapping that keeps the other settings of the one that now applies, also those of each field.
+
+        `dropped` has the field entries to remove first. With `replace_undated`, each given entry also removes the
+        saved one that has no date and otherwise the same scope.
+        """
         self._check_readable(topic)
         base = self._applying(topic) or TopicMapping.parse({"topic": topic})
-        earlier = {one.name: one.model_dump(exclude_defaults=True) for one in base.fields}
-        order = {name: index for index, name in enumerate(earlier)}
-        fields = [earlier.pop(one["name"], {}) | one for one in settings.get("fields", ())]
-        fields = sorted([*earlier.values(), *fields], key=lambda one: order.get(one["name"], len(order)))
-        sensors = [*self._names_for(topic), *settings.get("sensors", ())]
-        self.replace([base.with_settings(**{**settings, "topic": topic, "fields": fields, "sensors": sensors})])
+        inherited = {"per_client": None} if base.topic == WHOLE_GATEWAY != topic else {}
+        fields = merged_fields(base.fields, settings.get("fields", ()), dropped, replace_undated=replace_undated)
+        sensors = merged_sensors(self._names_for(topic), settings.get("sensors", ()), replace_undated=replace_undated)
+        merged = {**inherited, **settings, "topic": topic, "fields": fields, "sensors": sensors}
+        self.replace([base.with_settings(**merged)])
 
     def remove(self, topic: str) -> None:
         """Remove the mapping with exactly this filter, even if its record can't be parsed."""
@@ -91,31 +115,40 @@ class Plan:
         self._asked.append(topic)
         self._move_names([self.mappings.pop(topic)] if topic in self.mappings else [])
 
-    def name(self, sensor: NamedSensor) -> None:
+    def name(self, sensor: NamedSensor, *, replace_undated: bool = False) -> None:
         """Add a name to the mapping that applies to the sensor's topic, or to a new one."""
         assert sensor.topic is not None
         self._check_readable(sensor.topic)
         mapping = self._applying(sensor.topic) or TopicMapping.parse({"topic": sensor.topic})
-        for other in mapping.sensors:
-            if other.selector == sensor.selector and other != sensor:
-                raise RefusedError(
-                    f"this sensor already has the name {other.name!r}",
-                    hint="take that name away with `tidegate mapping unname`, and run this command again",
+        kept = [one for one in mapping.sensors if not replace_undated or one.scope != (sensor.selector, None)]
+        for other in kept:
+            if other.scope == sensor.scope and other != sensor:
+                raise NameTakenError(
+                    f"this sensor already has the name {other.name!r}" + (f" from {other.since}" * bool(other.since)),
+                    hint="if that name is a mistake, take it away with `tidegate mapping unname` first",
                 )
-        self._put(mapping.with_settings(sensors=(*mapping.sensors, sensor)))
+        self._put(mapping.with_settings(sensors=(*kept, sensor)))
 
-    def unname(self, name: str, selector: Selector) -> None:
-        """Take a name from the sensors that fit. None in the selector fits anything."""
+    def unname(self, name: str, selector: Selector, since: str | None = None) -> None:
+        """Remove the entries of a name that fit. None, in the selector or as `since`, fits anything."""
+        wanted = (name, since, *selector)
+        hiding = {one.topic for one in _hiding_ones(self._saved.values())}
         for topic, mapping in self._saved.items():
             kept = [
                 one
                 for one in mapping.sensors
-                if one.name != name or any(a not in (None, b) for a, b in zip(selector, one.selector, strict=True))
+                if any(a not in (None, b) for a, b in zip(wanted, (one.name, one.since, *one.selector), strict=True))
             ]
             if len(kept) < len(mapping.sensors):
                 self._put(rest := mapping.with_settings(sensors=kept))
-                if not rest.settings_used and not any(_covers(one, topic) for one in self._saved.keys() - {topic}):
+                if not rest.settings_used and not any(_covers(one, topic) for one in hiding - {topic}):
                     del self.mappings[topic]
+        if not self._asked and since:
+            raise RefusedError(
+                f"no such sensor at {selector[0]!r} was given the name {name!r} from {since}",
+                hint="--since selects an entry that `tidegate mapping list` shows. "
+                "To end a name at a time, give the sensor another one with `tidegate mapping name --since`",
+            )
         if not self._asked:
             raise RefusedError(
                 f"no such sensor at {selector[0]!r} has the name {name!r}",
@@ -135,8 +168,7 @@ class Plan:
                 )
 
     def _applying(self, topic: str) -> TopicMapping | None:
-        """Return the saved mapping with this filter, or else the most specific one with a broader filter."""
-        return min((one for one in self._saved.values() if _covers(one.topic, topic)), key=precedence, default=None)
+        return applying_to(topic, self._saved.values())
 
     def _names_for(self, topic: str) -> Sequence[NamedSensor]:
         """A name without a topic can't move out of a broader mapping, so it is copied."""
@@ -145,13 +177,13 @@ class Plan:
 
     def _move_names(self, removed: Sequence[TopicMapping], stated: Collection[str] = ()) -> None:
         """If a sensor then has two names, the one from a mapping in `stated` wins."""
-        applying = TopicMappings(self.mappings.values())
-        names: dict[str, dict[Selector, NamedSensor]] = {topic: {} for topic in self.mappings}
+        applying = TopicMappings(_hiding_ones(self.mappings.values()))
+        names: dict[str, dict[object, NamedSensor]] = {topic: {} for topic in self.mappings}
         moved: Counter[str] = Counter()
         for mapping in sorted([*self.mappings.values(), *removed], key=lambda one: one.topic in stated):
             for sensor in mapping.sensors:
                 if target := applying.find(sensor.topic) if sensor.topic else self.mappings.get(mapping.topic):
-                    names[target.topic][sensor.selector] = sensor
+                    names[target.topic][sensor.scope] = sensor
                     moved[target.topic] += target is not mapping
         for topic, sensors in names.items():
             if set(sensors.values()) != set(self.mappings[topic].sensors):
@@ -160,12 +192,15 @@ class Plan:
             self._notices.append(Notice("note", f"names of sensors moved to {topic}, which applies to their topics"))
 
     def _report_overlaps(self, mapping: TopicMapping) -> None:
-        others = [one for one in self.mappings.values() if one is not mapping and _overlap(one.topic, mapping.topic)]
+        hiding = _hiding_ones(self.mappings.values())
+        others = [one for one in hiding if one is not mapping and _overlap(one.topic, mapping.topic)]
         others.sort(key=precedence)
         if winners := [one.topic for one in others if precedence(one) < precedence(mapping)]:
             more = len(winners) - _SHOWN_FILTERS_MAX
             shown = ", ".join(winners[:_SHOWN_FILTERS_MAX]) + (f" and {more:,} more" if more > 0 else "")
-            text = f"{mapping.topic} does not apply to the topics that have a more specific mapping: {shown}"
+            is_default = mapping.topic == WHOLE_GATEWAY and mapping.per_client is not None
+            what = f"apart from per_client, {mapping.topic}" if is_default else mapping.topic
+            text = f"{what} does not apply to the topics that have a more specific mapping: {shown}"
             self._notices.append(Notice("warning", text))
         for hidden in others[len(winners) :][:_SHOWN_FILTERS_MAX]:
             self._notices.append(_hiding(mapping, hidden))
@@ -173,16 +208,31 @@ class Plan:
                 break
 
 
+def applying_to(topic: str, mappings: Collection[TopicMapping]) -> TopicMapping | None:
+    """Return the mapping with this filter, or else the most specific one with a broader filter."""
+    own = next((one for one in mappings if one.topic == topic), None)
+    return own or min(
+        (one for one in _hiding_ones(mappings) if _covers(one.topic, topic)), key=precedence, default=None
+    )
+
+
+def _hiding_ones(mappings: Iterable[TopicMapping]) -> list[TopicMapping]:
+    """Leave out a mapping that only has the gateway's `per_client`, which neither hides another nor can be hidden."""
+    return [one for one in mappings if one.topic != WHOLE_GATEWAY or one.settings_used != {"per_client"}]
+
+
 def _hiding(mapping: TopicMapping, hidden: TopicMapping) -> Notice:
-    lost = sorted(hidden.settings_used - mapping.settings_used - {"sensors", "fields"})
-    declared = {one.name for one in mapping.fields}
-    lost += [f"field {one.name}" for one in hidden.fields if one.name not in declared]
+    inherited = {"per_client"} if hidden.topic == WHOLE_GATEWAY else set()
+    lost = sorted(hidden.settings_used - mapping.settings_used - inherited - {"sensors", "fields"})
+    declared = {one.scope for one in mapping.fields}
+    lost += dict.fromkeys(f"field {one.name}" for one in hidden.fields if one.scope not in declared)
     if {one for one in hidden.sensors if one.topic is None} - set(mapping.sensors):
         lost.append("sensors")
     text = f"{mapping.topic} hides the mapping {hidden.topic} from its topics"
     if lost:
         return Notice("warning", f"{text}, which lose these settings: {', '.join(lost)}")
-    return Notice("note", f"{text}, so later changes to {hidden.topic} don't reach them")
+    but = ", apart from per_client" if inherited & hidden.settings_used and mapping.per_client is None else ""
+    return Notice("note", f"{text}, so later changes to {hidden.topic} don't reach them{but}")
 
 
 def _covers(broad: str, narrow: str) -> bool:

@@ -2,21 +2,23 @@
 
 from __future__ import annotations
 
-import difflib
 import heapq
 import re
 import time
-from collections.abc import Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
 from tidegate.consumer import Consumer
+from tidegate.counters import increases
 from tidegate.event import Event, StreamPartition, has_protobuf
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate.kafka_admin.jumps import read_spans
 from tidegate.kafka_admin.stream_safety import gateway_streams
 from tidegate.kafka_admin.streams import find_stream
 from tidegate.latest import Arrival
+from tidegate.mapping_fields import Meaning
 from tidegate.mappings import TopicMapping, TopicMappings
 from tidegate.sensors import Sensors
 from tidegate.sensors.sender import field_prefixes
@@ -27,11 +29,10 @@ from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
 from tidegate_wire.kafka.offset_jumps import OffsetJump, count_offsets, offset_before
 from tidegate_wire.mqtt.errors import MalformedPacketError
 from tidegate_wire.mqtt.topics import check_topic_filter, filter_matches
-from tidegate_wire.uplink.event import HEADER_TOPIC
+from tidegate_wire.uplink.event import HEADER_EDGE, HEADER_TOPIC
 
 SEARCHED_EVENTS: Final = (2_000, 200_000)
 """How many of each stream's newest events are searched at first, and then if that finds too few."""
-_COMPARED_NAMES_MAX: Final = 200
 _ACROSS_RECORDS: Final = re.compile(r".*(?:\*\]?|\.)\.(.+)")
 
 
@@ -56,9 +57,13 @@ class Preview:
         """Return the numbers of the payload that gave no value."""
         return unread_numbers(self.event)
 
+    def declared(self) -> list[Value]:
+        """Return the values as they were read, which still have their `meaning`."""
+        return read_values(self.event).values
+
     def reasons(self) -> list[str | None]:
         """Return for each value why it has no number, or None if it has one."""
-        return [_why_no_number(value) for value in read_values(self.event).values]
+        return [_why_no_number(value) for value in self.declared()]
 
 
 def _why_no_number(value: Value) -> str | None:
@@ -66,25 +71,34 @@ def _why_no_number(value: Value) -> str | None:
         return value.reason
     if value.quality != "good":
         return f"Its quality is {value.quality}."
-    if value.number is not None:
+    if value.number is not None or (value.kind == "state" and value.word is not None):
         return None
     return (
         "It is null." if value.raw is None else "It is a text." if isinstance(value.raw, str) else "It is not finite."
     )
 
 
+def increases_of(previews: Sequence[Preview]) -> list[list[float | None]]:
+    """Return for each value of each event how much its counter has risen since the reading before, if that is known."""
+    found: list[list[float | None]] = [[None] * len(one.values) for one in previews]
+    counters: defaultdict[object, list[tuple[tuple[int, float, Meaning], int, int]]] = defaultdict(list)
+    for event, one in enumerate(previews):
+        for index, (value, label) in enumerate(zip(one.declared(), one.labels, strict=True)):
+            if value.meaning and value.kind == "counter" and value.number is not None:
+                key = one.event.edge, one.event.topic, label, value.name, value.unit
+                counters[key].append(((value.time_ms, value.number, value.meaning), event, index))
+    for readings in counters.values():
+        readings.sort(key=lambda reading: reading[0][0])
+        for (_, event, index), increase in zip(readings, increases([one[0] for one in readings]), strict=True):
+            found[event][index] = increase
+    return found
+
+
 def warnings_about(previews: Sequence[Preview]) -> list[str]:
-    """Describe the doubts about sensors, and the settings that probably don't do what the operator meant."""
+    """Describe the doubts about sensors, and a `device` that probably doesn't do what the operator meant."""
     warnings = list(dict.fromkeys(doubt for one in previews for doubt in one.topic_doubts))
     for mapping in dict.fromkeys(one.mapping for one in previews if one.mapping is not None):
-        read = [read_values(one.event) for one in previews if one.mapping == mapping]
-        values = [value for found in read for value in found.values]
-        matched = {one.name for value in values if value.meaning for one in value.meaning.entries}
-        names = list(dict.fromkeys(value.name for value in values))[:_COMPARED_NAMES_MAX]
-        for name in (one.name for one in mapping.fields if one.name not in matched):
-            similar = [one for one in names if one.endswith(name)] or difflib.get_close_matches(name, names, 1)
-            hint = f"; did you mean {similar[0]!r}?" if similar else ""
-            warnings.append(f"the declared field {name!r} matches none of these values{hint}")
+        values = [value for one in previews if one.mapping == mapping for value in read_values(one.event).values]
         is_joined = any((value.device or "").count("/") >= len(mapping.device) for value in values)
         warnings += [
             f"{text} joins all that it selects; for a device per record, use --device {across[1]}"
@@ -94,7 +108,7 @@ def warnings_about(previews: Sequence[Preview]) -> list[str]:
     return warnings
 
 
-def event_of(payload: bytes, topic: str) -> Event:
+def event_of(payload: bytes, topic: str, site: str = "") -> Event:
     """Make an event of a payload, as if a device had published it now.
 
     Raises:
@@ -111,7 +125,9 @@ def event_of(payload: bytes, topic: str) -> Event:
         device="",
         event_time_ms=time.time_ns() // 1_000_000,
         payload=payload,
-        headers=[(HEADER_TOPIC, topic.encode(errors="surrogateescape"))],
+        headers=[
+            (key, text.encode(errors="surrogateescape")) for key, text in ((HEADER_TOPIC, topic), (HEADER_EDGE, site))
+        ],
     )
 
 
@@ -166,22 +182,52 @@ async def latest_events(
         check_topic_filter(topic_filter)
     except MalformedPacketError as error:
         raise ConfigError(f"--topic: {error}") from error
+    levels = topic_filter.split("/")
+
+    def is_wanted(event: Event) -> bool:
+        return site in (None, event.edge) and filter_matches(levels, event.topic.split("/"))
+
+    found = await recent_events(admin, core, login, is_wanted, streams=streams, count=count)
+    if not found.events:
+        raise RefusedError(
+            f"no topic matches {topic_filter!r}{f' at {site}' if site else ''} in {found.searched}",
+            hint="`tidegate tail STREAM` shows the topics; or give a payload as the argument",
+        )
+    return found.events
+
+
+class Recent(NamedTuple):
+    """What a search for events has found."""
+
+    events: list[Event]
+    """The oldest comes first."""
+    is_all: bool
+    """Whether the streams have no other event that is wanted."""
+    searched: str
+    """Where the search has looked, in words."""
+
+
+async def recent_events(
+    admin: KafkaAdmin,
+    core: str,
+    login: Login,
+    is_wanted: Callable[[Event], bool],
+    *,
+    streams: Sequence[str],
+    count: int,
+) -> Recent:
+    """Return the last `count` events that are wanted, or raise `TidegateError`."""
     ranges = await _offset_ranges(admin, streams)
+    longest = max((sum(span.events for span in one.values()) for one in ranges.values()), default=0)
     found: list[Event] = []
     for searched in SEARCHED_EVENTS:
         found = []
         for stream, partitions in ranges.items():
-            start = _starts(partitions, searched)
-            found += await _search(stream, start, topic_filter.split("/"), count, site=site, core=core, login=login)
-        if len(found) >= count or all(sum(span.events for span in one.values()) <= searched for one in ranges.values()):
+            found += await _search(stream, _starts(partitions, searched), is_wanted, count, core=core, login=login)
+        if len(found) >= count or longest <= searched:
             break
-    if not found:
-        where = f"the last {SEARCHED_EVENTS[-1]:,} events of {', '.join(ranges)}" if ranges else "any stream"
-        raise RefusedError(
-            f"no topic matches {topic_filter!r}{f' at {site}' if site else ''} in {where}",
-            hint="`tidegate tail STREAM` shows the topics; or give a payload as the argument",
-        )
-    return sorted(found, key=_arrival)[-count:]
+    where = f"the last {SEARCHED_EVENTS[-1]:,} events of {', '.join(ranges)}" if ranges else "any stream"
+    return Recent(sorted(found, key=_arrival)[-count:], len(found) < count and longest <= SEARCHED_EVENTS[-1], where)
 
 
 class _Span(NamedTuple):
@@ -219,7 +265,7 @@ def _starts(partitions: Mapping[int, _Span], searched: int) -> dict[int, int]:
 
 
 async def _search(
-    stream: str, start: Mapping[int, int], levels: list[str], count: int, *, site: str | None, core: str, login: Login
+    stream: str, start: Mapping[int, int], is_wanted: Callable[[Event], bool], count: int, *, core: str, login: Login
 ) -> list[Event]:
     found: list[Event] = []
     async with Consumer(
@@ -233,9 +279,7 @@ async def _search(
         mappings="ignored",
     ) as consumer:
         async for events in consumer.batches():
-            of_site = (event for event in events if site is None or event.edge == site)
-            found += (event for event in of_site if filter_matches(levels, event.topic.split("/")))
-            found = heapq.nlargest(count, found, key=_arrival)
+            found = heapq.nlargest(count, [*found, *filter(is_wanted, events)], key=_arrival)
     return found
 
 

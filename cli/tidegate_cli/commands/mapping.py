@@ -4,9 +4,11 @@
 from __future__ import annotations
 
 import json
+import os
 import shlex
 import sys
 from collections.abc import Awaitable, Callable, Sequence
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, TypeVar, get_args, get_origin
 
@@ -15,10 +17,11 @@ import typer
 from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_cli.commands import framework
 from tidegate_cli.commands.failures import USAGE_ERROR, say
-from tidegate_cli.commands.framework import MAPPING_SECTION, command_group
+from tidegate_cli.commands.framework import LOGIN_SECTION, MAPPING_SECTION, command_group
 from tidegate_cli.commands.notices import show_notices
 from tidegate_cli.commands.terminal import printable, table
 from tidegate_cli.commands.tls_options import Command, Core, ask_core, declared, find_cluster, parameters_of, with_login
+from tidegate_cli.mapping_dates import Dates, name_words, rewrite_lines
 from tidegate_cli.mapping_options import (
     ENTRY_HELP,
     as_options,
@@ -34,8 +37,9 @@ from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
 if TYPE_CHECKING:
     from tidegate.event import Event
     from tidegate.kafka_admin import KafkaAdmin
-    from tidegate.mappings import TopicMapping
+    from tidegate.mappings import NamedSensor, TopicMapping
     from tidegate_admin.mappings.changes import MappingRegistry
+    from tidegate_admin.mappings.history import Rewrite
     from tidegate_admin.mappings.plan import Change, Plan
 
 T = TypeVar("T")
@@ -64,21 +68,24 @@ Examples:
   tidegate mapping set 'plant/+/data' --records '$.items[*]' --name tag --value reading
   tidegate mapping set 'application/+/device/+/event/up' --device '$topic[3]' --keep 'object.*'
   tidegate mapping set 'freezers/+' --merge --field 'temp error_codes=-196.6 from_unit=°F unit=°C'
+  tidegate mapping set 'meters/+' --since now --field 'kwh site=plant-7 scale=10'
+  tidegate mapping set '#' --merge --no-per-client
   tidegate mapping set --toml mappings.toml
 
 Save a mapping. Without --merge, it replaces the whole mapping with the same filter, except for the names of sensors.
-Everyone who may read events gets the right to read the mappings. Check it first with `tidegate mapping try`, which
-takes the same settings.
+Without --since, it also applies to the past. Everyone who may read events gets the right to read the mappings. Check
+it first with `tidegate mapping try`, which takes the same settings.
 """
 
 NAME_HELP = """\b
 Examples:
   tidegate mapping name freezer --site shop-1 --topic rtl_433/events --source Nexus-TH,2,58
   tidegate mapping name freezer --site shop-1 --topic zigbee2mqtt/probe-7
+  tidegate mapping name fridge --site shop-1 --topic zigbee2mqtt/probe-7 --since now
 
 Give a sensor a name at one site. The name becomes its device in SQL, alarms, frames and the monitor. When you replace
-the sensor, give the new one the same name, so that its history and alarms continue. `tidegate mapping try` shows a
-sensor's source and device.
+the sensor, give the new one the same name, so that its history and alarms continue. When you move a sensor, give
+it its new name with --since. `tidegate mapping try` shows a sensor's source and device.
 """
 
 UNNAME_HELP = """\b
@@ -116,6 +123,27 @@ OptionalCore = Annotated[str | None, get_args(Core)[1]]
 AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON object.")]
 Merge = Annotated[
     bool, typer.Option("--merge", help="Keep the other settings of the mapping that now applies to the filter.")
+]
+Since = Annotated[
+    str | None,
+    typer.Option(
+        "--since",
+        metavar="TIME",
+        help="Apply the change only to the values from this time on, and keep what is saved for earlier ones. "
+        "TIME is now, a duration ago such as 2h, or an ISO 8601 time, which is UTC if it names no zone.",
+    ),
+]
+ReplaceUndated = Annotated[
+    bool,
+    typer.Option("--replace-undated", help="With --since: take back the same entry that was saved without a date."),
+]
+Dropped = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--drop-field",
+        metavar="'NAME KEY=VALUE...'",
+        help="Remove the entry with this name, since, site and sensor, and keep the rest. May be repeated.",
+    ),
 ]
 Name = Annotated[str, typer.Argument(metavar="NAME", help="The sensor's name.", show_default=False)]
 Site = Annotated[str, typer.Option("--site", metavar="NAME", help="The sensor's site.", show_default=False)]
@@ -193,18 +221,44 @@ def _with_settings(command: Command) -> Command:
     return declared(run, command, parameters.values())
 
 
-def _edit(topic: str, settings: dict[str, Any], toml: Path | None, *, merge: bool) -> Callable[[Plan], None]:
-    """Return what the options do to the mappings. Whatever needs no saved mapping is checked now."""
+def _edit(
+    topic: str,
+    settings: dict[str, Any],
+    toml: Path | None,
+    dates: Dates,
+    *,
+    merge: bool,
+    dropped: Sequence[str],
+    replace_undated: bool,
+) -> tuple[Callable[[Plan], None], bool]:
+    """Return what the options do to the mappings, and whether they merge. What needs no saved mapping is checked now."""
     from tidegate.mappings import TopicMapping
     from tidegate_admin.mappings.toml_file import read_toml
 
-    if toml is not None and (settings or merge):
-        raise USAGE_ERROR(f"give either --toml or {flag_of(min(settings, default='merge'))}")
-    if merge:
+    others = {"merge": merge, "since": dates.since, "drop_field": dropped}
+    if toml is not None and (flags := [*sorted(settings), *(name for name in others if others[name])]):
+        raise USAGE_ERROR(f"give either --toml or {flag_of(flags[0])}")
+    _check_replace_undated(dates, replace_undated=replace_undated)
+    if dates.since and (undatable := sorted(settings.keys() - ENTRY_HELP.keys())):
+        raise USAGE_ERROR(
+            f"{flag_of(undatable[0])} can't have a date: --since applies only to --field and --sensor, "
+            "so give the other settings in a command of their own"
+        )
+    if dates.since and not settings and not dropped:
+        raise USAGE_ERROR("--since needs a --field or a --sensor to which it applies")
+    settings = {name: list(map(dates.entry, one)) if name in ENTRY_HELP else one for name, one in settings.items()}
+    drops = [dates.entry(parse_entry("drop_field", text, may_be_bare=True)) for text in dropped]
+    only_dated = settings and all(name in ENTRY_HELP and all("since" in e for e in settings[name]) for name in settings)
+    if merge or dates.since or drops or only_dated:
         TopicMapping.parse({"topic": topic})
-        return lambda plan: plan.merge(topic, settings)
+        return lambda plan: plan.merge(topic, settings, drops, replace_undated=replace_undated), True
     given = [TopicMapping.parse({"topic": topic, **settings})] if toml is None else read_toml(toml)
-    return lambda plan: plan.replace(given)
+    return lambda plan: plan.replace(given), False
+
+
+def _check_replace_undated(dates: Dates, *, replace_undated: bool) -> None:
+    if replace_undated and not dates.since:
+        raise USAGE_ERROR("--replace-undated needs --since")
 
 
 def _list(
@@ -230,11 +284,15 @@ def _list(
 
 
 def _set(
+    context: typer.Context,
     topic: Annotated[
         str | None, typer.Argument(metavar="[FILTER]", help="The MQTT topic filter.", show_default=False)
     ] = None,
     *,
     merge: Merge = False,
+    since: Since = None,
+    replace_undated: ReplaceUndated = False,
+    dropped: Dropped = None,
     toml: TomlFile = None,
     as_json: AsJson = False,
     settings: dict[str, Any],
@@ -243,70 +301,118 @@ def _set(
 ) -> None:
     if (topic is None) == (toml is None):
         raise USAGE_ERROR("give either a topic filter or --toml FILE")
-    edit = _edit(topic or "", settings, toml, merge=merge)
-    _show_changes(_ask(core, login, lambda registry: registry.change(edit)), as_json=as_json)
+    dates = Dates(since, datetime.now(UTC))
+    edit, _ = _edit(
+        topic or "", settings, toml, dates, merge=merge, dropped=dropped or (), replace_undated=replace_undated
+    )
+    plan, rewrite = _save(core, login, edit, dates)
+    _show_changes(plan.changes(), rewrite_lines(rewrite, dates.now, _typed_like(context)), as_json=as_json)
 
 
 def _remove(
+    context: typer.Context,
     topic: Annotated[str, typer.Argument(metavar="FILTER", help="The mapping's topic filter.", show_default=False)],
     *,
     as_json: AsJson = False,
     core: Core,
     login: LoginOptions,
 ) -> None:
-    _show_changes(_ask(core, login, lambda registry: registry.change(lambda plan: plan.remove(topic))), as_json=as_json)
+    plan, rewrite = _save(core, login, lambda plan: plan.remove(topic), dates := Dates(None, datetime.now(UTC)))
+    _show_changes(plan.changes(), rewrite_lines(rewrite, dates.now, _typed_like(context)), as_json=as_json)
 
 
 def _name(
+    context: typer.Context,
     name: Name,
     *,
     site: Site,
     topic: Topic,
     source: Source = None,
     device: Device = None,
+    since: Since = None,
+    replace_undated: ReplaceUndated = False,
     as_json: AsJson = False,
     core: Core,
     login: LoginOptions,
 ) -> None:
     from tidegate.mappings import TopicMapping
-    from tidegate_admin.mappings.name_check import check_name
+    from tidegate_admin.mappings.plan import NameTakenError
 
-    entry = {"name": name, "site": site, "topic": topic, "device": device, "source": source}
+    dates, typed = Dates(since, datetime.now(UTC)), _typed_like(context)
+    _check_replace_undated(dates, replace_undated=replace_undated)
+    entry = dates.entry({"name": name, "site": site, "topic": topic, "device": device, "source": source})
     (sensor,) = TopicMapping.parse({"topic": topic, "sensors": [entry]}).sensors
-
-    async def save(registry: MappingRegistry) -> tuple[Change, list[TopicMapping]]:
-        (change,) = await registry.change(lambda plan: plan.name(sensor))
-        assert change.after is not None
-        await check_name(registry, change.after, sensor)
-        return change, await registry.mappings()
-
-    change, mappings = _ask(core, login, save)
+    try:
+        plan, rewrite = _save(
+            core, login, lambda plan: plan.name(sensor, replace_undated=replace_undated), dates, sensor
+        )
+    except NameTakenError as error:
+        if not since:
+            command = printable(typed(f"{name_words(sensor)} --since now"))
+            error.hint += f". If the sensor has moved, run this, with the time of the move:\n  {command}"
+        raise
+    mappings = _ask(core, login, lambda registry: registry.mappings())
     named = {one: one.topic or m.topic for m in mappings for one in m.sensors if (one.name, one.site) == (name, site)}
     if sensor not in named:
         raise RefusedError("another command changed the mapping at the same time", hint="run this command again")
     for other in named:
-        if other != sensor:
+        if other.selector != sensor.selector:
             say(printable(f"note: the sensor shares its name and history with {name_option(other)}"))
-    _show_changes([change], as_json=as_json, site=site, topics=list(dict.fromkeys(named.values())))
+    history = rewrite_lines(rewrite, dates.now, typed, sensor)
+    _show_changes(plan.changes(), history, as_json=as_json, site=site, topics=list(dict.fromkeys(named.values())))
 
 
 def _unname(
+    context: typer.Context,
     name: Name,
     *,
     site: Site,
     topic: OptionalTopic = None,
     source: Source = None,
     device: Device = None,
+    since: Annotated[
+        str | None, typer.Option("--since", metavar="TIME", help="Remove only the entry that starts at this time.")
+    ] = None,
     as_json: AsJson = False,
     core: Core,
     login: LoginOptions,
 ) -> None:
-    selector = site, topic, device, source
-    changes = _ask(core, login, lambda registry: registry.change(lambda plan: plan.unname(name, selector)))
-    _show_changes(changes, as_json=as_json, site=site)
+    selector, dates = (site, topic, device, source), Dates(since, datetime.now(UTC))
+    plan, rewrite = _save(core, login, lambda plan: plan.unname(name, selector, dates.since), dates)
+    _show_changes(plan.changes(), rewrite_lines(rewrite, dates.now, _typed_like(context)), as_json=as_json, site=site)
 
 
-def _show_changes(changes: Sequence[Change], *, as_json: bool, site: str = "", topics: Sequence[str] = ()) -> None:
+def _save(
+    core: str, login: LoginOptions, edit: Callable[[Plan], None], dates: Dates, named: NamedSensor | None = None
+) -> tuple[Plan, Rewrite | None]:
+    """Save a change, and check it. With --since, the operator has already said what becomes of the past."""
+    from tidegate_admin.mappings.review import review
+
+    async def save(registry: MappingRegistry) -> tuple[Plan, Rewrite | None]:
+        plan = await registry.change(edit)
+        return plan, await review(registry, plan, dates.now, named, is_dated=dates.since is not None)
+
+    show_notices(dates.notices)
+    return _ask(core, login, save)
+
+
+def _typed_like(context: typer.Context) -> Callable[[str], str]:
+    """Return what completes the words after `tidegate mapping`, so that they reach the same gateway as this command."""
+    options = []
+    for one in context.command.params:
+        name, section = one.name or "", getattr(one, "rich_help_panel", None)
+        source = context.get_parameter_source(name)
+        if (name in {"core", "context_name"} or section == LOGIN_SECTION) and source and source.name == "COMMANDLINE":
+            given = context.params[name]
+            values = given if isinstance(given, list | tuple) else [given]
+            options += [word for value in values for word in (one.opts[0], str(value))]
+    start = "sudo tidegate mapping" if "SUDO_USER" in os.environ else "tidegate mapping"
+    return lambda words: f"{start} {words} {shlex.join(options)}".rstrip()
+
+
+def _show_changes(
+    changes: Sequence[Change], history: Sequence[str], *, as_json: bool, site: str = "", topics: Sequence[str] = ()
+) -> None:
     """`site` and `topics` select the events to remap. By default, those are all events of the changed mappings."""
     if as_json:
         rows = [
@@ -318,6 +424,8 @@ def _show_changes(changes: Sequence[Change], *, as_json: bool, site: str = "", t
             for one in changes
         ]
         typer.echo(json.dumps({"changes": rows}))
+        for line in history:
+            say(printable(line))
         return
     changed = [change for change in changes if change.after is None or change.before != change.after]
     kept = {sensor for change in changes if change.after for sensor in change.after.sensors}
@@ -327,12 +435,14 @@ def _show_changes(changes: Sequence[Change], *, as_json: bool, site: str = "", t
         say(printable(f"{change.topic}: {outcome}" + (f"; it was {earlier}" if earlier else "")))
         for line in differences(change.before, change.after, kept) if change.before else ():
             say(printable(f"  {line}"))
+    for line in history:
+        say(printable(line))
     if changed:
         topics = topics or [change.topic for change in changed]
         can_name = len(topics) <= _NAMED_FILTERS_MAX and all(topic.isprintable() for topic in topics)
         only = [word for topic in topics for word in ("--topic", topic)] if can_name else []
         only += ["--site", site] if site and site.isprintable() else []
-        say("this applies to new events; to apply it to those in PostgreSQL too, run this with each sink's settings:")
+        say("to apply the mappings to the values that PostgreSQL already has, run this with each sink's settings:")
         remap = as_root(f"tidegate sink postgres remap --config {settings_folder()}/sink-postgres.toml")
         say(f"  {remap} {shlex.join(only)}".rstrip())
 
@@ -352,34 +462,52 @@ def _try(
         typer.Option("--stream", metavar="NAME", help="Search only this stream for them; may be repeated."),
     ] = None,
     count: Annotated[int, typer.Option(min=1, max=_EVENTS_MAX, help="How many of the latest events to read.")] = 3,
+    site: Annotated[
+        str | None,
+        typer.Option("--site", metavar="NAME", help="Read only this site's events, or the payload as if from it."),
+    ] = None,
     merge: Merge = False,
+    since: Since = None,
+    replace_undated: ReplaceUndated = False,
+    dropped: Dropped = None,
     toml: TomlFile = None,
     as_json: AsJson = False,
     settings: dict[str, Any],
     core: OptionalCore = None,
     login: LoginOptions,
 ) -> None:
+    from tidegate.mapping_fields import start_ms
     from tidegate.mappings import TopicMappings
-    from tidegate_admin.mappings.plan import Plan
-    from tidegate_admin.mappings.preview import event_of, preview, warnings_about
+    from tidegate_admin.mappings.misfits import Evidence, misfits, shortened
+    from tidegate_admin.mappings.plan import Plan, applying_to
+    from tidegate_admin.mappings.preview import event_of, increases_of, preview, warnings_about
     from tidegate_cli.mapping_report import json_report, text_report
 
-    content = _payload(payload, file, has_topic=topic is not None)
-    edit = _edit(topic or "#", settings, toml, merge=merge) if settings or toml else None
+    content, dates = _payload(payload, file, has_topic=topic is not None), Dates(since, datetime.now(UTC))
+    edit, is_merged = None, merge
+    if settings or toml or since or dropped or replace_undated:
+        edit, is_merged = _edit(
+            topic or "#", settings, toml, dates, merge=merge, dropped=dropped or (), replace_undated=replace_undated
+        )
+    show_notices(dates.notices)
     if content is not None:
-        events = [event_of(content, topic or "")]
+        events = [event_of(content, topic or "", site or "")]
         if (toml or merge) and topic is None:
             raise USAGE_ERROR(f"{'--toml' if toml else '--merge'} needs --topic, which chooses the mapping")
-        saved = _saved_if_any(core, login) if topic is not None and (merge or edit is None) else []
+        saved, sites = _saved_if_any(core, login) if topic is not None and (is_merged or edit is None) else ([], None)
     else:
         assert topic is not None
-        saved, events = _latest(core, login, topic, streams or (), count)
+        (saved, sites), events = _latest(core, login, topic, site, streams or (), count)
     plan = Plan(saved)
     if edit is not None:
         edit(plan)
-    previews = preview(events, TopicMappings(plan.mappings.values()))
-    warnings = warnings_about(previews)
-    typer.echo(json_report(previews, warnings) if as_json else text_report(previews))
+    previews = preview(events, mappings := TopicMappings(plan.mappings.values()))
+    warnings, increases = warnings_about(previews), increases_of(previews)
+    evidence = Evidence(events=events, sites=sites, now_ms=start_ms(dates.now), is_trial=True)
+    for mapping in dict.fromkeys(one.mapping for one in previews if one.mapping is not None):
+        earlier = applying_to(mapping.topic, saved)
+        warnings += shortened(misfits(mapping, mappings, evidence, earlier.fields if earlier else ()))
+    typer.echo(json_report(previews, increases, warnings) if as_json else text_report(previews, increases))
     for warning in () if as_json else warnings:
         say(printable(f"warning: {warning}"))
     if not as_json and any(problem.needs_attention for one in previews for problem in one.problems):
@@ -408,31 +536,41 @@ def _payload(argument: str | None, file: Path | None, *, has_topic: bool) -> byt
     return content
 
 
-def _saved_if_any(core: str | None, login: LoginOptions) -> list[TopicMapping]:
+_Saved = tuple[list["TopicMapping"], list[str] | None]
+"""The gateway's mappings, and its sites if they are known."""
+
+
+async def _saved(registry: MappingRegistry) -> _Saved:
+    from tidegate_admin.mappings.review import known_sites
+
+    return await registry.mappings(), await known_sites(registry)
+
+
+def _saved_if_any(core: str | None, login: LoginOptions) -> _Saved:
     try:
         found, login = find_cluster(core, login)
-        return [] if found is None else _ask(found, login, lambda registry: registry.mappings())
+        return ([], None) if found is None else _ask(found, login, _saved)
     except UnreachableError as error:
         if core is not None:
             raise
         say(f"warning: the saved mappings are not applied: {printable(str(error))}")
-        return []
+        return [], None
 
 
 def _latest(
-    core: str | None, login: LoginOptions, topic: str, streams: Sequence[str], count: int
-) -> tuple[list[TopicMapping], list[Event]]:
+    core: str | None, login: LoginOptions, topic: str, site: str | None, streams: Sequence[str], count: int
+) -> tuple[_Saved, list[Event]]:
     from tidegate_admin.mappings.preview import latest_events
 
     found, login = find_cluster(core, login)
     if found is None:
         raise USAGE_ERROR("the latest events need '--core' or a current context; or give a payload, or - for stdin")
 
-    async def read(registry: MappingRegistry) -> tuple[list[TopicMapping], list[Event]]:
+    async def read(registry: MappingRegistry) -> tuple[_Saved, list[Event]]:
         events = await latest_events(
-            registry.admin, registry.core, registry.login, topic_filter=topic, streams=streams, count=count
+            registry.admin, registry.core, registry.login, topic_filter=topic, streams=streams, count=count, site=site
         )
-        return await registry.mappings(), events
+        return await _saved(registry), events
 
     return _ask(found, login, read)
 
