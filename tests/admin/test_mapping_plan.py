@@ -58,3 +58,27 @@ def test_a_name_overwrites_neither_another_name_nor_a_mapping_that_cannot_be_rea
         Plan(mappings({"#": {"sensors": [NAME]}})).name(NamedSensor(**NAME | {"name": "fridge"}))
     with pytest.raises(RefusedError, match="can't be read"):
         Plan([], ["a/#"]).name(NamedSensor(**NAME))
+
+
+def test_the_gateways_per_client_is_neither_copied_nor_hidden_and_collects_no_names():
+    default, named = {"#": {"per_client": False}}, {"a/b": {"sensors": [NAME]}}
+    assert after(default, Plan.name, NamedSensor(**NAME)) == default | named
+    assert after(named, Plan.merge, "#", {"per_client": False}) == default | named
+    assert after(default | named, Plan.unname, "freezer", ("s", None, None, None)) == default
+    broad = after(default | named, Plan.merge, "#", {"keep": "x"})
+    assert broad == {"#": {"per_client": False, "keep": "x", "sensors": [NAME]}}
+    assert after(broad, Plan.merge, "z", {"ignore": "y"})["z"] == {"keep": "x", "ignore": "y"}
+    for saved, topic, settings in ((default, "z", {"keep": "x"}), (named, "#", default["#"]), (broad, "z", {})):
+        (plan := Plan(mappings(saved))).merge(topic, settings)
+        overlaps = [one for one in plan.notices() if "need 0.5.0" not in one.text]
+        assert [one.kind for one in overlaps] == (["note"] if saved is broad else [])
+
+
+def test_entries_with_other_dates_stay_apart_when_they_merge_or_move():
+    since = {"since": "2026-03-01T00:00:00Z"}
+    counter, names = {"name": "e", "kind": "counter", "wraps_at": 10}, [NAME, NAME | since | {"name": "fridge"}]
+    saved = {"#": {"fields": [counter], "sensors": names}}
+    rated = after(saved, Plan.merge, "a/+", {"fields": [{"name": "e", "max_rate": "5/h"} | since]})["a/+"]
+    assert rated == {"fields": [counter, {"name": "e", "kind": "counter", "max_rate": "5/h"} | since], "sensors": names}
+    state = {"name": "e", "kind": "state"}
+    assert after(saved, Plan.merge, "#", {"fields": [state]})["#"]["fields"] == [state]

@@ -231,7 +231,7 @@ def _edit(
     dropped: Sequence[str],
     replace_undated: bool,
 ) -> tuple[Callable[[Plan], None], bool]:
-    """Return what the options do to the mappings, and whether they merge. What needs no saved mapping is checked now."""
+    """Return what the options do, and whether they merge. Whatever needs no saved mapping is checked now."""
     from tidegate.mappings import TopicMapping
     from tidegate_admin.mappings.toml_file import read_toml
 
@@ -497,7 +497,7 @@ def _try(
         saved, sites = _saved_if_any(core, login) if topic is not None and (is_merged or edit is None) else ([], None)
     else:
         assert topic is not None
-        (saved, sites), events = _latest(core, login, topic, site, streams or (), count)
+        (saved, sites), events = _latest(core, login, topic, streams or (), count, site=site)
     plan = Plan(saved)
     if edit is not None:
         edit(plan)
@@ -558,7 +558,7 @@ def _saved_if_any(core: str | None, login: LoginOptions) -> _Saved:
 
 
 def _latest(
-    core: str | None, login: LoginOptions, topic: str, site: str | None, streams: Sequence[str], count: int
+    core: str | None, login: LoginOptions, topic: str, streams: Sequence[str], count: int, *, site: str | None
 ) -> tuple[_Saved, list[Event]]:
     from tidegate_admin.mappings.preview import latest_events
 

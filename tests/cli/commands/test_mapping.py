@@ -26,7 +26,7 @@ from tidegate.values import values_of
 from tidegate_wire.mappings import MAPPINGS_STREAM
 
 PAGE = manual("data/mappings")
-PAYLOAD, RADIO = programs_of(PAGE, "json")
+PAYLOAD, METER, RADIO = programs_of(PAGE, "json")
 SETTINGS = "--records '$.items[*]' --name pt --value reading"
 
 
@@ -92,8 +92,10 @@ def first_event(**options):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("running", ["own"], indirect=True)  # the page shows the newest event of all streams
-def test_the_page_is_true(office):
+def test_the_page_is_true(office, monkeypatch):
+    monkeypatch.setenv("SUDO_USER", "operator")
     office.produce("events", RADIO, "rtl_433", "rtl_433/events")
+    office.produce("events", METER, "meter", "meters/1")
     steps = [
         step.partition("\n")[::2]
         for block in programs_of(PAGE, "console")
@@ -101,7 +103,8 @@ def test_the_page_is_true(office):
     ]
     assert len(steps) >= 6
     for line, output in steps:
-        printed = office.run(line).output
+        printed = office.run(line).output.replace(f" --core {office.core.address}", "")
+        printed = re.sub(r"--since \S+Z", "--since 2026-05-01T08:00:00Z", printed)  # the time of the command
         shown = output.removesuffix("...\n")
         assert (printed if shown == output else printed[: len(shown)]) == shown
 
@@ -150,7 +153,7 @@ def test_a_table_applies_a_change_to_the_events_that_it_has(office):
 @pytest.mark.slow
 def test_a_record_that_cannot_be_parsed_is_reported_and_blocks_nothing(office):
     office.run(f"mapping set 'plant/#' {SETTINGS}")
-    bad = {"a": b"\xff", "b": b'{"version": 3, "mapping": {}}', "c/#/d": b'{"version": 1, "mapping": {}}'}
+    bad = {"a": b"\xff", "b": b'{"version": 4, "mapping": {}}', "c/#/d": b'{"version": 1, "mapping": {}}'}
     bad["\x1b[2J"] = b'{"version": 1, "mapping": {"\\u001b": 1}}'
     for key, value in bad.items():
         office.produce(MAPPINGS_STREAM, value, key)
@@ -228,7 +231,7 @@ def test_declarations_survive_each_listing_and_set_shows_what_it_replaces(office
     (tmp_path / "file").write_text(office.run("mapping list --toml").stdout)
     for again in (f"--toml {tmp_path / 'file'}", office.run("mapping list").stdout.splitlines()[1]):
         assert office.run(f"mapping set {again}").stderr == "a: unchanged\n"
-    assert "a: saved\n  dropped: --no-guess\nthis" in office.run("mapping set a --merge --guess").stderr
+    assert "a: saved\n  dropped: --no-guess\nto apply" in office.run("mapping set a --merge --guess").stderr
     printed = office.run("mapping set a --per-client").stderr
     assert "dropped: --source '$none'\n  changed: --no-per-client to --per-client\n  dropped: --field" in printed
     assert json.loads(office.run("mapping list --json").stdout) == {"mappings": [names | {"per_client": True}]}
@@ -242,11 +245,15 @@ def test_a_name_that_fits_no_sensor_or_several_gets_a_warning(office):
     for options, words in {
         "--source TH,3": "recent sources are: TH,2 TH,1",
         "--source TH,2 --device hub-0": "recent devices are: hub-2.",
-        "--source TH,1 --device hub-1": "from another client, hub-2.",
+        "--source TH,1": "fits several devices",
         "--source TH,2 --site other": "check --site",
         "": "fits several sensors",
     }.items():
         assert words in office.run(f"mapping name x --site plant-7 --topic radio {options}").stderr
+    line = "mapping name x --site plant-7 --topic radio --source TH,1 --device hub-1"
+    assert "warning: " not in office.run(line).stderr.partition("saved")[0]
+    office.run("mapping set '#' --merge --no-per-client")
+    assert "from another client, hub-2." in office.run(line).stderr
 
 
 @pytest.mark.slow

@@ -1,0 +1,262 @@
+"""`tidegate mapping` with dates, sites and kinds, and what it says about the past and about entries that can't match."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+import time
+from dataclasses import replace
+
+import pytest
+from confluent_kafka.admin import NewTopic
+
+from tests.cli.commands.test_mapping import office, running  # noqa: F401 # fixtures
+from tests.cli.commands.tidegate import in_process
+from tidegate.mappings import TopicMapping, TopicMappings
+from tidegate.values import values_of
+from tidegate_admin.mappings.preview import event_of
+from tidegate_wire.uplink.event import EDGES_STREAM
+
+# ruff: noqa: F811 # the fixtures are imported
+PAST_MS, MARCH = 1_777_615_200_000, "2026-03-01T00:00:00Z"
+METER = {"kwh": 1000, "t1": 50, "t2": 60}
+NAME = "--site plant-7 --topic meters/1"
+
+
+@pytest.fixture(scope="module")
+def meters(running):
+    for kwh in (999, 1000):
+        running.produce("events", json.dumps(METER | {"kwh": kwh}), "meter", "meters/1")
+
+
+def saved(office):
+    return TopicMappings(map(TopicMapping.parse, json.loads(office.run("mapping list --json").stdout)["mappings"]))
+
+
+def reading(mappings, time_ms):
+    event = replace(
+        event_of(json.dumps(METER).encode(), "meters/1", "plant-7"), event_time_ms=time_ms, mappings=mappings
+    )
+    mapping = mappings.find("meters/1")
+    name = mapping and mapping.sensor_name("plant-7", "meters/1", "meter", [""], time_ms)
+    return name, [(one.name, one.number, one.unit) for one in values_of(event)]
+
+
+def paste(printed):
+    """Run the printed command as it is, so it must name the gateway by itself."""
+    (line,) = re.findall(r"^  (?:sudo )?tidegate (mapping .*)$", printed, re.MULTILINE)
+    result = in_process(*shlex.split(line))
+    assert result.exit_code == 0, result.output
+    return result.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("meters")
+@pytest.mark.parametrize(
+    ("earlier", "change"),
+    [
+        ([], "set meters/1 --field 'kwh scale=10'"),
+        (["set meters/1 --field 'kwh scale=2 unit=kWh'"], "set meters/1 --merge --field 'kwh scale=10 offset=1'"),
+        (["set 'meters/+' --field 'kwh scale=2'"], "set meters/1 --field 't1 scale=0.1'"),
+        (["set meters/1 --field 't1 scale=2'"], "set meters/1 --merge --field 't* scale=10'"),
+        ([f"set meters/1 --since {MARCH} --field 'kwh scale=5'"], "set meters/1 --field 'kwh unit=kWh'"),
+        (["set meters/1 --field 'kwh scale=2'"], "set meters/1 --drop-field kwh"),
+        ([f"set meters/1 --since {MARCH} --field 'kwh scale=5'"], "remove meters/1"),
+        ([], f"name fridge {NAME}"),
+        ([f"name fridge {NAME}"], "set '#' --field 'kwh sensor=fridge scale=3'"),
+        ([f"name fridge {NAME}"], "set meters/1 --sensor 'freezer site=plant-7 topic=meters/1'"),
+    ],
+)
+def test_the_printed_command_restores_the_past_and_keeps_the_change(office, earlier, change):
+    for line in earlier:
+        office.run(f"mapping {line}")
+    before = saved(office)
+    printed = office.run(f"mapping {change}").stderr
+    changed, later_ms = saved(office), time.time_ns() // 1_000_000
+    assert "warning: this also changes the past: 2 of 2 recent events" in printed
+    assert "a date can't end" not in printed
+    paste(printed)
+    assert reading(saved(office), PAST_MS) == reading(before, PAST_MS) != reading(changed, PAST_MS)
+    assert reading(saved(office), later_ms) == reading(changed, later_ms)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("meters")
+def test_a_change_that_no_date_can_express_can_be_taken_back(office):
+    office.run("mapping set meters/1 --ignore t2 --field 'kwh max=5' --sensor 'x site=plant-7'")
+    before = saved(office)
+    for change in ("remove meters/1", "set meters/1 --ignore t2", "unname x --site plant-7"):
+        printed = office.run(f"mapping {change}").stderr
+        assert "take the change back" in printed
+        paste(printed)
+        assert saved(office) == before
+    assert "can't have a date: --keep" in office.run("mapping set meters/1 --merge --keep t1").stderr
+    assert "a date can't end" in office.run("mapping set meters/1 --ignore t2 --keep t1 --field 't1 scale=2'").stderr
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("meters")
+def test_the_past_is_mentioned_only_if_it_changes_or_was_not_checked(office, monkeypatch):
+    for line in (
+        "set silent --field 'kwh scale=10'",
+        "set meters/1 --field 'kwh max=5000 kind=counter'",
+        f"set meters/1 --field 'kwh since={MARCH} scale=10'",
+        "set '#' --merge --no-per-client",
+    ):
+        printed = office.run(f"mapping {line}").stderr
+        assert ("past" in printed, "warning" in printed, "dropped" in printed) == (False, False, False), printed
+    monkeypatch.setattr("tidegate_admin.mappings.review._EVENTS_MAX", 1)
+    assert "older ones were not checked" in office.run("mapping set meters/1 --merge --field 'kwh min=0'").stderr
+    monkeypatch.setattr("tidegate_admin.mappings.review._SEARCH_TIMEOUT_S", 0)
+    assert "could not be checked" in office.run("mapping set meters/1 --merge --field 'kwh min=1'").stderr
+
+
+@pytest.mark.slow
+def test_joining_client_ids_changes_the_past(office):
+    for client in ("a", "b"):
+        office.produce("events", "1", client, "fleet")
+    assert "past" not in office.run("mapping set fleet --per-client").stderr
+    office.run("mapping remove fleet")
+    assert "the client ids on fleet now make" in office.run("mapping set '#' --merge --no-per-client").stderr
+    assert "several devices" not in office.run("mapping name x --site plant-7 --topic fleet").stderr
+    assert (
+        "several devices"
+        in office.run("mapping set '#' --merge --per-client").stderr
+        + office.run("mapping name x --site plant-7 --topic fleet").stderr
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("meters")
+def test_a_probe_moves_and_moves_back(office):
+    office.run(f"mapping name fridge {NAME}")
+    refusal = office.run(f"mapping name freezer {NAME}", code=4).stderr
+    assert "need 0.6.0 or later" in paste(refusal)
+    office.run(f"mapping name fridge {NAME} --since 2090-01-01T00:00Z")
+    times_ms = PAST_MS, time.time_ns() // 1_000_000, 4_000_000_000_000
+    assert [reading(saved(office), one)[0] for one in times_ms] == ["fridge", "freezer", "fridge"]
+    assert "another one" in office.run("mapping unname fridge --site plant-7 --since now", code=4).stderr
+    office.run("mapping unname fridge --site plant-7 --since 2090-01-01")
+    assert [reading(saved(office), one)[0] for one in times_ms] == ["fridge", "freezer", "freezer"]
+
+
+@pytest.mark.slow
+def test_dated_entries_survive_each_listing_and_can_be_dropped_one_by_one(office, tmp_path):
+    file = tmp_path / "mappings.toml"
+    office.run("mapping set a --field 'e kind=counter' --field 'e site=s scale=2'")
+    printed = office.run("mapping set a --since 2026-03-01 --field 'e max_rate=5/h' --sensor 'x site=s'").stderr
+    assert f"--since 2026-03-01 is {MARCH} (a time without a zone is UTC)" in printed
+    toml = office.run("mapping list --toml").stdout
+    assert toml.count(f'"{MARCH}"') == 2
+    file.write_text(toml.replace(f'"{MARCH}"', "2026-03-01T01:00:00+01:00"))
+    for again in (f"--toml {file}", office.run("mapping list").stdout.splitlines()[1]):
+        assert office.run(f"mapping set {again}").stderr == "a: unchanged\n"
+    file.write_text(toml.replace(f'"{MARCH}"', "2026-03-01"))
+    assert "not a time with a zone" in office.run(f"mapping set --toml {file}", code=2).stderr
+    assert f"'e since={MARCH}'" in office.run("mapping set a --since now --drop-field e", code=4).stderr
+    printed = office.run(f"mapping set a --drop-field 'e since={MARCH}'").stderr
+    assert f"a: saved\n  dropped: --field 'e since={MARCH} kind=counter max_rate=5/h'\nto apply" in printed
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("running", ["own"], indirect=True)  # it makes sites known
+def test_set_name_and_try_report_what_cannot_match_once(office):
+    office.core._admin().create_topics([NewTopic(EDGES_STREAM, 1)])[EDGES_STREAM].result(20)
+    office.produce(EDGES_STREAM, "{}", "plant-8")
+    office.produce("events", json.dumps(METER), "meter", "meters/1")
+    unknown = "'plant7', which has never reported to this gateway; did you mean 'plant-7'?"
+    for line in ("try --topic meters/1", "set meters/1"):
+        printed = office.run(f"mapping {line} --field 'kwh site=plant7 min=0' --field 'kwhh min=0'").stderr
+        assert (unknown in printed, "did you mean 'kwh'?" in printed) == (True, True)
+    assert "warning" not in office.run("mapping set meters/1 --merge --field 'kwh site=plant-8 min=0'").stderr
+    assert "never reported" in office.run("mapping name x --site plant8 --topic meters/1").stderr
+    assert "at plant-8" in office.run("mapping try --topic meters/1 --site plant-8", code=4).stderr
+
+
+@pytest.mark.slow
+def test_try_shows_each_counters_increase(office):
+    stream, producer = office.core.new_stream(1), office.core.producer()
+    for second, (client, count) in enumerate([("a", 65_530), ("b", 10), ("a", 4), ("b", 12)]):
+        headers = [("edge", b"plant-7"), ("topic", b"pulses")]
+        producer.produce(stream, str(count), client, partition=0, headers=headers, timestamp=PAST_MS + second * 60_000)
+    assert producer.flush(20) == 0
+    line = "mapping try --topic pulses --count 4 --field 'value kind=counter wraps_at=65536 max_rate=1/s'"
+    events = json.loads(office.run(f"{line} --json").stdout)["events"]
+    assert [one["values"][0]["increase"] for one in events] == [None, None, 10, 2]
+    assert re.findall("counter.*", office.run(line).stdout) == ["counter", "counter", "counter: +10", "counter: +2"]
+
+
+def tried(options, payload='{"model": "TH", "id": 5, "temp": 4, "pump": "TRIPPED"}'):
+    result = in_process("mapping", "try", payload, *shlex.split(options), "--json")
+    assert result.exit_code == 0, result.output
+    return json.loads(result.stdout)
+
+
+def test_try_shows_a_states_word():
+    values = {one["field"]: one for one in tried("--field 'pump kind=state'")["events"][0]["values"]}
+    assert [values["pump"][key] for key in ("kind", "word", "reason")] == ["state", "TRIPPED", None]
+    assert [values["temp"][key] for key in ("kind", "word", "increase")] == ["measurement", None, None]
+    assert "state: TRIPPED" in in_process("mapping", "try", "TRIPPED", "--field", "value kind=state").stdout
+
+
+def test_try_takes_the_site_and_the_date_of_a_payload():
+    for options, number in {"--site s --since now": 40, "--site other": 4, "--site s --since 2090-01-01": 4}.items():
+        (event,) = tried(f"--field 'value site=s scale=10' {options}", "4")["events"]
+        assert event["values"][0]["value"] == number
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ("--field 'temp site=s min=0'", "give the payload's site with --site"),
+        ("--site s --sensor 'fridge site=s' --field 'temp sensor=frige min=0'", "did you mean 'fridge'?"),
+        ("--site s --sensor 'x site=s' --field 'temp sensor=x site=t min=0'", "given at 's', and not at 't'"),
+        (
+            "--site s --sensor 'x site=s' --sensor 'y site=s since=2d' --field 'temp sensor=x since=1d min=0'",
+            "any more at that time",
+        ),
+        ("--site s --sensor 'x site=s' --field 'x/temp min=0'", "write 'temp sensor=x'"),
+        ("--device model --field 'TH/temp min=0'", "write 'temp sensor=NAME'"),
+        ("--keep pump --field 'temp min=0'", "--keep leaves"),
+        ("--ignore 't*' --field 'TH,5/temp min=0'", "--ignore leaves"),
+        ("--field 'tmp since=now min=0'", "did you mean 'temp'?"),
+        ("--field 'temp since=2090-01-01 min=0'", "starts only in"),
+        ("--site s --field 'temp since=1d scale=2' --field 'temp site=s scale=3'", "'temp site=s' overrides it"),
+        ("--sensor 'x site=s source=TH,5' --sensor 'y site=s since=1d'", "more specific name 'x'"),
+    ],
+)
+def test_an_entry_that_cannot_match_is_reported(options, words):
+    (warning,) = tried(options)["warnings"]
+    assert words in warning
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        "--field 'temp scale=2' --field 'temp since=now scale=3'",
+        "--site s --sensor 'x site=s' --sensor 'y site=s since=1d' --field 'temp sensor=x min=0'",
+        "--site s --sensor 'x site=s' --sensor 'y site=s since=1d' --field 'temp sensor=y min=0'",
+        "--keep temp --field 'TH,5/temp min=0' --field 't* max=9'",
+        "--sensor 'x site=s source=TH,5' --sensor 'y site=s source=TH,6 since=1d'",
+    ],
+)
+def test_an_entry_that_matches_is_not_reported(options):
+    assert tried(options)["warnings"] == []
+
+
+@pytest.mark.parametrize(
+    ("line", "words"),
+    [
+        ("set a --since now --source id --field 'a min=0'", "--source can't have a date"),
+        ("set a --since now", "needs a --field"),
+        ("set a --since tomorrow --field 'a min=0'", "is not a time"),
+        ("set a --field 'a since=1969-01-01 min=0'", "is not a time"),
+        ("set a --replace-undated --field 'a min=0'", "needs --since"),
+        ("set --toml file --since now", "either --toml or --since"),
+        ("name x --site s --topic a --replace-undated", "needs --since"),
+    ],
+)
+def test_a_wrong_date_is_explained_before_anything_connects(line, words):
+    result = in_process("mapping", *shlex.split(line), "--core", "127.0.0.1:1")
+    assert (result.exit_code, words in result.stderr) == (2, True), result.stderr
