@@ -96,7 +96,7 @@ def rewrite_lines(
         lines += [f"to keep the past as it was, {how}:", *(f"  {typed(one)}" for one in commands)]
         if any(not one.is_exact for one in dated):
             lines.append(
-                "  a date can't end a unit, a limit, an error code or a name; check the result with `mapping try`"
+                "  a date can't express all of the change, such as a dropped unit or name; check with `mapping try`"
             )
     if rewrite.undatable:
         lines.append(f"these settings can't have a date: {', '.join(map(flag_of, rewrite.undatable))}")
@@ -105,12 +105,14 @@ def rewrite_lines(
 
 def _set_words(alternative: Alternative, now: str) -> str:
     """Return the words that turn the saved mapping into the alternative, or nothing if no one command does that."""
+    from tidegate_admin.mappings.entries import entries_of
+
     saved, wanted = alternative.saved, alternative.mapping
     start = f"set {shlex.quote(wanted.topic)}"
     if saved is None:
-        return " ".join([start, *options_of(wanted).values(), *map(name_option, wanted.sensors)])
-    has, wants = [*saved.fields, *saved.sensors], [*wanted.fields, *wanted.sensors]
-    lacking, extra = set(wants) - set(has), set(has) - set(wants)
+        return " ".join([start, "--no-merge", *options_of(wanted).values(), *map(name_option, wanted.sensors)])
+    has, wants = entries_of(saved), entries_of(wanted)
+    lacking, extra = wants - has, has - wants
     if alternative.is_dated:
         # --replace-undated removes the undated twin of each entry, so a twin that must stay is given again.
         twins = {_undated(one) for one in lacking}

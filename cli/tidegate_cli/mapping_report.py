@@ -33,7 +33,7 @@ def _lines(preview: Preview, increases: Increases) -> list[str]:
     what = origin if event.stream else event.topic or "the payload"
     how = "built-in rules" if preview.mapping is None else f"mapping {preview.mapping.topic}"
     lines = [printable(f"{what} ({how})" + (f", from the sensor {preview.source}" if preview.source else ""))]
-    rows: list[tuple[str, ...]] = [
+    rows: list[tuple[str | None, ...]] = [
         (
             value.device or event.device or "-",
             value.name,

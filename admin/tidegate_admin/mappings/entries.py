@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from tidegate.mapping_fields import FieldMeaning, Meanings, Place, start_ms
-from tidegate.mappings import NamedSensor
+from tidegate.mappings import NamedSensor, TopicMapping
 from tidegate_wire.errors import RefusedError
 
 Entry = Mapping[str, Any]
@@ -17,6 +17,11 @@ FIELD_SCOPE: Final = ("name", "since", "site", "sensor")
 _SELECTOR: Final = ("site", "topic", "device", "source")
 _OF_COUNTER: Final = frozenset({"wraps_at", "wraps_to", "max_rate"})
 _SHOWN_MAX: Final = 8
+
+
+def entries_of(mapping: TopicMapping) -> set[FieldMeaning | NamedSensor]:
+    """Return the entries of both of a mapping's tables."""
+    return {*mapping.fields, *mapping.sensors}
 
 
 def settings_of(entry: FieldMeaning) -> dict[str, Any]:

@@ -13,7 +13,7 @@ from tidegate.event import Event
 from tidegate.mapping_fields import FieldMeaning, Meaning, Meanings, Place, start_ms
 from tidegate.mappings import WHOLE_GATEWAY, NamedSensor, TopicMapping, TopicMappings, precedence
 from tidegate.values import read_values
-from tidegate_admin.mappings.entries import settings_of
+from tidegate_admin.mappings.entries import entries_of, settings_of
 from tidegate_admin.mappings.name_check import count_devices
 from tidegate_admin.mappings.plan import Change, Plan, applying_to
 from tidegate_admin.mappings.preview import Recent
@@ -23,6 +23,9 @@ _NEUTRAL: Final = {"scale": 1, "offset": 0, "kind": "measurement"}
 """What a later entry declares in order to end a setting. The other settings can't end."""
 _UNDATABLE: Final = frozenset(TopicMapping.model_fields) - {"topic", "fields", "sensors"}
 _COMPARED_PLACES_MAX: Final = 5_000
+
+_Key = tuple[str, str | None, str | None]
+"""The name, the site and the sensor of an entry."""
 
 
 class Alternative(NamedTuple):
@@ -55,27 +58,23 @@ def rewrite_of(plan: Plan, recent: Recent | str, now: str) -> Rewrite | None:
     """
     before, after = TopicMappings(plan.saved), TopicMappings(plan.mappings.values())
     intended, alternatives, undatable, lost = [], [], set(), False
-    for change in (one for one in plan.asked if one.before != one.after):
+    for change in (one for one in plan.changes() if one.before != one.after and not plan.is_absorbed(one)):
         old, new = (_in_force(change.topic, one, after) for one in (before, after))
         if change.after and (dated := _with_dated(old, new)) != old:
             intended.append(old := dated)
         changed = {name for name in _UNDATABLE if getattr(old, name) != getattr(new, name)}
         if change.after is None and change.before and changed:
             alternatives.append(Alternative(None, change.before, is_dated=False, is_exact=False))
-        elif _entries(old) != _entries(new):
+        elif entries_of(old) != entries_of(new):
             alternatives.append(_alternative(change, old, new, now))
         undatable |= changed if change.after else set()
-        lost |= any(one.since and start_ms(one.since) < start_ms(now) for one in _entries(old) - _entries(new))
+        lost |= any(one.since and start_ms(one.since) < start_ms(now) for one in entries_of(old) - entries_of(new))
     if not alternatives and not undatable:
         return None
     verdict = _verdict(recent, TopicMappings([*before, *intended]), after, has_lost_dates=lost)
     if verdict is None:
         return None
     return Rewrite(is_certain=verdict[0], evidence=verdict[1], alternatives=alternatives, undatable=sorted(undatable))
-
-
-def _entries(mapping: TopicMapping) -> set[FieldMeaning | NamedSensor]:
-    return {*mapping.fields, *mapping.sensors}
 
 
 def _in_force(topic: str, mappings: TopicMappings, after: TopicMappings) -> TopicMapping:
@@ -111,11 +110,11 @@ def _alternative(change: Change, old: TopicMapping, new: TopicMapping, now: str)
         fields=list(fields.values()), sensors=list(sensors.values())
     )
     is_exact = was.keys() <= wanted.keys() and _mean_the_same(mapping, new, start_ms(now))
-    return Alternative(change.after, mapping, _entries(mapping) != _entries(old), is_exact)
+    return Alternative(change.after, mapping, entries_of(mapping) != entries_of(old), is_exact)
 
 
 def _name(sensor: NamedSensor | None) -> str | None:
-    return sensor and sensor.name
+    return None if sensor is None else sensor.name
 
 
 def _names_at(sensors: Sequence[NamedSensor], time: str) -> dict[object, NamedSensor]:
@@ -126,7 +125,7 @@ def _names_at(sensors: Sequence[NamedSensor], time: str) -> dict[object, NamedSe
 def _dated_fields(old: Sequence[FieldMeaning], new: Sequence[FieldMeaning], now: str) -> Iterator[FieldMeaning]:
     """Yield the entries that turn what is in force under `old` into what is in force under `new`."""
     was, wanted = _settings_at(old, now), _settings_at(new, now)
-    dated: dict[tuple[str, str | None, str | None], FieldMeaning] = {}
+    dated: dict[_Key, FieldMeaning] = {}
     for key in {**wanted, **was}:
         ended = {setting: _NEUTRAL[setting] for setting in was.get(key, {}) if setting in _NEUTRAL}
         settings = ended | wanted.get(key, {})
@@ -136,21 +135,24 @@ def _dated_fields(old: Sequence[FieldMeaning], new: Sequence[FieldMeaning], now:
         ):
             continue
         with suppress(ValueError):  # the result is then not exact, which the caller finds out
-            dated[key] = FieldMeaning(name=key[0], site=key[1], sensor=key[2], since=now, **settings)
+            dated[key] = _entry(key, now, settings)
     # A later start counts more than a longer name. So an exception to a pattern must start again with that pattern.
     patterns = Meanings([one for one in dated.values() if "*" in one.name])
     for (name, site, sensor), settings in wanted.items():
         broader = patterns.find(name, Place((), site or "", sensor, start_ms(now)))
         if broader and any(settings_of(one).keys() & settings.keys() for one in broader.entries):
             with suppress(ValueError):
-                again = FieldMeaning(name=name, site=site, sensor=sensor, since=now, **settings)
-                dated.setdefault((name, site, sensor), again)
+                dated.setdefault((name, site, sensor), _entry((name, site, sensor), now, settings))
     yield from dated.values()
 
 
-def _settings_at(fields: Sequence[FieldMeaning], time: str) -> dict[tuple[str, str | None, str | None], dict[str, Any]]:
+def _entry(key: _Key, since: str, settings: dict[str, Any]) -> FieldMeaning:
+    return FieldMeaning(name=key[0], site=key[1], sensor=key[2], since=since, **settings)
+
+
+def _settings_at(fields: Sequence[FieldMeaning], time: str) -> dict[_Key, dict[str, Any]]:
     """Combine the entries that have started, and differ only in their start."""
-    combined: dict[tuple[str, str | None, str | None], dict[str, Any]] = {}
+    combined: dict[_Key, dict[str, Any]] = {}
     for one in sorted(fields, key=lambda one: start_ms(one.since)):
         if start_ms(one.since) <= start_ms(time):
             settings = combined.setdefault((one.name, one.site, one.sensor), {})
@@ -162,16 +164,18 @@ def _settings_at(fields: Sequence[FieldMeaning], time: str) -> dict[tuple[str, s
 
 def _mean_the_same(one: TopicMapping, other: TopicMapping, time_ms: int) -> bool:
     fields = (*one.fields, *other.fields)
-    names, places = {each.name for each in fields}, {(each.site or "", each.sensor) for each in fields}
+    names, places = (
+        {each.name for each in fields},
+        {Place((), each.site or "", each.sensor, time_ms) for each in fields},
+    )
     return all(
         _effect(one.meanings.find(name, place)) == _effect(other.meanings.find(name, place))
-        for name, (site, sensor) in islice(product(sorted(names), places), _COMPARED_PLACES_MAX)
-        if (place := Place((), site, sensor, time_ms))
+        for name, place in islice(product(sorted(names), places), _COMPARED_PLACES_MAX)
     )
 
 
 def _effect(meaning: Meaning | None) -> tuple[object, ...]:
-    one = meaning or Meaning([FieldMeaning(name="*", scale=1)])
+    one = meaning or Meaning([FieldMeaning(name="*", error_codes=(), scale=1)])
     limits = one.min, one.max, one.error_numbers, one.error_texts
     return one.converted(0), one.converted(1), one.unit, limits, _as_kind(one)
 
@@ -233,7 +237,7 @@ def _difference(event: Event, before: TopicMappings, after: TopicMappings) -> st
         return f"{gone[0]}, which is no longer read"
     if added := [one.field for one in new if one.field not in old_fields]:
         return f"{added[0]}, which was not read"
-    for one, other in zip(old, new, strict=False):
+    for one, other in sorted(zip(old, new, strict=False), key=lambda pair: pair[0].number is None):
         if one.sensor != other.sensor:
             return f"{one.field} of {one.sensor}, which now belongs to {other.sensor}"
         if one.time_ms != other.time_ms:

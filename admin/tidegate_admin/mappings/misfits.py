@@ -134,7 +134,7 @@ class _Check:
 
     def _hits(self, name: str) -> list[tuple[str, _Seen]]:
         """Return the fields that have this name, at any site and time."""
-        pattern = Meanings([FieldMeaning(name=name, scale=1)])
+        pattern = Meanings([FieldMeaning(name=name, error_codes=(), scale=1)])
         return [
             (field, one)
             for field, sensors in self._seen.items()

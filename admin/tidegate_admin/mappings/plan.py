@@ -50,10 +50,9 @@ class Plan:
         """The mappings as they were before the command."""
         return list(self._saved.values())
 
-    @property
-    def asked(self) -> list[Change]:
-        """The changes of the filters that the command is about. The other mappings only gain or lose names."""
-        return self.changes()[: len(set(self._asked))]
+    def is_absorbed(self, change: Change) -> bool:
+        """Whether a mapping is removed only because a broader one has taken its names."""
+        return change.after is None and change.topic not in self._asked
 
     def changes(self) -> list[Change]:
         """Return the filters that the command is about, even if unchanged, and then the others that change."""

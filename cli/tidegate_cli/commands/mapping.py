@@ -122,7 +122,12 @@ _NAMED_FILTERS_MAX: Final = 5
 OptionalCore = Annotated[str | None, get_args(Core)[1]]
 AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON object.")]
 Merge = Annotated[
-    bool, typer.Option("--merge", help="Keep the other settings of the mapping that now applies to the filter.")
+    bool | None,
+    typer.Option(
+        "--merge/--no-merge",
+        help="Keep the other settings of the mapping that now applies to the filter. That is the default if all that you give has a date.",
+        show_default=False,
+    ),
 ]
 Since = Annotated[
     str | None,
@@ -227,7 +232,7 @@ def _edit(
     toml: Path | None,
     dates: Dates,
     *,
-    merge: bool,
+    merge: bool | None,
     dropped: Sequence[str],
     replace_undated: bool,
 ) -> tuple[Callable[[Plan], None], bool]:
@@ -244,12 +249,14 @@ def _edit(
             f"{flag_of(undatable[0])} can't have a date: --since applies only to --field and --sensor, "
             "so give the other settings in a command of their own"
         )
+    if merge is False and (dates.since or dropped):
+        raise USAGE_ERROR(f"give either --no-merge or {'--since' if dates.since else '--drop-field'}")
     if dates.since and not settings and not dropped:
         raise USAGE_ERROR("--since needs a --field or a --sensor to which it applies")
     settings = {name: list(map(dates.entry, one)) if name in ENTRY_HELP else one for name, one in settings.items()}
     drops = [dates.entry(parse_entry("drop_field", text, may_be_bare=True)) for text in dropped]
     only_dated = settings and all(name in ENTRY_HELP and all("since" in e for e in settings[name]) for name in settings)
-    if merge or dates.since or drops or only_dated:
+    if merge or dates.since or drops or (only_dated and merge is None):
         TopicMapping.parse({"topic": topic})
         return lambda plan: plan.merge(topic, settings, drops, replace_undated=replace_undated), True
     given = [TopicMapping.parse({"topic": topic, **settings})] if toml is None else read_toml(toml)
@@ -289,7 +296,7 @@ def _set(
         str | None, typer.Argument(metavar="[FILTER]", help="The MQTT topic filter.", show_default=False)
     ] = None,
     *,
-    merge: Merge = False,
+    merge: Merge = None,
     since: Since = None,
     replace_undated: ReplaceUndated = False,
     dropped: Dropped = None,
@@ -466,7 +473,7 @@ def _try(
         str | None,
         typer.Option("--site", metavar="NAME", help="Read only this site's events, or the payload as if from it."),
     ] = None,
-    merge: Merge = False,
+    merge: Merge = None,
     since: Since = None,
     replace_undated: ReplaceUndated = False,
     dropped: Dropped = None,
@@ -484,7 +491,7 @@ def _try(
     from tidegate_cli.mapping_report import json_report, text_report
 
     content, dates = _payload(payload, file, has_topic=topic is not None), Dates(since, datetime.now(UTC))
-    edit, is_merged = None, merge
+    edit, is_merged = None, False
     if settings or toml or since or dropped or replace_undated:
         edit, is_merged = _edit(
             topic or "#", settings, toml, dates, merge=merge, dropped=dropped or (), replace_undated=replace_undated

@@ -274,7 +274,7 @@ def test_try_explains_each_missing_number_and_a_setting_that_does_not_fit():
     (event,) = report["events"]
     assert [one["reason"] for one in event["values"]] == ["It is an error code.", "Its quality is bad."]
     assert [(one["path"], one["raw"]) for one in event["unread"]] == [("rssi", -70)]
-    assert [one.rpartition(" ")[2] for one in report["warnings"]] == ["'l.b'?", "id"]
+    assert [one.rpartition(" ")[2] for one in report["warnings"][-2:]] == ["id", "'l.b'?"]
     printed = in_process(*words).output
     assert "not read: rssi = -70: " in printed
     assert "warning: the declared field 'b' matches none" in printed

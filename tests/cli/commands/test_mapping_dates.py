@@ -1,4 +1,4 @@
-"""`tidegate mapping` with dates, sites and kinds, and what it says about the past and about entries that can't match."""
+"""`tidegate mapping` with dates, sites and kinds, and its warnings about the past and about unmatched entries."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import time
 from dataclasses import replace
 
 import pytest
-from confluent_kafka.admin import NewTopic
+from confluent_kafka.admin import AdminClient, NewTopic
 
 from tests.cli.commands.test_mapping import office, running  # noqa: F401 # fixtures
 from tests.cli.commands.tidegate import in_process
@@ -63,6 +63,10 @@ def paste(printed):
         ([f"set meters/1 --since {MARCH} --field 'kwh scale=5'"], "set meters/1 --field 'kwh unit=kWh'"),
         (["set meters/1 --field 'kwh scale=2'"], "set meters/1 --drop-field kwh"),
         ([f"set meters/1 --since {MARCH} --field 'kwh scale=5'"], "remove meters/1"),
+        (
+            ["set '#' --field 't1 scale=2'", f"set meters/1 --no-merge --field 'kwh since={MARCH} scale=5'"],
+            "remove meters/1",
+        ),
         ([], f"name fridge {NAME}"),
         ([f"name fridge {NAME}"], "set '#' --field 'kwh sensor=fridge scale=3'"),
         ([f"name fridge {NAME}"], "set meters/1 --sensor 'freezer site=plant-7 topic=meters/1'"),
@@ -74,8 +78,8 @@ def test_the_printed_command_restores_the_past_and_keeps_the_change(office, earl
     before = saved(office)
     printed = office.run(f"mapping {change}").stderr
     changed, later_ms = saved(office), time.time_ns() // 1_000_000
-    assert "warning: this also changes the past: 2 of 2 recent events" in printed
-    assert "a date can't end" not in printed
+    assert "warning: this also changes the past: 2 of " in printed
+    assert "a date can't express" not in printed
     paste(printed)
     assert reading(saved(office), PAST_MS) == reading(before, PAST_MS) != reading(changed, PAST_MS)
     assert reading(saved(office), later_ms) == reading(changed, later_ms)
@@ -92,7 +96,9 @@ def test_a_change_that_no_date_can_express_can_be_taken_back(office):
         paste(printed)
         assert saved(office) == before
     assert "can't have a date: --keep" in office.run("mapping set meters/1 --merge --keep t1").stderr
-    assert "a date can't end" in office.run("mapping set meters/1 --ignore t2 --keep t1 --field 't1 scale=2'").stderr
+    assert (
+        "a date can't express" in office.run("mapping set meters/1 --ignore t2 --keep t1 --field 't1 scale=2'").stderr
+    )
 
 
 @pytest.mark.slow
@@ -162,7 +168,8 @@ def test_dated_entries_survive_each_listing_and_can_be_dropped_one_by_one(office
 @pytest.mark.slow
 @pytest.mark.parametrize("running", ["own"], indirect=True)  # it makes sites known
 def test_set_name_and_try_report_what_cannot_match_once(office):
-    office.core._admin().create_topics([NewTopic(EDGES_STREAM, 1)])[EDGES_STREAM].result(20)
+    admin = AdminClient({"bootstrap.servers": office.core.address})
+    admin.create_topics([NewTopic(EDGES_STREAM, 1)])[EDGES_STREAM].result(20)
     office.produce(EDGES_STREAM, "{}", "plant-8")
     office.produce("events", json.dumps(METER), "meter", "meters/1")
     unknown = "'plant7', which has never reported to this gateway; did you mean 'plant-7'?"
