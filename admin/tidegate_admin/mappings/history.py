@@ -239,7 +239,7 @@ def _difference(event: Event, before: TopicMappings, after: TopicMappings) -> st
         return f"{added[0]}, which was not read"
     for one, other in sorted(zip(old, new, strict=False), key=lambda pair: pair[0].number is None):
         if one.sensor != other.sensor:
-            return f"{one.field} of {one.sensor}, which now belongs to {other.sensor}"
+            return f"one from {one.sensor}, which now belongs to {other.sensor}"
         if one.time_ms != other.time_ms:
             return f"{one.field}, which has another time"
         if one[:4] != other[:4]:

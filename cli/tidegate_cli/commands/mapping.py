@@ -125,7 +125,8 @@ Merge = Annotated[
     bool | None,
     typer.Option(
         "--merge/--no-merge",
-        help="Keep the other settings of the mapping that now applies to the filter. That is the default if all that you give has a date.",
+        help="Keep the other settings of the mapping that now applies to the filter. "
+        "That is the default if all that you give has a date.",
         show_default=False,
     ),
 ]
