@@ -45,7 +45,8 @@ class Dates:
                 hint="give now, a duration ago such as 2h, or a time such as 2027-01-04T09:30+01:00",
             )
         saved = _saved_form(time)
-        notice = Notice("note", f"{option}{text} is {saved}" + " (a time without a zone is UTC)" * _lacks_zone(text))
+        why = " (a time without a zone is UTC)" if _lacks_zone(text) else ""
+        notice = Notice("note", f"{option}{text} is {saved}{why}")
         if saved != text and notice not in self.notices:
             self.notices.append(notice)
         return saved

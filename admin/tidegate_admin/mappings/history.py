@@ -251,7 +251,7 @@ def _difference(event: Event, before: TopicMappings, after: TopicMappings) -> st
 
 def _shown(reading: _Reading) -> str:
     number = "no number" if reading.number is None else f"{reading.number:.15g}"
-    return " ".join(filter(None, (number, reading.unit, f"({reading.quality})" * (reading.quality != "good"))))
+    return " ".join(filter(None, (number, reading.unit, "" if reading.quality == "good" else f"({reading.quality})")))
 
 
 def _regrouped(events: Sequence[Event], before: TopicMappings, after: TopicMappings) -> str:

@@ -54,7 +54,7 @@ def misfits(
 def shortened(warnings: list[str]) -> list[str]:
     """Return the first warnings, and the number of the others."""
     more = len(warnings) - _WARNINGS_MAX
-    return warnings[:_WARNINGS_MAX] + [f"and {more:,} more entries that may not apply"] * (more > 0)
+    return warnings[:_WARNINGS_MAX] + ([f"and {more:,} more entries that may not apply"] if more > 0 else [])
 
 
 class _Check:
@@ -92,7 +92,7 @@ class _Check:
             unknown = self._unknown_site(site)
             for one in names:
                 if problem := unknown or self._far(one.since) or _hidden(one, names):
-                    yield f"the name {one.name!r}{f' from {one.since}' * bool(one.since)} {problem}"
+                    yield f"the name {one.name!r}{f' from {one.since}' if one.since else ''} {problem}"
 
     def _unknown_site(self, site: str | None) -> str:
         if site is None or not self._sites or site in self._sites:

@@ -123,7 +123,8 @@ class Plan:
         for other in kept:
             if other.scope == sensor.scope and other != sensor:
                 raise NameTakenError(
-                    f"this sensor already has the name {other.name!r}" + (f" from {other.since}" * bool(other.since)),
+                    f"this sensor already has the name {other.name!r}"
+                    + (f" from {other.since}" if other.since else ""),
                     hint="if that name is a mistake, take it away with `tidegate mapping unname` first",
                 )
         self._put(mapping.with_settings(sensors=(*kept, sensor)))

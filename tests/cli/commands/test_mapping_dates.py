@@ -11,14 +11,15 @@ from dataclasses import replace
 import pytest
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from tests.cli.commands.test_mapping import office, running  # noqa: F401 # fixtures
+from tests.cli.commands.office import office, running
 from tests.cli.commands.tidegate import in_process
 from tidegate.mappings import TopicMapping, TopicMappings
 from tidegate.values import values_of
 from tidegate_admin.mappings.preview import event_of
 from tidegate_wire.uplink.event import EDGES_STREAM
 
-# ruff: noqa: F811 # the fixtures are imported
+__all__ = ["office", "running"]
+
 PAST_MS, MARCH = 1_777_615_200_000, "2026-03-01T00:00:00Z"
 METER = {"kwh": 1000, "t1": 50, "t2": 60}
 NAME = "--site plant-7 --topic meters/1"
