@@ -97,11 +97,8 @@ class SiteWatch:
 
     def route(self, rules: RuleSet, message: _Message, origin: object, values: Sequence[Value]) -> None:
         """Give one device's values to their series, and tell its other series that they have got none."""
-        held, arrival, (event, found, device, since_ms) = self.series, self.arrival, message
-        key = origin, found.source_fields[0], device, since_ms
-        if sensor := held.sensors.cached(event, key):
-            held.sensors.note(sensor, event, found, arrival.position)
-        elif (sensor := self._identify(rules, message, key) if self._is_wanted(rules, event, values) else None) is None:
+        held, arrival, (event, found, _, _) = self.series, self.arrival, message
+        if (sensor := self._identify(rules, message, origin, values)) is None:
             return
         fields = held.by_sensor.get(sensor[1:3], {})
         if has_message := (rules.watches_messages or "" in fields) and not arrival.is_will:
@@ -218,9 +215,15 @@ class SiteWatch:
                 if changes or (series.gap and series.gap.episode.due_ms):
                     self._set_timer(series)
 
-    def _identify(self, rules: RuleSet, message: _Message, key: object) -> Sensor:
-        event, found, device, since_ms = message
-        sender, held = Sender.of(event, found, device), self.series
+    def _identify(self, rules: RuleSet, message: _Message, origin: object, values: Sequence[Value]) -> Sensor | None:
+        """Return the sensor of a message, unless the message concerns no series."""
+        held, (event, found, device, since_ms) = self.series, message
+        if sensor := held.sensors.cached(event, key := (origin, found.source_fields[0], device, since_ms)):
+            held.sensors.note(sensor, event, found, self.arrival.position)
+            return sensor
+        if not self._is_wanted(rules, event, values):
+            return None
+        sender = Sender.of(event, found, device)
         if sender.topic not in self.topics:
             sender = sender._replace(topic=data_topic(sender.topic))
         if rules.per_client is not None and sender.is_own is None:

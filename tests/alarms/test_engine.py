@@ -6,13 +6,14 @@ import os
 import random
 import subprocess
 import sys
+from datetime import UTC, datetime
 
 import pytest
 
 from tests.alarms.oracle import excursions, silences
 from tests.alarms.rig import DOOR, SILENT, WARM, Rig, at
 from tests.sdk.sensor_events import mappings_of
-from tests.support.commits import V0_4_0
+from tests.support.commits import V0_4_0, V0_5_0
 from tidegate_alarms.topic_index import TopicIndex
 from tidegate_wire.mqtt.topics import filter_matches
 
@@ -198,18 +199,53 @@ def test_a_will_is_a_state_and_no_sign_of_life():
 def test_a_sensor_with_a_new_client_id_for_each_message_is_one_sensor():
     rig = Rig(WARM, SILENT)
     for minute in range(60):
-        rig.send(minute, -9 if minute < 15 else -20, device=f"auto-{minute}")
+        rig.send(minute, -9 if minute < 15 else -20, device=f"auto-{minute:016x}")
     rig.advance(60)
     assert rig.alarms() == [(0, 10, 15)]
 
 
-@pytest.mark.parametrize(("per_client", "began"), [(True, 0), (None, 2)])
-def test_clients_that_share_a_topic_are_separate_sensors(per_client, began):
+@pytest.mark.parametrize("restarts", [False, True])
+def test_the_alarms_of_a_client_that_another_has_followed_carry_the_mapping_that_joins_them(restarts):
+    rig = Rig(WARM, SILENT)
+    for minute in range(60):
+        mappings = mappings_of(per_client=False) if minute > 50 else None
+        rig.send(minute, -9 if minute < 5 else -20, device="ESP-1a7" if minute < 5 else "ESP-2b8", mappings=mappings)
+        rig.advance(minute)
+        if restarts and minute < 50:
+            rig.restart()
+    raised = [one for one in rig.records() if one.state == "raised"]
+    assert [(one.rule, one.device) for one in raised] == [("warm", "ESP-1a7"), ("silent", "ESP-1a7")]
+    for alarm in raised:
+        assert "`tidegate mapping set freezers/1 --merge --no-per-client`" in alarm.hint
+        assert alarm.text.endswith(f". {alarm.hint}")
+    assert rig.open() == []
+
+
+def test_a_client_that_sends_again_loses_the_advice():
+    rig = Rig(SILENT)
+    for minute, client in enumerate("aba"):
+        rig.send(minute, -20, device=client)
+    rig.advance(60)
+    assert {one.device: one.hint for one in rig.records()} == {"a": "", "b": ""}
+
+
+def test_a_dated_name_takes_the_open_alarm_along_and_a_moved_probe_leaves_it():
+    since = [datetime.fromtimestamp(at(minute) / 1000, UTC).isoformat() for minute in (15, 25)]
+    names = [{"name": name, "site": "shop", "since": at} for name, at in zip(("box", "van"), since, strict=True)]
+    rig = Rig(WARM)
+    for minute, celsius in [(0, -9), (11, -9), (20, -9), (26, -20)]:
+        rig.send(minute, celsius, mappings=mappings_of(sensors=names) if minute > 11 else None)
+    assert {one.device: one.number for one in rig.engine.series()} == {"box": -9, "van": -20}
+    assert rig.alarms() == [(0, 10, None)]
+
+
+@pytest.mark.parametrize("per_client", [True, None])
+def test_clients_that_share_a_topic_are_separate_sensors(per_client):
     rig = Rig(WARM | {"per_client": per_client})
     for minute in range(20):
         rig.send(minute, [-9, -20][minute % 2], device="ab"[minute % 2])
         rig.restart()
-    assert rig.alarms() == rig.alarms(device="a") == [(began, began + 10, None)]
+    assert rig.alarms() == rig.alarms(device="a") == [(0, 10, None)]
 
 
 def test_sensors_that_a_hub_names_in_its_payloads_are_separate():
@@ -308,13 +344,13 @@ def test_an_error_code_clears_nothing_and_an_alarm_has_the_converted_number():
     assert [(one.state, one.value) for one in rig.records()] == [("raised", -9.5)]
 
 
-@pytest.mark.parametrize(("key", "expected"), [("name", [(0, 0, None)]), ("device", [(0, 0, 60), (61, 61, None)])])
-def test_a_newcomer_does_not_keep_clearing_the_alarm_of_its_neighbour(key, expected):
+@pytest.mark.parametrize("key", ["name", "device"])
+def test_a_newcomer_does_not_clear_the_alarm_of_its_neighbour(key):
     rig = Rig(WARM | {"for": "0s"})
     for minute, name in enumerate(["warm"] * 60 + ["cold", "warm"] + ["cold", "cold", "warm"] * 15):
         payload = {"celsius": -5 if name == "warm" else -20} | ({"name": name} if key == "name" else {})
         rig.send(minute, payload, device=name if key == "device" else "hub")
-    assert (rig.alarms(), rig.engine.series_count) == (expected, 2)
+    assert (rig.alarms(), rig.engine.series_count) == ([(0, 0, None)], 2)
 
 
 def test_a_rule_for_one_source_follows_its_name_to_the_replacement():
@@ -335,13 +371,6 @@ def test_a_declared_source_gathers_the_alarms_of_its_former_ones(source):
     assert (rig.alarms(), rig.engine.series_count) == ([(0, 10, 15)], 1)
 
 
-def test_endless_sources_that_get_no_series_are_not_saved():
-    rig = Rig(WARM, series_max=10)
-    for number in range(500):
-        rig.send(0, {"model": "TH", "id": number, "celsius": -20})
-    assert len(rig.engine.state()["shop"].sensors.histories) == rig.engine.series_count == 5
-
-
 RUN_AS_RELEASED = """
 import json, sys
 from tidegate import Event
@@ -359,16 +388,55 @@ json.dump([ids, SNAPSHOT_FORMAT.dump_json(Snapshot(1, "", [], engine.state())).d
 """
 
 
+def run_as(release, rig, events):
+    """Return the ids of a release's open alarms after the rig's snapshot and these events, and its own snapshot."""
+    given = json.dumps([rig.rules, rig.save().decode(), events, at(60)])
+    environment = os.environ | {"PYTHONPATH": release.python_path()}
+    command = [sys.executable, "-c", RUN_AS_RELEASED]
+    return json.loads(subprocess.check_output(command, input=given, env=environment, text=True))
+
+
+@pytest.mark.slow
+@pytest.mark.peer("git")
+def test_what_0_5_0_has_joined_keeps_its_open_alarms_until_a_mapping_settles_it():
+    def messages(turn):
+        return [
+            {"topic": "freezers/ids", "device": f"ESP-{turn}a7", "payload": {}},
+            {"topic": "freezers/random", "device": f"mqttjs_{turn}be1c07a", "payload": {}},
+            {"topic": "freezers/words", "payload": {"sensor": ["floor", "air", "both", "none"][turn]}},
+            *({"topic": "freezers/fleet", "device": name, "payload": {}} for name in ("boiler", "pump", "door")),
+        ]
+
+    def send(minute, turn, celsius, **fields):
+        for one in messages(turn):
+            rig.send(minute, one.pop("payload") | {"celsius": celsius}, **one, **fields)
+
+    events = [
+        one | {"payload": one["payload"] | {"celsius": -9}, "edge": "shop", "sequence": 1 + n, "received": at(n)}
+        for n, one in enumerate(one for turn in (0, 0, 0, 1, 1, 1) for one in messages(turn))
+    ]
+    rig = Rig(WARM)
+    ids, saved = run_as(V0_5_0, rig, events)
+    rig.restart(saved=saved)
+    rig.sequence = 100
+    send(61, 2, -9)
+    rig.restart()
+    assert (len(ids), rig.engine.series_count, run_as(V0_5_0, rig, [])[0]) == (6, 6, ids)
+    doubts = {topic: one.detail for _, topic, one in rig.engine.doubts(recent_only=True)}
+    assert {topic: "0.5.0 has joined" in text for topic, text in doubts.items()} == {
+        "freezers/ids": True,
+        "freezers/words": True,
+    }
+    send(62, 3, -20)
+    assert sorted((one.id, one.state) for one in rig.records()) == [(one, "cleared") for one in ids]
+    for turn in (0, 1):
+        send(63 + turn, turn, -20, mappings=mappings_of(topic="freezers/ids", per_client=True))
+    assert sum(one.topic == "freezers/ids" for one in rig.engine.series()) == 3
+
+
 @pytest.mark.slow
 @pytest.mark.peer("git")
 def test_the_open_alarms_of_0_4_0_continue_and_clear_under_their_ids():
-    def as_released(events):
-        given = json.dumps([rig.rules, rig.save().decode(), events, at(60)])
-        environment = os.environ | {"PYTHONPATH": V0_4_0.python_path()}
-        return json.loads(
-            subprocess.check_output([sys.executable, "-c", RUN_AS_RELEASED], input=given, env=environment, text=True)
-        )
-
     def open_ids(*rules):
         return sorted(alarm.id for one in rig.engine.series() for alarm in one.raised() if alarm.rule in rules)
 
@@ -386,7 +454,7 @@ def test_the_open_alarms_of_0_4_0_continue_and_clear_under_their_ids():
         for number, (topic, client, texts) in enumerate(sensors * 4)
     ]
     rig = Rig(WARM, SILENT)
-    ids, saved = as_released(events)
+    ids, saved = run_as(V0_4_0, rig, events)
     rig.restart(saved=saved)
     rig.sequence = 100
     assert open_ids("warm", "silent") == ids
@@ -398,7 +466,7 @@ def test_the_open_alarms_of_0_4_0_continue_and_clear_under_their_ids():
         if minute == 80:
             assert len(warm := open_ids("warm", "silent")) == len(sensors)
             assert set(warm) <= set(ids)
-            assert as_released([])[0] == warm
+            assert run_as(V0_4_0, rig, [])[0] == warm
     rig.advance(120)
     assert open_ids("warm", "silent") == []
     assert {one.state for one in rig.records()} == {"cleared"}

@@ -14,8 +14,8 @@ REPLACED = {
     "sdk/tidegate/sources.py",
     "sdk/tidegate/sensors/history.py",
     "sdk/tidegate/sensors/turns.py",
-    "sinks/tidegate_sinks/postgres/histories.py",
-    "sinks/tidegate_sinks/postgres/separation.py",
+    "sinks/tidegate_sinks/postgres/values/histories.py",
+    "sinks/tidegate_sinks/postgres/values/separation.py",
     "sinks/tidegate_sinks/postgres/doubts.py",
     "sinks/tidegate_sinks/postgres/client_ids.py",
 }

@@ -1,185 +1,171 @@
-"""Which senders are one sensor, and what is reported about them."""
+"""A sensor follows from one event and the mappings."""
 
-import random
-import re
-import shlex
 from dataclasses import replace
+from datetime import UTC, datetime
 
 import pytest
-from tidegate.sensors.history import FOR_CLIENTS
-from tidegate.sensors.turns import Turns
 
 from tests.sdk.sensor_events import START_MS, EventFactory, mappings_of
+from tests.support.commits import CHECKOUT
 from tidegate import Event
+from tidegate.errors import ConfigError
 from tidegate.frames import to_arrow
+from tidegate.mapping_records import version_of
+from tidegate.mappings import TopicMapping, TopicMappings
 from tidegate.sensors import Sensors
-from tidegate.sensors.sender import Sender
-from tidegate.values import read_values
+from tidegate.sensors.sender import RANDOM_IDS
+from tidegate.values import read_values, values_of
 
-HOUR_S, DAY_S = 3600, 86_400
+MAC = "A4:C1:38:5D:10:7E"
 
 
-def read(events):
-    """Return the final labels of the events' sensors, and the doubts."""
+def labels(events):
     sensors = Sensors()
-    senders = [sensors.identify(one, read_values(one)).sender for one in events]
-    return [sensors.sensor_of(one).label for one in senders], [one for *_, one in sensors.doubts()]
+    return [sensors.identify(one, read_values(one)).label for one in events]
 
 
-@pytest.mark.parametrize(("seed", "interval_s"), [(1, 300), (2, 900), (3, 3600)])
-def test_a_year_of_random_16_bit_ids_is_one_sensor(seed, interval_s):
-    chance, turns = random.Random(seed), Turns("first")
-    for step in range(365 * DAY_S // interval_s):
-        turns.note(f"ESP8266Client-{chance.getrandbits(16):x}", (1000 * interval_s * step, step), FOR_CLIENTS)
-        assert step % 20 or not turns.is_contested
-    assert (turns.split, len(turns.runs) < 100) == (None, True)
+def after(seconds):
+    return datetime.fromtimestamp(START_MS / 1000 + seconds, UTC).isoformat()
 
 
-@pytest.mark.parametrize("size", [3, 24, 25, 60, 2000])
-@pytest.mark.parametrize("interval_s", [1, 30 * DAY_S])
-def test_a_fleet_of_any_size_is_separate_after_two_rounds(size, interval_s):
-    site, names = EventFactory(), [f"meter-{number}" for number in range(size)]
-    names += random.Random(size).sample(names[:-1], size - 1) + names[-1:]
-    assert read(site.send(name, after_s=interval_s / size) for name in names) == (names, [])
+def test_each_client_id_is_a_sensor_from_its_first_message():
+    names = [f"meter-{number:04}" for number in range(20)]
+    assert labels(map(EventFactory().send, names)) == names
 
 
-@pytest.mark.parametrize("tests", [1, 2, 8])
-@pytest.mark.parametrize("laptop", ["laptop", "auto-{}A7"])
-def test_a_technicians_messages_make_no_sensor(tests, laptop):
-    site, events = EventFactory(), []
-    for _ in range(12):
-        events += [site.send("probe", after_s=DAY_S) for _ in range(30)]
-        events += [
-            site.send(name, after_s=30) for _ in range(tests) for name in (laptop.format(site.sequence), "probe")
-        ]
-    assert set(read(events)[0]) == {""}
-
-
-@pytest.mark.parametrize(("hours", "labels"), [(1, {""}), (6, {"hub-2", "laptop"})])
-def test_a_newcomer_is_a_sensor_unless_it_leaves_within_hours(hours, labels):
-    site = EventFactory()
-    events = [site.send(name, after_s=DAY_S) for name in ["hub-1"] * 3 + ["hub-2"] * 3]
-    events += [site.send(name, after_s=60) for name in ["laptop", "hub-2"] * 30 * hours]
-    assert read(events)[0][:8] == ["hub-2"] * 6 + ["laptop", "hub-2"]
-    events += [site.send("hub-2", after_s=HOUR_S) for _ in range(6)]
-    assert set(read(events)[0]) == labels
-
-
-def test_neither_a_replay_nor_the_order_of_partitions_changes_the_verdict():
-    site = EventFactory()
-    restarts = [site.send(name) for name in ["hub-1a7"] * 3 + ["hub-2b8"] * 3]
-    assert read(restarts * 9) == ([""] * 54, [])
-    by_partition = sorted((site.send(name) for name in "ab" * 50), key=lambda one: one.device)
-    assert read(by_partition)[0] == ["a"] * 50 + ["b"] * 50
-
-
-def test_a_clock_that_steps_back_hides_no_fleet():
-    site = EventFactory()
-    events = [site.send("a"), site.send("b", after_s=-1000 * DAY_S), *map(site.send, "abab")]
-    assert read(events)[0] == list("ababab")
+def test_each_librarys_random_ids_are_one_device():
+    ids = {
+        "auto-*": ["auto-0123456789abcdef", "auto-fedcba9876543210"],
+        "mqttjs_*": ["mqttjs_5be1c07a", "mqttjs_c41d9e02"],
+        "nodered*": ["nodered_0123456789abcdef", "noderedfedcba9876543210"],
+        "mosq-*": ["mosq-Zx81kQ0pLm3Nv7Ty2B", "mosq/a7Hd92LkQw0Zx81kQ0"],
+        "Telegraf-Output-*": ["Telegraf-Output-x7Kq2", "Telegraf-Output-00aZ9"],
+    }
+    manual = (CHECKOUT / "docs/data/sensors.md").read_text()
+    assert ids.keys() == RANDOM_IDS.keys()
+    for device, some in ids.items():
+        assert labels(map(EventFactory().send, some)) == [device] * 2
+        assert f"| `{device}` |" in manual
 
 
 @pytest.mark.parametrize(
-    ("texts", "repeats"),
-    [
-        (({"sensor": "floor"}, {"sensor": "air"}), 5),
-        (({"machine": "running"}, {"machine": "idle"}), 5),
-        (({"signal": "weak"}, {"signal": "good"}), 1),
-        (
-            (
-                {"id": "A4:C1:38:5D:10:7E", "model": "TH", "name": "TH_5D107E"},
-                {"id": "A4:C1:38:5D:10:7E", "model": "TH"},
-            ),
-            1,
-        ),
-        (({"id": "A4:C1:38:5D:10:7E"}, {"id": "A4:C1:38:5D:10:7E", "name": "cellar"}), 1),
-        (({}, {"mac": "a4c1385d107e"}), 1),
-    ],
+    "client", ["ESP8266Client-4b1f", "ESP32_4b1f2c", "DVES_4B1F2C", "shellyplug-s-4B1F2C", "mqttjs_cellar", "auto-1"]
 )
-def test_a_changing_or_optional_text_makes_no_sensor(texts, repeats):
+def test_an_id_from_a_chip_or_a_person_is_never_random(client):
+    assert labels([EventFactory().send(client)]) == [client]
+
+
+def test_a_mapping_makes_an_exception_to_the_gateways_declaration():
     site = EventFactory()
-    events = [site.send(c=1, after_s=60, **one) for one in texts * 15 for _ in range(repeats)]
-    assert len(set(read(events)[0])) == 1
+    declared = [
+        {"topic": "#", "per_client": False},
+        {"topic": "described", "fields": [{"name": "c", "unit": "°C"}]},
+        {"topic": "fleet", "per_client": True},
+    ]
+    site.mappings = TopicMappings(map(TopicMapping.parse, declared))
+    topics = ["plain", "described", "$SYS/load", "fleet"]
+    assert labels(site.send("mqttjs_5be1c07a", topic=topic) for topic in topics) == ["", "", "", "mqttjs_5be1c07a"]
 
 
-@pytest.mark.parametrize(
-    "messages",
-    [
-        [{"id": 1}, {"id": 2}] * 2,
-        [{"mac": "a4c1385d107e", "channel": 1}, {"mac": "a4c1385d107e", "channel": 2}] * 2,
-        [{"sensor": "left"}, {"sensor": "right"}],
-        [{"my data": {"sensor": name, "t": 1}} for name in ("left", "right")],
-        [{"items": [{"wer": name, "t": 1}]} for name in ("oven", "fan") * 2],
-        [{"client": "kitchen"}, {"client": "cellar"}],
-    ],
-)
-def test_both_mappings_that_a_doubt_prints_settle_it(messages):
+def test_a_device_that_a_stream_declares_stays_apart_under_any_declaration():
+    event = EventFactory(per_client=False).send("mqttjs_5be1c07a")
+    assert labels([replace(event, headers=[*event.headers, ("mqtt-client", b"hub")])]) == ["mqttjs_5be1c07a"]
+
+
+def test_words_and_optional_ids_keep_sensors_apart_until_a_mapping_joins_them():
     site = EventFactory()
-    events = [site.send(topic="it's", c=1, **one) for one in messages]
-    _, (doubt,) = read(events)
-    several, one = map(shlex.split, re.search(r"`tidegate mapping set (.*)`.* give (.*)\.$", doubt.detail).groups())
-    assert several[:2] == ["it's", "--merge"]
-    for options, count in ((several[2:], 2), (one, 1)):
-        settings = {"source": options[1::2]} if options[1:] else {"per_client": options == ["--per-client"]}
-        labels, doubts = read(replace(event, mappings=mappings_of(**settings)) for event in events * 2)
-        assert (len(set(labels)), doubts) == (count, [])
+    events = [site.send(c=1, **one) for one in ({"sensor": "left"}, {"sensor": "right"}, {"device_id": "x7"}, {})]
+    assert labels(events) == ["hub/left", "hub/right", "hub/x7", "hub"]
+    assert labels(replace(one, mappings=mappings_of(source="$none")) for one in events) == ["hub"] * 4
 
 
-def test_an_id_is_in_doubt_beside_random_client_ids_but_not_in_a_fleet():
-    site = EventFactory()
-    assert read([site.send(f"auto-{n}00", id=n % 2, c=1) for n in range(9)])[1][0].kind == "ambiguous"
-    assert read([site.send(f"probe-{n % 2}00", id=n % 2, c=1) for n in range(9)])[1] == []
-
-
-def test_one_name_for_two_quantities_is_reported():
-    site = EventFactory(sensors=[{"name": "room", "site": "shop"}])
-    (doubt,) = read([site.send(topic=topic, value=1) for topic in ["celsius", "humidity"] * 2])[1]
-    assert "--name '$topic[-1]'" in doubt.detail
-
-
-@pytest.mark.parametrize("source", ["A4:C1:38:5D:10:7E", "TH,A4:C1:38:5D:10:7E", "TH,A4:C1:38:5D:10:7E,TH_7E"])
+@pytest.mark.parametrize("source", [MAC, f"TH,{MAC}", f"TH,{MAC},TH_7E"])
 def test_any_source_with_its_address_selects_a_whole_beacon(source):
-    site, mac = EventFactory(), "A4:C1:38:5D:10:7E"
-    optional = [{}, {"name": "TH_7E"}, {"mac": mac}, {"mac": mac, "name": "TH_7E"}] * 3
-    events = [site.send(id=mac, model="TH", model_id="LYWSD03", c=1, **one) for one in optional]
-    assert read(events) == ([mac] * 12, [])
+    site = EventFactory()
+    optional = [{}, {"name": "TH_7E"}, {"mac": MAC}, {"mac": MAC, "name": "TH_7E"}] * 3
+    events = [site.send(id=MAC, model="TH", model_id="LYWSD03", c=1, **one) for one in optional]
+    assert labels(events) == [f"hub/{MAC}"] * 12
     assert to_arrow(events, rows="values", fields=[f"{source}/c"]).num_rows == 12
     named = mappings_of(sensors=[{"name": "cellar", "site": "shop", "source": source}])
-    assert read(replace(one, mappings=named) for one in events) == (["cellar"] * 12, [])
+    assert labels(replace(one, mappings=named) for one in events) == ["cellar"] * 12
 
 
-def test_meters_that_differ_in_id_and_name_are_apart_at_once():
-    site = EventFactory()
-    meters = [site.send(id=f"9402522{n}", name=name, device="rtl", m3=1) for n, name in enumerate(["hot", "cold"])]
-    assert read(meters) == (["rtl,hot", "rtl,cold"], [])
+def test_the_released_calls_still_answer():
+    sensors, event = Sensors(), EventFactory().send("mqttjs_5be1c07a", id="p-1", c=1)
+    sensor = sensors.identify(event, found := read_values(event), None)
+    assert (sensor.key, sensor.device, sensor.source) == (("shop", "t", "mqttjs_*/p-1"), "mqttjs_5be1c07a", "p-1")
+    assert (sensors.sensor_of(sensor.sender), sensors.by_device(event, found)) == (sensor, {None: sensor})
+
+
+def test_a_declared_source_is_in_the_field_of_any_frame():
+    event = EventFactory(source="id").send(id=1, c=4)
+    assert to_arrow([event], rows="values", fields=["c"])["field"].to_pylist() == ["1/c"]
+
+
+def test_a_moved_probe_has_each_name_for_its_own_period():
+    names = [{"name": "fridge", "site": "shop"}, {"name": "freezer", "site": "shop", "since": after(100)}]
+    fields = [{"name": "c", "sensor": "freezer", "offset": 0.5}]
+    site, start_s = EventFactory(sensors=names, fields=fields), START_MS // 1000
+    upload = [{"ts": start_s + at, "c": c} for at, c in ((99, 4), (100, -18), (160, -19))]
+    events = [site.send(c=5), Event.of(upload, edge="shop", time=START_MS + 200_000, mappings=site.mappings)]
+    rows = to_arrow(events, rows="values", fields=["c"]).to_pylist()
+    assert [(one["device"], one["sensor"], one["value"]) for one in rows] == [
+        ("fridge", "fridge", 5),
+        ("fridge", "fridge", 4),
+        ("freezer", "freezer", -17.5),
+        ("freezer", "freezer", -18.5),
+    ]
+
+
+def test_a_meaning_applies_from_its_start_at_its_site_and_adds_to_the_earlier_ones():
+    fields = [
+        {"name": "kwh", "unit": "kWh"},
+        {"name": "k*", "since": after(10), "scale": 10},
+        {"name": "kwh", "since": after(20), "scale": 100},
+        {"name": "kwh", "site": "depot", "scale": 2},
+    ]
+    mappings = mappings_of(fields=fields)
+
+    def read(site, ms):
+        (value,) = values_of(Event.of({"kwh": 1}, edge=site, time=START_MS + ms, mappings=mappings))
+        return value.number, value.unit
+
+    assert [read("shop", ms) for ms in (20_000, 9_999, 10_000, 19_999)] == [(n, "kWh") for n in (100, 1, 10, 10)]
+    assert [read("depot", ms) for ms in (0, 20_000)] == [(2, "kWh")] * 2
 
 
 @pytest.mark.parametrize(
-    ("names", "count"), [("boiler pump door", 3), ("hub-old hub-new hub-next", 1), ("probe laptop probe phone", 1)]
+    ("entry", "complaint"),
+    [
+        ({"since": "2027-01-04 09:30", "scale": 2}, "with a zone"),
+        ({"since": "2027-01-04T09:30Z"}, "no settings"),
+        ({"wraps_at": 65536}, "kind=counter"),
+        ({"kind": "counter", "wraps_to": 5}, "more than wraps_to"),
+        ({"kind": "counter", "max_rate": 50}, "not a rate"),
+        ({"kind": "counter", "max_rate": "-5/h"}, "not a rate"),
+        ({"kind": "total"}, "counter"),
+    ],
 )
-def test_three_unrelated_names_are_a_fleet_at_once(names, count):
-    assert len(set(read(map(EventFactory().send, names.split()))[0])) == count
+def test_a_wrong_entry_is_refused(entry, complaint):
+    with pytest.raises(ConfigError, match=complaint):
+        mappings_of(fields=[{"name": "c", **entry}])
 
 
-def test_a_state_that_returns_is_no_doubt():
-    site = EventFactory()
-    assert read(site.send(input=state, c=1) for state in ["open", "closed"] * 4) == ([""] * 8, [])
-
-
-def test_clients_of_two_sites_on_one_topic_do_not_rename_each_others_sensor():
-    events = [
-        Event.of({"c": 1}, edge=site, device=f"hub-{site}", sequence=number, received=START_MS + 1000 * number)
-        for number, site in enumerate(["north", "south"] * 5, 1)
+def test_only_a_mapping_with_a_new_setting_is_kept_from_0_5_0():
+    settings = [
+        {"fields": [{"name": "c", "scale": 2}], "sensors": [{"name": "a", "site": "s"}]},
+        {"sensors": [{"name": "a", "site": "s", "since": after(0)}]},
+        *({"fields": [{"name": "c", "scale": 2, key: "state"}]} for key in ("site", "sensor", "kind")),
     ]
-    assert read(events) == ([""] * 10, [])
+    assert [version_of(TopicMapping.parse({"topic": "t", **one})) for one in settings] == [2, 3, 3, 3, 3]
 
 
-def test_a_reader_that_skips_settled_senders_still_separates_the_sensors_of_a_declared_device():
-    """The PostgreSQL sink is such a reader."""
-    site, sensors, senders = EventFactory(per_client=True), Sensors(), []
-    for event in (site.send(c=1, sensor=name) for name in ["left", "right"] * 3):
-        found = read_values(event)
-        senders.append(sender := Sender.of(event, found).under(site.mappings))
-        if not sensors.history_of(sender).is_settled(sender):
-            sensors.identify(event, found)
-    assert [sensors.sensor_of(one).label for one in senders] == ["hub/left", "hub/right"] * 3
+def test_a_frame_knows_states_and_counters():
+    site = EventFactory(fields=[{"name": "mode", "kind": "state"}, {"name": "n", "kind": "counter", "wraps_at": 1000}])
+    messages = [(3, 800), ("ON", 900), ("TRIPPED", 0), (True, 100)]
+    events = [site.send(name, mode=mode, n=n, c=1, after_s=60) for mode, n in messages for name in "ab"]
+    rows = [one for one in to_arrow(events[::-1], rows="values").to_pylist()[::-1] if one["sensor"] == "a"]
+    columns = {name: [one for one in rows if one["field"] == name] for name in ("mode", "n", "c")}
+    assert [one["text"] for one in columns["mode"]] == ["3", "ON", "TRIPPED", "true"]
+    assert [one["increase"] for one in columns["n"]] == [None, 100, 100, 100]
+    assert [some[0]["kind"] for some in columns.values()] == ["state", "counter", "measurement"]

@@ -1,4 +1,4 @@
-"""Sensors in PostgreSQL through an upgrade from 0.4.0, a replay and a remap."""
+"""Sensors in PostgreSQL through an upgrade from 0.4.0 or 0.5.0, a replay and a remap."""
 
 from dataclasses import replace
 
@@ -7,17 +7,17 @@ import pytest
 from tests.sdk.sensor_events import EventFactory, mappings_of
 from tests.sinks.postgres_rig import keep_up, notices, opened, replay, write_as_released, write_each
 from tests.sinks.rig import batch_of
-from tests.support.commits import V0_3_0, V0_4_0
+from tests.support.commits import V0_3_0, V0_4_0, V0_5_0
 from tests.support.postgres import PASSWORD, query
 from tidegate.mappings import TopicMappings
 from tidegate_sinks.postgres.remapping.remap import replace_values
 from tidegate_sinks.postgres.remapping.remap_scans import Selection
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.schema import Schema
-from tidegate_sinks.postgres.values import separation
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres"), pytest.mark.peer("git")]
 
+HUBS = [f"mqttjs_{number}be1c07a" for number in range(4)]
 BEACON = {"id": "A4:C1:38:5D:10:7E", "model": "TH"}
 
 
@@ -47,11 +47,11 @@ async def test_the_series_of_0_4_0_continue_under_their_names(dsn):
             *(site.send(name, topic="fleet", c=c) for name in ("a", "b")),
         ]
 
-    earlier = [*one_round(1, "hub-1a7"), *one_round(2, "hub-2b8")]
+    earlier = [*one_round(1, HUBS[0]), *one_round(2, HUBS[1])]
     write_as_released(V0_4_0.python_path(), dsn, earlier)
     query(dsn, "CREATE VIEW mine AS SELECT * FROM readings_current")
-    expected = {name: [*values, 3, 4] for name, values in series(dsn).items()} | {"zigbee hub-1a7 c": [1]}
-    later = [*one_round(3, "hub-3c9"), site.send(topic="radio", c=29, model="Car", id=7), *one_round(4, "hub-4d0")]
+    expected = {name: [*values, 3, 4] for name, values in series(dsn).items()} | {f"zigbee {HUBS[0]} c": [1]}
+    later = [*one_round(3, HUBS[2]), site.send(topic="radio", c=29, model="Car", id=7), *one_round(4, HUBS[3])]
     expected["radio hub Car,7/c"] = [29]
     async with opened(dsn) as target:
         await write_each(target, later)
@@ -60,33 +60,94 @@ async def test_the_series_of_0_4_0_continue_under_their_names(dsn):
     await keep_up(dsn)
     assert series(dsn) == expected
     await remap(dsn)
-    assert (series(dsn), await notices(dsn)) == (expected, [])
+    del expected[f"zigbee {HUBS[0]} c"]
+    expected[f"zigbee {HUBS[1]} c"] = [1, 2, 3, 4]
+    assert (series(dsn), [one.topic for one in await notices(dsn)]) == (expected, ["words"])
     write_as_released(V0_4_0.python_path(), dsn, [site.send(topic="radio", c=30, model="Car", id=7)])
     assert series(dsn) == expected | {"radio hub Car,7/c": [29, 30]}
-    await remap(dsn, topic="zigbee", per_client=False)
-    assert [values for name, values in series(dsn).items() if "zigbee" in name] == [[1, 2, 3, 4]]
+
+
+async def test_what_0_5_0_has_joined_stays_joined_until_a_mapping_settles_it(dsn):
+    site = EventFactory()
+
+    def one_round(c):
+        return [
+            site.send(f"ESP-{c}a7", topic="ids", c=c),
+            site.send(HUBS[c], topic="random", c=c),
+            site.send(topic="words", c=c, sensor=["floor", "air", "both", "none"][c]),
+            site.send(topic="optional", c=c, **({} if c % 2 else {"device_id": "x7"})),
+            *(site.send(name, topic="fleet", c=c) for name in ("boiler", "pump", "door")),
+        ]
+
+    async def attention():
+        return sorted(one.topic for one in await notices(dsn))
+
+    write_as_released(V0_5_0.python_path(), dsn, earlier := one_round(0) + one_round(1))
+    expected, histories = dict.fromkeys(series(dsn), [0, 1, 2, 3]), query(dsn, "TABLE readings_histories")  # noqa: RUF024
+    for c in (2, 3):
+        async with opened(dsn) as target:
+            await write_each(target, one_round(c))
+            await replay(target, earlier)
+    assert (len(expected), series(dsn), await attention()) == (7, expected, ["ids", "words"])
+    assert query(dsn, "TABLE readings_histories") == histories
+    await remap(dsn)
+    assert series(dsn) == expected
+    await remap(dsn, topic="ids", per_client=True)
+    assert {name: one for name, one in series(dsn).items() if "ids" in name} == {
+        f"ids ESP-{c}a7 c": [c] for c in range(4)
+    }
+    assert "ids" not in await attention()
+
+
+async def test_a_split_is_reported_across_runs_and_one_command_joins_it(dsn):
+    site = EventFactory()
+    for c, client in enumerate(["ESP-1a7", "ESP-1a7", "ESP-2b8"]):
+        async with opened(dsn) as target:
+            await write_each(target, [site.send(client, c=c), site.send(client, c=c)])
+    assert series(dsn) == {"t ESP-1a7 c": [0, 0, 1, 1], "t ESP-2b8 c": [2, 2]}
+    assert ["--no-per-client`" in one.detail for one in await notices(dsn)] == [True]
+    site.mappings = mappings_of(per_client=False)
+    async with opened(dsn) as target:
+        await write_each(target, [site.send("ESP-3c9", c=3)])
+    assert (series(dsn), await notices(dsn)) == ({"t ESP-1a7 c": [0, 0, 1, 1], "t ESP-2b8 c": [2, 2, 3]}, [])
+    await remap(dsn, per_client=False)
+    assert series(dsn) == {"t ESP-2b8 c": [0, 0, 1, 1, 2, 2, 3]}
+    assert query(dsn, "SELECT count(DISTINCT sent_by) FROM readings_fields") == [(3,)]
+
+
+@pytest.mark.parametrize("size", [1, 9])
+async def test_a_word_ends_a_number_and_a_field_of_words_gets_no_series(dsn, size):
+    site = EventFactory()
+    events = [site.send(c=c, model="TH", after_s=600) for c in ("booting", "ON", "TRIPPED", None, -18, "error")]
+    async with opened(dsn) as target:
+        for start in range(0, len(events), size):
+            await target.write(batch_of(events[start : start + size]))
+    periods = "SELECT value, date_part('epoch', held_until - event_time) FROM readings_periods ORDER BY event_time"
+    for _ in ("as written", "after a remap"):
+        assert query(dsn, "SELECT field, value, quality FROM readings_current") == [("c", None, "uncertain")]
+        assert query(dsn, periods) == [(1, 600), (-18, 600)]
+        await remap(dsn)
 
 
 async def test_a_role_that_may_not_upgrade_tables_3_keeps_writing(dsn):
     site = EventFactory()
-    write_as_released(V0_4_0.python_path(), dsn, [site.send("hub-1a7", c=1)])
+    write_as_released(V0_4_0.python_path(), dsn, [site.send(HUBS[0], c=1)])
     query(dsn, f"CREATE ROLE tables3 LOGIN PASSWORD '{PASSWORD}'; GRANT ALL ON ALL TABLES IN SCHEMA public TO tables3")
     async with opened(limited := dsn.replace("tidegate:", "tables3:")) as target:
-        await write_each(target, [site.send("hub-1a7", c=2), site.send("hub-2b8", c=3)])
+        await write_each(target, [site.send(HUBS[1], c=3)])
         assert [one.kind for one in await notices(limited)] == ["upgrade"]
         query(dsn, Schema("readings").script(writer=None, readers=(), deletes_events=False))
-        await write_each(target, [site.send("hub-3c9", c=4)])
-    assert (series(dsn), await notices(limited)) == ({"t hub-1a7 c": [1, 2], "t hub-2b8 c": [3, 4]}, [])
+        await write_each(target, [site.send(HUBS[2], c=4)])
+    assert (series(dsn), await notices(limited)) == ({f"t {HUBS[0]} c": [1], f"t {HUBS[1]} c": [3, 4]}, [])
 
 
-async def test_a_remap_separates_what_0_3_0_mixed_and_leaves_a_thermostat_alone(dsn):
+async def test_a_remap_separates_what_0_3_0_mixed(dsn):
     site = EventFactory()
-    events = [site.send(topic="room", c=c, sensor=name) for c, name in enumerate(["air", "floor", "floor"])]
-    events += [site.send(c=c, sensor=name) for c, name in enumerate(["left", "right"] * 2)]
+    events = [site.send(c=c, sensor=name) for c, name in enumerate(["left", "right"] * 2)]
     write_as_released(V0_3_0.python_path(), dsn, events)
     async with opened(dsn):
         await remap(dsn)
-    assert series(dsn) == {"room hub c": [0, 1, 2], "t hub left/c": [0, 2], "t hub right/c": [1, 3]}
+    assert series(dsn) == {"t hub left/c": [0, 2], "t hub right/c": [1, 3]}
 
 
 async def test_no_client_id_continues_a_declared_device(dsn):
@@ -95,7 +156,7 @@ async def test_no_client_id_continues_a_declared_device(dsn):
     events[:2] = [replace(one, headers=[*one.headers, ("mqtt-client", b"hub")]) for one in events[:2]]
     async with opened(dsn) as target:
         await write_each(target, events)
-    await remap(dsn)
+    await remap(dsn, per_client=False)
     assert (series(dsn), await notices(dsn)) == ({"t 41 c": [0], "t 42 c": [1], "t hub c": [2]}, [])
 
 
@@ -108,19 +169,6 @@ async def test_a_declared_source_starts_its_own_series_and_a_name_gathers_its_hi
     assert (series(dsn), await notices(dsn)) == ({"t hub c": [0, 1, 2, 3], "t hub 0/c": [4], "t hub 1/c": [5]}, [])
     await remap(dsn, source="id", sensors=[{"name": "freezer", "site": "shop", "source": "1"}])
     assert series(dsn) == {"t hub 0/c": [0, 2, 4], "t freezer c": [1, 3, 5]}
-
-
-async def test_too_many_mixed_values_are_left_to_a_remap(dsn, monkeypatch):
-    monkeypatch.setattr(separation, "VALUES_MAX", 2)
-    site = EventFactory()
-    events = [site.send(name, c=c) for c, name in enumerate("ababab")]
-    async with opened(dsn) as target:
-        await target.write(batch_of(events[:5]))
-        assert query(dsn, "SELECT string_agg(sent_by, '' ORDER BY value) FROM readings_fields") == [("ababa",)]
-        await target.write(batch_of(events[5:]))
-    assert [one.kind for one in await notices(dsn)] == ["mixed"]
-    await remap(dsn)
-    assert (series(dsn), await notices(dsn)) == ({"t a c": [0, 2, 4], "t b c": [1, 3, 5]}, [])
 
 
 async def test_sources_that_are_declared_to_be_one_join_under_the_plain_name(dsn):

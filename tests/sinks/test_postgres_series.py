@@ -84,7 +84,7 @@ async def test_a_second_source_renames_no_series_and_shares_none(dsn, is_one_bat
         ("s2", "c", "s2/c", [30]),
     ]
     assert row_count(dsn, "readings_series") == 3
-    assert query(dsn, PROBLEMS) == [("t", "shared", 1, False)]
+    assert query(dsn, PROBLEMS) == [("t", "shared", 1, False), ("t", "source", 1, True)]
 
 
 async def test_what_a_writer_remembers_from_a_rollback_does_not_mislabel_a_value(dsn):
@@ -123,7 +123,6 @@ async def test_an_id_that_keeps_returning_is_reported_and_a_counter_is_not(dsn):
         for _ in range(2):
             await replay(target, events[:-1])
         assert await notices(dsn) == []
-    async with opened(dsn) as target:
         await target.write(batch_of(events[-1:]))
         assert [(one.kind, one.topic) for one in await notices(dsn)] == [("ambiguous", "hub")]
         await target.write(batch_of([message(30, {"id": 41, "c": 1}, {"device": "id"}, topic="hub")]))
@@ -172,7 +171,7 @@ async def test_random_client_ids_share_one_series_and_a_fleet_does_not(dsn):
         one = message(offset, {"c": 1}, device=device, topic=topic, time_ms=time_ms)
         return replace(one, headers=[*one.headers[:3], ("received", b"%d" % time_ms)])
 
-    events = [wake(n, n, f"soil-{n * 7919:x}", "soil") for n in range(30)]
+    events = [wake(n, n, f"mqttjs_{n * 7919:08x}", "soil") for n in range(30)]
     events += [wake(30 + n, n, f"meter-{n % 30}", "fleet") for n in range(60)]
     async with opened(dsn) as target:
         await target.write(batch_of(events))

@@ -15,7 +15,6 @@ from tests.tui.pictures import NOW_MS
 from tests.tui.tail.scripted import HOSTILE, event
 from tidegate.event import StreamPartition
 from tidegate.mappings import TopicMapping, TopicMappings
-from tidegate.sensors import Sensors
 from tidegate_admin.observe.state.cluster import StreamTracker
 from tidegate_admin.observe.state.readers import RECENT_EVENTS, recent_offsets
 from tidegate_tui.events.event_text import columns_for, row_line
@@ -73,7 +72,7 @@ def plots(*events):
     index = SensorIndex()
     index.add(events)
     sensors = [sensor for sensor in index.sensors() if sensor.history]
-    plotted = RangeSeries([sensor.key for sensor in sensors], 60_000, index.identities)
+    plotted = RangeSeries([sensor.key for sensor in sensors], 60_000)
     plotted.add(events, NOW_MS)
     points = zip(sensors, plotted.points(NOW_MS), strict=True)
     return {f"{one.shown_key.label} {one.unit}".strip(): [point.last for point in line] for one, line in points}
@@ -140,7 +139,7 @@ def test_any_value_can_be_listed_and_plotted(values):
     events = [reading(json.dumps({"v": value}), age_s=9 - age) for age, value in enumerate(values)]
     index, plotted = (
         SensorIndex(),
-        RangeSeries([SensorKey("north", "boiler", "sensors/boiler", "v")], 60_000, Sensors()),
+        RangeSeries([SensorKey("north", "boiler", "sensors/boiler", "v")], 60_000),
     )
     index.add([*events, *map(reading, HOSTILE[:4])])
     plotted.add(events, NOW_MS)
@@ -151,7 +150,7 @@ def test_any_value_can_be_listed_and_plotted(values):
 
 
 def test_a_wrong_clock_does_not_push_other_readings_out_of_a_plot():
-    plotted = RangeSeries([SensorKey("north", "boiler", "sensors/boiler", "c")], 60_000, Sensors())
+    plotted = RangeSeries([SensorKey("north", "boiler", "sensors/boiler", "c")], 60_000)
     plotted.add([reading({"c": c}, age_s=age_s) for c, age_s in ((1, 600), (2, 30), (3, -(10**8)), (4, 5))], NOW_MS)
     assert [point.last for point in plotted.points(NOW_MS)[0]] == [2, 4]
     assert plotted.from_the_future == 1

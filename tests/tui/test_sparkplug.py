@@ -39,7 +39,7 @@ def test_birth_data_and_death_update_one_sensor():
         "cm",
         (3, -12),
     )
-    assert SensorSeries(sensor.key, identities=index.identities).value_in(DATA) == -12
+    assert SensorSeries(sensor.key).value_in(DATA) == -12
     index.add([event("NDEATH/n", b"", stale={"": ("bdSeq",), "tank": ("level",)})])
     assert [sensor.value for sensor in index.sensors()] == ["stale"]
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from typing import Final, TypeVar
 
@@ -31,8 +31,8 @@ _NAMES_CHARS_MAX: Final = 2_048
 _FIELDS_MAX: Final = 10_000
 _CHANGES_MAX: Final = 100
 """How many changes of a doubtful field are remembered. A counter that wraps after 64 or more never fits twice."""
-_STORED: Final = (-2, 0), (-1, 0)
-"""The span of a sensor that a reader has stored before it started."""
+_EARLIER: Final = (-1, 0)
+"""The position of whatever a reader has stored before it started."""
 _DOUBTED_KEY: Final = re.compile(r"(?:^|,)([^,=]+)=")
 _DIGIT_OR_TAG: Final = re.compile("[0-9=]")
 
@@ -50,6 +50,8 @@ class _Seen:
     field: str = ""
     """One of its fields with a number, if any is known."""
     source: Source = NO_SOURCE
+    is_stored: bool = False
+    """Whether the reader had it before it started, so that it follows nothing."""
 
 
 @dataclass(slots=True)
@@ -110,12 +112,12 @@ class Advisor:
         for sensor in stored:
             key = sensor.sender[:2]
             if key not in self._only:
-                put(self._only, key, _Seen(sensor, *_STORED), _REMEMBERED_MAX)
+                put(self._only, key, _Seen(sensor, _EARLIER, _EARLIER, is_stored=True), _REMEMBERED_MAX)
                 continue
             self._share(key)
             for group, name in _groups_of(sensor):
                 if (group, name) not in self._seen:
-                    names = self._add(group, name, _Seen(sensor, *_STORED))
+                    names = self._add(group, name, _Seen(sensor, _EARLIER, _EARLIER, is_stored=True))
                     names.news = names.streak = 0
                     names.previous = None
 
@@ -126,6 +128,8 @@ class Advisor:
         only = self._only.get(sender[:2])
         if only is not None and only.sensor.sender == sender:
             only.last = at
+            if only.first is _EARLIER:
+                only.first = at
         elif sum(map(len, (sender.topic, sender.device, sender.source))) <= _NAMES_CHARS_MAX:
             reports = tuple(self._compare(sensor, event, found, at))
         if found.doubt or found.has_objects or found.guessed_quality or (found.is_mapped and sensor.is_named):
@@ -172,12 +176,13 @@ class Advisor:
     def _add(self, group: tuple[str, ...], name: str, new: _Seen) -> _Names:
         """Widen the span of a name, and count the event unless the span had it."""
         if (seen := self._seen.get((group, name))) is None:
-            seen = _Seen(new.sensor, new.first, new.last, new.field, new.source)
+            seen = replace(new)
             put(self._seen, (group, name), seen, _REMEMBERED_MAX)
             is_new, is_counted = True, True
         else:
             is_new, is_counted = False, not seen.first <= new.last <= seen.last
-            seen.sensor, seen.first, seen.last = new.sensor, min(seen.first, new.first), max(seen.last, new.last)
+            seen.first = new.first if seen.first is _EARLIER else min(seen.first, new.first)
+            seen.sensor, seen.last = new.sensor, max(seen.last, new.last)
         if (names := self._groups.get(group)) is None:
             put(self._groups, group, names := _Names(seen), _REMEMBERED_MAX)
             return names
@@ -189,7 +194,7 @@ class Advisor:
             if previous.first < seen.last and seen.first < previous.last:
                 names.streak = min(names.streak, 0) - has_changed or -1
             else:
-                names.streak = max(names.streak, 0) + 1
+                names.streak = 0 if seen.is_stored else max(names.streak, 0) + 1
         return names
 
     def _check_payload(self, sensor: Sensor, event: Event, found: PayloadValues, at: Position) -> Iterator[Doubt]:
@@ -204,7 +209,8 @@ class Advisor:
         for text, paths in _possible_names(found, mapping):
             if self._has_returned(sensor, paths, text, at):
                 yield doubts.about_field(sender, found.source_fields, text, paths)
-        if found.values and "," in (name := found.values[-1].name) and not (mapping and mapping.name):
+        name = next((value.name for value in found.values if "," in value.name), "")  # several fields name its record
+        if name and not (mapping and (mapping.name or not mapping.guess)):
             names = self._add(("records", *sensor.key), name.rpartition("/")[0] or name, _Seen(sensor, at, at))
             if names.are_ever_new or names.is_reported:
                 names.is_reported = names.are_ever_new
@@ -237,7 +243,7 @@ def _about_clients(names: _Names, earlier: Sensor, sensor: Sensor, at: Position)
 
 def _about_sources(names: _Names, earlier: _Seen, fields: Sequence[str], at: Position) -> Iterator[Doubt]:
     seen = names.current
-    if seen.first != at:
+    if seen.first != at or seen.is_stored:
         if names.is_reported and not names.are_ever_new:
             names.is_reported = False
             yield doubts.SOURCES_RETURN
@@ -251,13 +257,14 @@ def _about_sources(names: _Names, earlier: _Seen, fields: Sequence[str], at: Pos
     if len(texts) != len(source.paths):  # a part has a comma of its own, as tags have
         return
     kept = [path for (path, _), text in zip(source.paths, texts, strict=True) if text in old & new]
-    changed = [LAYOUTS[path[-1:]] for path, _ in source.paths if path not in kept]
-    has_ids = any(path[-1].lower().endswith("id") for path, _ in source.paths if path not in kept)
-    is_word = not (has_ids or any(one.devices for one in changed) or any(map(_DIGIT_OR_TAG.search, old ^ new)))
-    is_word |= senders[0].source_id == senders[1].source_id
-    if is_word or old < new or new < old:
+    changed = tuple(path[-1] for path, _ in source.paths if path not in kept)
+    layout = LAYOUTS[changed]
+    has_ids = layout.devices or any(key.lower().endswith("id") for key in changed)
+    is_word = senders[0].source_id == senders[1].source_id or not (has_ids or _DIGIT_OR_TAG.search("".join(old ^ new)))
+    is_optional = new < old or (old < new and bool(old or not earlier.is_stored))  # tables 2 stored no source
+    if is_word or is_optional:
         yield doubts.about_word(*senders, source, kept)
-    elif names.are_ever_new and not source.is_address and len(changed) == 1 and not changed[0].devices:
+    elif names.are_ever_new and layout.names == changed and not source.is_address and ("model",) not in kept:
         names.is_reported = True
         yield doubts.about_new_sources(senders[1], source, kept)
 

@@ -139,9 +139,10 @@ class Sensor(NamedTuple):
         sender = self.sender
         sources = {"", sender.source_id, sender.source or WITHOUT_SOURCE}
         if sender.is_address:  # the name and the model beside it come and go
-            written = (one[:-1].removeprefix(f"{sender.device}/") for one in prefixes)
-            sources.update(one for one in written if sender.source_id in one.split(","))
-        devices = {"", sender.device, self.device, self.parts[0]}
+            given = (one[:-1].removeprefix(f"{sender.device}/") for one in prefixes)
+            sources.update(one for one in given if sender.source_id in one.split(","))
+        written = (one.partition("/")[0] for one in prefixes)  # SQL shows an earlier one of a library's random ids
+        devices = {"", sender.device, self.device, *(one for one in written if device_of(one) == self.parts[0])}
         names = (path_of(device, source) for device in devices for source in sources)
         return {f"{one}/" for one in (*names, *self.aliases) if one and f"{one}/" in prefixes}
 

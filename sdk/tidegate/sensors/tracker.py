@@ -18,6 +18,8 @@ from tidegate.values.clocks import Clocks
 DOUBT_MS: Final = 86_400_000
 """A doubt needs attention for this long after its last cause."""
 _DOUBTS_MAX: Final = 1_000
+_SAVED_KINDS: Final = frozenset({"ambiguous", "client_ids", "source", "clock"})
+"""Version 0.5.0 can't read a snapshot with any other kind."""
 _CACHED_MAX: Final = 100_000
 _CACHED_CHARS_MAX: Final = 2_048
 
@@ -28,7 +30,7 @@ class Memory:
 
     histories: list[tuple[Group, dict[str, Any]]] = field(default_factory=list)
     """What version 0.5.0 has joined, as it stored that."""
-    advice: list[tuple[tuple[str, str, str], tuple[Doubt, int]]] = field(default_factory=list)
+    doubts: list[tuple[tuple[str, str, str], tuple[Doubt, int]]] = field(default_factory=list)
 
 
 class Sensors:
@@ -109,9 +111,11 @@ class Sensors:
         """Return the sensor of a sender under the latest mappings. The default time is after all dates in them."""
         sensor = Sensor.of(sender, self._mappings, time_ms)
         if self._joined and (joined := self._joined.get(group_of(declared := sender.under(self._mappings, time_ms)))):
-            device = sensor.parts[0] if joined[0].device_of(declared) is None else ""
-            source = sensor.parts[1] if joined[0].source_of(declared) is None else declared.source_id
-            return sensor._replace(label=path_of(device, source), parts=(device, source))
+            firsts = joined[0].device_of(declared), joined[0].source_of(declared)
+            device = sensor.parts[0] if firsts[0] is None else ""
+            source = sensor.parts[1] if firsts[1] is None else declared.source_id
+            aliases = tuple(filter(None, (*firsts, path_of(firsts[0] or sensor.device, firsts[1] or sensor.source))))
+            return sensor._replace(label=path_of(device, source), parts=(device, source), aliases=aliases)
         return sensor
 
     def doubts(self, now_ms: int | None = None) -> list[tuple[str, str, Doubt]]:
@@ -136,12 +140,13 @@ class Sensors:
 
     def memory(self) -> Memory:
         """Return what `recall` takes."""
-        return Memory([(group, stored) for group, (_, stored) in self._joined.items()], [*self._doubts.items()])
+        doubts = [one for one in self._doubts.items() if one[0][2] in _SAVED_KINDS]
+        return Memory([(group, stored) for group, (_, stored) in self._joined.items()], doubts)
 
     def recall(self, memory: Memory, senders: Iterable[Sender]) -> None:
         """Add what is not known yet. `senders` are those of the reader's own series, the newest last."""
         self._joined |= {group: (joined, one) for group, one in memory.histories if (joined := Joined.read(one))}
-        self._doubts = dict(memory.advice) | self._doubts
+        self._doubts = dict(memory.doubts) | self._doubts
         self.revise()
         self.advisor.recall([self.sensor_of(one) for one in senders if not self.advisor.knows(*one[:2])])
 

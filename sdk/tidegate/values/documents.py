@@ -255,6 +255,7 @@ class Reader(Collector):
             return
         items = tables.records_of_rows(items, self._is_time) or items
         records = self._records(items, scope)
+        self.has_objects |= bool(records)
         if len(records) == 1 and not (only := next(iter(records.values()))).label.text and not self.doubt:
             self.doubt = doubt_of(free_texts(only.members, only.layout))  # only other messages can tell
         if any(record.label.text or record.has_time or _stamp(record) is not None for record in records.values()):

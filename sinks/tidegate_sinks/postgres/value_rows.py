@@ -17,6 +17,7 @@ from tidegate.values import PayloadValues, Problem, Value, read_values
 from tidegate.values.clocks import Clocks
 from tidegate.values.model import Source
 from tidegate_sinks.postgres.rows import NULL, POSTGRES_EPOCH_US, encoded, text_field, time_field
+from tidegate_sinks.postgres.stored_event import StoredEvent
 from tidegate_sinks.values import SEQUENCE_MAX, TIME_MS_MAX, TIME_MS_MIN
 
 VALUE_COLUMNS: Final = {
@@ -62,23 +63,31 @@ class Known(NamedTuple):
     source: str
     doubts: tuple[Doubt, ...] = ()
     """The advice if the row is the series' only because version 0.5.0 has joined its sender."""
+    is_declared: bool = False
 
 
 class Sent:
     """One sender's values in one stream."""
 
-    __slots__ = ("fields", "identity", "is_declared", "origin", "sender", "sensor", "source")
+    __slots__ = ("fields", "identity", "is_declared", "is_stored", "origin", "sender", "sensor", "source")
 
-    def __init__(self, stream: str, sensor: Sensor, sender: Sender, source: Source) -> None:
+    def __init__(self, event: Event, sensor: Sensor, sender: Sender, source: Source) -> None:
         self.sensor = sensor
         self.sender = sender
         """After the mappings were applied to it."""
         self.source = source
         self.is_declared = sensor.is_named or bool(sensor.sender.is_own)
         """Whether the device is more than a client id, so that no other client id continues its series."""
-        self.origin: Origin = sender.edge, stream, sender.device, sensor.sender.topic
-        self.identity = hash((sender.edge, stream, self.origin[3], sender.is_own, sender.parts))
+        self.origin: Origin = sender.edge, event.stream, sender.device, sensor.sender.topic
+        self.is_stored = isinstance(event, StoredEvent)
+        """Only its series can then tell whether a stream has declared the device."""
+        own = sender.device if self.is_stored else ""
+        self.identity = hash((sender.edge, event.stream, self.origin[3], sender.is_own, sender.parts, own))
         self.fields: dict[str, Series] = {}
+
+    def declare(self) -> None:
+        """Take from its series that the device is more than a client id."""
+        self.is_declared, self.sensor = True, self.sensor._replace(sender=self.sensor.sender._replace(is_own=True))
 
 
 class Series:
@@ -172,7 +181,7 @@ class ValueEncoder:
         """A row with the time and id of each Sparkplug B event."""
         self.remarkable: list[tuple[Event, tuple[Problem, ...], bool]] = []
         """The events with problems or a mapping, each with its problems and whether it is mapped."""
-        self.readings: list[tuple[Sensor, Event, PayloadValues, tuple[int, int]]] = []
+        self.readings: list[tuple[Sent, Event, PayloadValues, tuple[int, int]]] = []
         """What the advisor needs of each event."""
         self.count = 0
         self._known, self._only_words, self._clocks = known, only_words, clocks
@@ -193,7 +202,7 @@ class ValueEncoder:
             for device, since_ms, values in runs:
                 key = origin, read.source_fields[0], device, since_ms, id(event.mappings)
                 sent = self._by_event.get(key) or self._add_sender(key, event, read, device, since_ms)
-                self.readings.append((sent.sensor, event, read, (receive_ms, sequence or 0)))
+                self.readings.append((sent, event, read, (receive_ms, sequence or 0)))
                 stamp = _key(event, sent.origin[0], receive_ms, sequence), receive_ms, receive_field
                 self._add_values(sent, event, values, stamp, is_mapped=read.is_mapped)
             if sent.origin[3].startswith("spBv1.0/"):
@@ -253,8 +262,8 @@ class ValueEncoder:
         sender = sensor.sender.under(event.mappings, since_ms)
         if not self._separates_sources:
             sender = sender._replace(source="", source_id="")
-        sent = Sent(event.stream, sensor, sender, read.source_fields)
-        sent = self._by_event[key] = self._by_sender.setdefault((sent.origin, sender), sent)
+        sent = Sent(event, sensor, sender, read.source_fields)
+        sent = self._by_event[key] = self._by_sender.setdefault((sent.origin, sender, sent.is_stored), sent)
         return sent
 
     def _with_unit(self, first: Series, unit: str | None, event: Event) -> Series:

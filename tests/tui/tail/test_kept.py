@@ -9,7 +9,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.tui.tail.scripted import event, readings
-from tidegate.sensors import Sensors
 from tidegate_tui.events.difference import VALUES_MAX, Difference, LastPayloads, difference, difference_lines
 from tidegate_tui.events.filter import EventFilter
 from tidegate_tui.events.plot import plot_lines
@@ -175,7 +174,7 @@ def test_memory_does_not_grow_with_what_passes() -> None:
 
 @given(st.lists(st.tuples(st.integers(-(10**13), 10**13), st.floats(-1e9, 1e9)), max_size=60))
 def test_a_series_is_bounded_whatever_the_clocks_say(values: list[tuple[int, float]]) -> None:
-    series = SensorSeries(KEY, identities=Sensors())
+    series = SensorSeries(KEY)
     for time_ms, value in values:
         series.add_value(time_ms, value)
     points = series.points()
@@ -185,7 +184,7 @@ def test_a_series_is_bounded_whatever_the_clocks_say(values: list[tuple[int, flo
 
 
 def test_a_series_keeps_lows_and_highs_when_its_slots_widen() -> None:
-    series = SensorSeries(KEY, identities=Sensors())
+    series = SensorSeries(KEY)
     chance = random.Random(7)
     values = [chance.uniform(-5, 5) for _ in range(4_000)]
     for number, value in enumerate(values):
@@ -197,7 +196,7 @@ def test_a_series_keeps_lows_and_highs_when_its_slots_widen() -> None:
 
 
 def test_a_series_goes_on_for_ever_in_the_same_room() -> None:
-    series = SensorSeries(KEY, identities=Sensors())
+    series = SensorSeries(KEY)
     for number in range(20_000):
         series.add_value(1_000_000 + 1_000 * number, float(number))
     assert len(series) <= 2 * SLOTS_MAX
@@ -206,7 +205,7 @@ def test_a_series_goes_on_for_ever_in_the_same_room() -> None:
 
 def test_devices_of_one_name_at_two_sites_are_neither_plotted_nor_compared_together() -> None:
     state = TailState()
-    state.plot(SensorSeries(KEY, identities=Sensors()))
+    state.plot(SensorSeries(KEY))
     sent = [("oslo-3", 21), ("bergen-1", 81), ("oslo-3", 22)]
     state.take([event({"pressure": {"bar": bar}}, edge=edge, number=n) for n, (edge, bar) in enumerate(sent)])
     assert [point.last for point in state.series.points()] == [21, 22]

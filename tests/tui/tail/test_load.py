@@ -15,7 +15,6 @@ from textual.strip import Strip
 
 from tests.tui.tail.scripted import readings
 from tests.tui.tail.stage import stage
-from tidegate.sensors import Sensors
 from tidegate_tui.events.difference import REMEMBERED_BYTES_MAX
 from tidegate_tui.events.filter import EventFilter
 from tidegate_tui.events.sensors import SensorKey
@@ -52,9 +51,7 @@ async def test_at_full_rate_buffers_and_drawing_are_bounded(lines_drawn: list[in
         tail = on.tail
         tail.state.set_filter(EventFilter(wanted))
         *_, boiler = readings(4)
-        tail.state.plot(
-            SensorSeries(SensorKey(boiler.edge, boiler.device, boiler.topic, "temperature"), identities=Sensors())
-        )
+        tail.state.plot(SensorSeries(SensorKey(boiler.edge, boiler.device, boiler.topic, "temperature")))
         lines_drawn.clear()
         started_s = time.monotonic()
         batches = RATE_HZ * SECONDS // BATCH

@@ -20,7 +20,6 @@ from tidegate.sensors.joined import Joined, group_of
 from tidegate.sensors.sender import Sender, node_topic
 from tidegate_sinks.postgres.database import Connection, fetch
 from tidegate_sinks.postgres.rows import as_lists, storable_text
-from tidegate_sinks.postgres.stored_event import StoredEvent
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.value_rows import Sent, Series, digest
 
@@ -79,13 +78,10 @@ class _Topic:
         for part in set(stored.source.split(",")):
             self._by_part[part].append(stored)
 
-    def host_of(self, sent: Sent, joined: Joined | None, *, is_stored: bool) -> Host:
-        """Return a sender's host. A sensor without series becomes the host of its later senders.
-
-        A stored event does not tell whether a stream had declared its device, but the device's series do.
-        """
+    def host_of(self, sent: Sent, joined: Joined | None) -> Host:
+        """Return a sender's host. A sensor without series becomes the host of its later senders."""
         sender, doubts = sent.sender, list[Doubt]()
-        if is_stored and self._by_device.get(sender.device):
+        if sent.is_stored and self._by_device.get(sender.device):
             sender = sender._replace(is_own=True)
         if joined and (source := joined.source_of(sender)) is not None:
             doubts += [about_joined_words(sender, sent.source)] if sender.has_words else []
@@ -122,14 +118,11 @@ async def find_hosts(
     for edge, topic, *rest in await fetch(connection, schema.statement(_READ_NAMES), *as_lists(set(keys.values()))):
         topics[edge, node_topic(topic)].add(_Stored(topic, *rest))
     for sent, event in events.items():
-        if not advisor.knows(*(sender := sent.sensor.sender)[:2]):
+        if not (advisor.knows(*(sender := sent.sensor.sender)[:2]) or sent.is_stored):  # a remap shows it all events
             stored = _senders(sender, topics[keys[sent]].names)
             advisor.recall(Sensor.of(one, event.mappings if event else None) for one in stored)
     joined = await _read_joined(connection, schema, events)
-    return {
-        sent: topics[keys[sent]].host_of(sent, joined.get(sent), is_stored=isinstance(event, StoredEvent))
-        for sent, event in events.items()
-    }
+    return {sent: topics[keys[sent]].host_of(sent, joined.get(sent)) for sent in events}
 
 
 def _senders(like: Sender, names: Sequence[_Stored]) -> list[Sender]:

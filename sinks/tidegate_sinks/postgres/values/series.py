@@ -202,6 +202,8 @@ class SeriesCatalog:
             if known := found.get(one.key):
                 if known.device != one.origin[2] or known.source != one.source:
                     one.rename(known.device, known.source)
+                if known.is_declared and one.sent.is_stored and not one.sent.is_declared:
+                    one.sent.declare()
                 for doubt in known.doubts:
                     assert one.event is not None
                     findings.add(one.event, doubt.kind, doubt.detail, [received_ms(one.event)], needs_attention=True)
@@ -215,7 +217,7 @@ class SeriesCatalog:
         """Add the series to `found` that were not remembered. Only a change needs the lock, and is then made anew."""
         if len(self.known) > _REMEMBERED_MAX:
             self.known.clear()
-        hosts = {one.sent: Host(*found[one.key][2:]) for one in all_series if one.key in found}
+        hosts = {one.sent: Host(*found[one.key][2:5]) for one in all_series if one.key in found}
         wanted, doubts = await self._wanted(connection, [one for one in all_series if one.key not in found], hosts)
         await self._load_rows(connection, wanted)
         rows = {one: row for one in wanted if (row := one.best_row()) and not one.changes(row)}
@@ -233,7 +235,8 @@ class SeriesCatalog:
             self.only_words.add(hash((one.series.sent.identity, one.series.name)))
         for one, row in rows.items():
             series = one.series
-            known = Known(row.id, hash(row.columns()), series.origin[2], series.source, doubts.get(series.sent, ()))
+            host = series.origin[2], series.source, doubts.get(series.sent, ())
+            known = Known(row.id, hash(row.columns()), *host, is_declared=row.is_declared)
             found[series.key] = self.known[series.key] = known
             self.only_words.discard(hash((series.sent.identity, series.name)))
 
