@@ -138,12 +138,12 @@ class Series:
 
     @property
     def plain_id(self) -> int:
-        """The id of the first series of this field, whatever its source and unit. Tables 2 had no other."""
+        """The id of this field's first series without a source, whatever its unit. Tables 2 had no other."""
         return digest(*self.origin, self.name)
 
     @property
     def own_id(self) -> int:
-        """The id of this series if another one has `plain_id`."""
+        """The id of this series if it has a source, or if another one has `plain_id`."""
         return digest(*self.origin, self.name, self.source, "" if self.unit is None else f"[{self.unit}]")
 
     def move_to(self, series_id: int) -> None:

@@ -1,11 +1,12 @@
 """Decides which row of the table of series holds which values, inside the caller's transaction.
 
-A series is one field of one source in one unit. The first series of a field has the id that tables 2 gave the field.
+A series is one field of one source in one unit. Without a source, it has the id that tables 2 gave the field.
 
 - A series is never renamed. A topic of a device is shared once it has shown two sources, or a field with and without
   one, or a mapping declares them. Its later series are named `SOURCE/FIELD`.
 - Several client ids, or several spellings of an address, may be one sensor. The module `hosts` finds its names.
 - Earlier sinks gave the values without a source to the topic's only source. Their series continue that way.
+  Such a series has a source and the id of tables 2, which no later one has.
 - A series that tables 2 filled may mix the sources, so it belongs to none once its topic is shared.
 - A unit never changes. But a series without one takes the unit of its first number, if it has held no number yet, or
   only numbers from tables 2, whose sink read fewer spellings of units.
@@ -40,12 +41,10 @@ _REMEMBERED_MAX: Final = 500_000
 _ONLY_WORDS_S: Final = 300.0
 """For this long, a field that had no series is taken to have none. Only another sink or a remap can add one unseen."""
 
-_COLUMNS_4: Final = "id, field, nullif(unit, ''), source, is_shared, is_unit_open, source_id, is_declared, is_named"
 _COLUMNS: Final = {
-    6: f"{_COLUMNS_4}, is_earlier, may_be_mixed",
-    4: f"{_COLUMNS_4}, true, may_be_mixed",
-    3: "id, field, nullif(unit, ''), source, is_shared, is_unit_open, '', true, true, true, may_be_mixed",
-    2: "id, field, nullif(unit, ''), '', false, nullif(unit, '') IS NULL, '', true, true, true, true",
+    4: "id, field, nullif(unit, ''), source, is_shared, is_unit_open, source_id, is_declared, is_named, may_be_mixed",
+    3: "id, field, nullif(unit, ''), source, is_shared, is_unit_open, '', true, true, may_be_mixed",
+    2: "id, field, nullif(unit, ''), '', false, nullif(unit, '') IS NULL, '', true, true, true",
 }
 """What a statement selects for a `_Row`, by the version of the tables. A missing column has nothing to learn."""
 _BY_ID: Final = "SELECT COLUMNS FROM {series} WHERE id = ANY($1::bigint[])"
@@ -87,15 +86,13 @@ _GIVEN: Final = """
 """
 _STORED_3: Final = "edge, stream, device, topic, id, field, unit, source, is_shared, is_unit_open"
 _UPDATED_3: Final = "unit = excluded.unit, source = excluded.source, is_unit_open = excluded.is_unit_open"
-_STORE_4: Final = f"""
-    INSERT INTO {{series}} ({_STORED_3}, source_id, is_declared, is_named, may_be_mixed MORE)
-    SELECT *, false MORE FROM {_GIVEN} ORDER BY id
+_STORE: Final = {
+    4: f"""
+    INSERT INTO {{series}} ({_STORED_3}, source_id, is_declared, is_named, may_be_mixed)
+    SELECT *, false FROM {_GIVEN} ORDER BY id
     ON CONFLICT (id) DO UPDATE SET {_UPDATED_3},
         source_id = excluded.source_id, is_declared = excluded.is_declared, is_named = excluded.is_named
-"""
-_STORE: Final = {
-    6: _STORE_4.replace(" MORE", ", is_earlier", 1).replace(" MORE", ", false"),
-    4: _STORE_4.replace(" MORE", ""),
+    """,
     3: f"""
     INSERT INTO {{series}} ({_STORED_3}, may_be_mixed) SELECT {_STORED_3}, false FROM {_GIVEN} ORDER BY id
     ON CONFLICT (id) DO UPDATE SET {_UPDATED_3}
@@ -120,7 +117,6 @@ class _Row:
     is_declared: bool = False
     """Whether the device is more than a client id, so that no other client id continues the series."""
     is_named: bool = False
-    is_earlier: bool = False
     may_be_mixed: bool = False
 
     @property
@@ -130,12 +126,7 @@ class _Row:
 
     def columns(self) -> tuple[Any, ...]:
         released = self.id, self.field, self.unit, self.source, self.is_shared, self.is_unit_open
-        return *released, self.source_id, self.is_declared, self.is_named, self.is_earlier, self.may_be_mixed
-
-    def takes(self, source: str) -> bool:
-        """Whether it may hold values with this source. Tables 2 stored no source, so their series take the first."""
-        is_open = self.is_earlier and not (self.is_shared or (source and not self.may_be_mixed))
-        return self.source == source or is_open
+        return *released, self.source_id, self.is_declared, self.is_named, self.may_be_mixed
 
 
 class _Wanted:
@@ -153,9 +144,15 @@ class _Wanted:
         self.is_declared = series.sent.is_declared
         self.rows: list[_Row] = []
 
+    def fits(self, row: _Row) -> bool:
+        """Whether a row's source allows it to hold the values. Tables 2 stored none, so their series take the first."""
+        if row.source == self.source or row.is_shared:
+            return row.source == self.source
+        return row.may_be_mixed if self.source else row.id == self.series.plain_id
+
     def best_row(self) -> _Row | None:
         """The row that may hold the values."""
-        rows = [row for row in self.rows if row.takes(self.source)]
+        rows = [row for row in self.rows if self.fits(row)]
         if not rows and NO_PLACE in _declared_source(self.series):  # all sources are one sensor
             rows = [row for row in self.rows if row.field == self.name]
         if not self.takes_any_unit:
@@ -259,7 +256,7 @@ class SeriesCatalog:
     @property
     def _version(self) -> int:
         """The version of the tables that last changed the table of series."""
-        return max(one for one in _COLUMNS if one <= max(self._schema.version, 2))
+        return min(max(self._schema.version, 2), 4)
 
     async def _select(self, connection: Connection, template: str, *parameters: object) -> list[tuple[Any, ...]]:
         statement = self._schema.statement(template.replace("COLUMNS", _COLUMNS[self._version]))
@@ -308,7 +305,7 @@ class SeriesCatalog:
                     continue
                 plain_id, is_shared = one.series.plain_id, one.origin in shared
                 field = one.field(is_shared=is_shared)
-                series_id = one.series.own_id if plain_id in taken else plain_id
+                series_id = one.series.own_id if one.source or plain_id in taken else plain_id
                 taken.add(series_id)
                 row = _Row(series_id, field, None, one.source, is_shared, is_unit_open=True, source_id=one.source_id)
                 one.rows.append(row)
@@ -323,7 +320,7 @@ class SeriesCatalog:
                 changed[row.id] = one.origin, row
             found[one] = row
         found |= {one: row for one in words if (row := one.best_row()) and not one.changes(row)}
-        if rows := [(*origin, *row.columns()[:-2]) for origin, row in changed.values()]:
+        if rows := [(*origin, *row.columns()[:-1]) for origin, row in changed.values()]:
             await connection.execute(self._schema.statement(_STORE[self._version]), as_lists(rows))
         return found
 
@@ -348,7 +345,7 @@ class SeriesCatalog:
         of_fields: defaultdict[tuple[Origin, str], set[str]] = defaultdict(set)
         for one in wanted:
             sources[one.origin].setdefault(one.source, one.series)
-            if not any(row.takes(one.source) for row in one.rows) and NO_PLACE not in _declared_source(one.series):
+            if not any(map(one.fits, one.rows)) and NO_PLACE not in _declared_source(one.series):
                 of_fields[one.origin, one.name] |= {one.source, *(row.source for row in one.rows)}
         contested = {origin for (origin, _), some in of_fields.items() if len(some) > 1}
         rows = await fetch(connection, self._schema.statement(_READ_SOURCES), *as_lists(sources))
