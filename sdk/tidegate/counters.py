@@ -120,7 +120,7 @@ def _without_rate(
     before, start, end, after = readings
     step, total = end.number - start.number, end.number - counter.zero
     if _is_misread(before, start, end) or _is_misread(start, end, after):
-        return None if step else 0.0
+        return None
     if step >= 0 and not start.number < counter.zero <= end.number:
         is_total_back = (
             start.number == counter.zero
