@@ -6,8 +6,14 @@ from typing import Final
 
 from tidegate.sensors.sender import WITHOUT_SOURCE
 from tidegate_sinks.postgres.tables.conversion_functions import CONVERSION_FUNCTIONS
+from tidegate_sinks.postgres.tables.kind_definitions import KIND_FUNCTIONS, KIND_TABLES, KIND_VIEWS
 from tidegate_sinks.postgres.tables.partition_functions import IS_NOT_DUE, IS_NOT_SUMMARIZED, PARTITION_FUNCTIONS
-from tidegate_sinks.postgres.tables.summary_definitions import SUMMARY_LITERALS, SUMMARY_TABLES, SUMMARY_VIEWS
+from tidegate_sinks.postgres.tables.summary_definitions import (
+    IS_NOT_ONLY_TEXT,
+    SUMMARY_LITERALS,
+    SUMMARY_TABLES,
+    SUMMARY_VIEWS,
+)
 
 EVENT_COLUMNS: Final = """
     edge text NOT NULL,
@@ -66,6 +72,7 @@ CREATE TABLE IF NOT EXISTS {values} (
     PRIMARY KEY (series, event_time, id)
 )""",
     **SUMMARY_TABLES,
+    **KIND_TABLES,
     # It finds Sparkplug metrics by their own time. `metrics` is null if all metrics of the event have that time.
     "times": """
 CREATE TABLE IF NOT EXISTS {times} (
@@ -184,20 +191,21 @@ SELECT time, edge,
 FROM {times} JOIN {events} AS e USING (event_time, id),
     jsonb_array_elements(coalesce(metrics, json->'metrics')) AS metric""",
     # Tables 2 may hold numbers that overflow `avg`, and times that clients can't represent.
-    "fields": """
-CREATE OR REPLACE VIEW {fields} AS
+    "fields": f"""
+CREATE OR REPLACE VIEW {{fields}} AS
 SELECT event_time, edge, device, topic, field, CASE WHEN abs(value) < 1e38 THEN value END AS value, stream,
     CASE WHEN receive_time >= 'epoch' AND receive_time < '2100-01-01 00:00+00' THEN receive_time END AS receive_time,
     coalesce(bad_quality, CASE WHEN abs(value) >= 1e38 THEN 'bad' ELSE 'good' END) AS quality, unit,
     source, plain_field, coalesce(sent_by, device) AS sent_by
-FROM {series} AS s JOIN {values} AS v ON v.series = s.id
-WHERE text IS NULL AND event_time >= 'epoch' AND event_time < '2100-01-01 00:00+00'""",
+FROM {{series}} AS s JOIN {{values}} AS v ON v.series = s.id
+WHERE {IS_NOT_ONLY_TEXT} AND event_time >= 'epoch' AND event_time < '2100-01-01 00:00+00'""",
     "problems": f"""
 CREATE OR REPLACE VIEW {{problems}} AS
 SELECT edge, device, topic, kind, detail, count, first_time, last_time,
     {NEEDS_ATTENTION} AS needs_attention
 FROM {{findings}}""",
     **SUMMARY_VIEWS,
+    **KIND_VIEWS,
     # The core lost the events of a hole that the edge did not drop, unless they may be in another partition. Gaps that
     # one hole spans form a group. Its holes count only if they fit into it, and what they leave over has no edge.
     "gaps": """
@@ -258,7 +266,7 @@ CREATE TRIGGER tidegate_queue_values AFTER INSERT ON {events} FOR EACH ROW
 WHEN (current_setting('tidegate.writes_values', true) IS DISTINCT FROM 'on') EXECUTE FUNCTION {queue}()"""
 """Queues the events that a sink of an earlier version or a user inserts, so that the sink adds their values."""
 
-FUNCTIONS: Final = PARTITION_FUNCTIONS | CONVERSION_FUNCTIONS
+FUNCTIONS: Final = PARTITION_FUNCTIONS | CONVERSION_FUNCTIONS | KIND_FUNCTIONS
 ADD_FUNCTIONS: Final = [
     "\nSELECT set_config('search_path', current_setting('search_path') || ', pg_temp', true)",
     *(

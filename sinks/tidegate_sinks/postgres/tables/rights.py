@@ -13,6 +13,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from tidegate_sinks.postgres.tables.definitions import ADDED_TABLES, PRIVILEGES, VIEWS
+from tidegate_sinks.postgres.tables.kind_definitions import KIND_VIEWS
 from tidegate_sinks.postgres.tables.summary_definitions import SUMMARY_VIEWS
 
 
@@ -28,7 +29,7 @@ class Inheritance(NamedTuple):
 
 
 INHERITANCES: Final = (
-    *(Inheritance(name, "SELECT", "fields") for name in ("series", *SUMMARY_VIEWS)),
+    *(Inheritance(name, "SELECT", "fields") for name in ("series", *SUMMARY_VIEWS, *KIND_VIEWS)),
     # Existing values may be older than the oldest event.
     *(Inheritance(name, "SELECT", "events", also_new="values") for name in ("series", "values", *VIEWS)),
     *(Inheritance(name, "SELECT", "events") for name in ("gaps", "problems")),

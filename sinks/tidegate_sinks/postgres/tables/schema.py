@@ -28,6 +28,7 @@ from tidegate_sinks.postgres.tables.definitions import (
     TRIGGER,
     VIEWS,
 )
+from tidegate_sinks.postgres.tables.kind_definitions import ADD_MARK_TRIGGERS, KIND_TABLES, KIND_VIEWS
 from tidegate_sinks.postgres.tables.rights import INHERITANCES, KEEP_RIGHTS, KEEP_RIGHTS_BODY, REMEMBER_RELATIONS
 from tidegate_sinks.postgres.tables.summary_definitions import SUMMARY_UPGRADE, SUMMARY_VIEWS
 
@@ -117,7 +118,7 @@ class Schema:
     def script(self, *, writer: str | None, readers: Iterable[str], deletes_events: bool) -> str:
         """The SQL that creates or upgrades everything, and grants the privileges. It may run more than once."""
         templates = [*EVENT_TABLES.values(), *ADDED_TABLES.values(), _MAKE_HYPERTABLE, ADD_HAS_GAPS, ADD_COLUMNS]
-        templates += [*SUMMARY_UPGRADE, ADD_SENDERS, ADD_IS_EARLIER, *ADD_FUNCTIONS]
+        templates += [*SUMMARY_UPGRADE, ADD_SENDERS, ADD_IS_EARLIER, *ADD_FUNCTIONS, ADD_MARK_TRIGGERS]
         templates += [*VIEWS.values(), TRIGGER, SET_REPLICA_IDENTITIES]
         lines = ["BEGIN;", "SET LOCAL lock_timeout = '5s';", self.keeping_rights(templates).as_string() + ";\n"]
         grants = {reader: dict.fromkeys(_READ_BY_USERS, "SELECT") for reader in readers}
@@ -176,8 +177,8 @@ class Schema:
         tables = [ADDED_TABLES[relation] for relation in missing if relation in ADDED_TABLES]
         views, columns = set(missing), [] if has_gaps else [ADD_HAS_GAPS]
         if tables or not all(has_later_additions):
-            columns += [ADD_COLUMNS, *SUMMARY_UPGRADE, ADD_SENDERS, ADD_IS_EARLIER, *ADD_FUNCTIONS]
-            views |= {*SUMMARY_VIEWS, "problems"}
+            columns += [ADD_COLUMNS, *SUMMARY_UPGRADE, ADD_SENDERS, ADD_IS_EARLIER, *ADD_FUNCTIONS, ADD_MARK_TRIGGERS]
+            views |= {*SUMMARY_VIEWS, *KIND_VIEWS, "problems"}
             # The view of tables 1 reads the events. `Upkeep` replaces it when their values are complete.
             if await fetch(connection, self.statement(_READS_TABLE), self.quoted("fields"), self.quoted("values")):
                 views.add("fields")
@@ -204,16 +205,17 @@ class Schema:
         ((has_gaps, has_sources, has_senders, has_functions, has_kinds, unusable, self.missing_right),) = await fetch(
             connection, statement, names, privileges
         )
+        older = set(unusable) - set(map(self.quoted, KIND_TABLES))
         if not has_gaps or any(self.quoted(relation) in unusable for relation in ("complete", *TABLES_2)):
             self.version = 1
-        elif not has_sources or set(unusable) - {self.quoted("histories")}:
+        elif not has_sources or older - {self.quoted("histories")}:
             self.version = 2
-        elif not has_senders or unusable:
+        elif not has_senders or older:
             self.version = 3
         elif not has_functions:
             self.version = 4
         else:
-            self.version = VERSION if has_kinds else 5
+            self.version = VERSION if has_kinds and not unusable else 5
         return self.version > 1
 
     @property

@@ -6,6 +6,7 @@ any version changes, and the view computes the spans of those hours from their v
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 from tidegate_sinks.postgres.tables.holding import (
@@ -55,6 +56,13 @@ CREATE TABLE IF NOT EXISTS {breaks} (
     stream text, edge text, from_ms double precision NOT NULL, to_ms double precision, PRIMARY KEY (stream, edge, to_ms)
 )""",
 }
+
+IS_NOT_ONLY_TEXT: Final = "(text IS NULL OR value IS NOT NULL)"
+"""Whether the views of numbers show a value. A state such as ON has a text and a number."""
+IS_UP_TO_DATE: Final = (
+    "NOT EXISTS (SELECT FROM {state} WHERE scan_time IS NOT NULL) AND NOT EXISTS (SELECT FROM {pending})"
+)
+"""Whether all stored events have their values."""
 
 _CLOCK_AHEAD_MAX: Final = "interval '5 minutes'"
 """A value that is further in the future is the current one only if its series has no other."""
@@ -138,21 +146,24 @@ _WEIGHTED: Final = f"""
     FROM ({without_jit(_TOTALS, ", ".join(["NULL::float8"] * 5), "n.hour")}
     ) AS one (first, last, total, total_ms, until_ms)"""
 _NEWEST: Final = f"""
-        SELECT * FROM {{values}} AS v WHERE series = sibling.id AND event_time = coalesce(
-            (SELECT max(event_time) FROM {{values}} WHERE series = sibling.id
+        SELECT series, event_time, id, receive_time, value, bad_quality, text FROM TABLE AS v
+        WHERE series = sibling.id AND event_time = coalesce(
+            (SELECT max(event_time) FROM TABLE WHERE series = sibling.id
                 AND event_time BETWEEN 'epoch' AND now() + {_CLOCK_AHEAD_MAX}),
-            (SELECT max(event_time) FROM {{values}} WHERE series = sibling.id AND {is_plausible_time("event_time")})
+            (SELECT max(event_time) FROM TABLE WHERE series = sibling.id AND {is_plausible_time("event_time")})
         ) ORDER BY receive_time DESC NULLS LAST, {rank_of("v")} DESC LIMIT 1"""
-_REPLACED: Final = """
-    SELECT FROM {series} AS other
-    WHERE (other.edge, other.device, other.field) = (s.edge, s.device, s.field)
-    AND other.is_named AND other.topic <> s.topic AND other.topic NOT LIKE 'spBv1.0/%'
-    AND ((SELECT receive_time FROM {values} WHERE series = other.id ORDER BY event_time DESC LIMIT 1), other.id)
-        > (newest.receive_time, s.id)
-"""
-"""Whether a sensor on another topic has taken over the name."""
-_CURRENT: Final = f"""
-SELECT event_time, receive_time, value, bad_quality, is_dead, death_time, death_received FROM (
+_LAST_RECEIVED: Final = "(SELECT receive_time FROM TABLE WHERE series = other.id ORDER BY event_time DESC LIMIT 1)"
+HAS_SAME_NAME: Final = """(other.edge, other.device, other.field) = (s.edge, s.device, s.field)
+    AND other.is_named AND other.topic <> s.topic AND other.topic NOT LIKE 'spBv1.0/%'"""
+"""Whether `other` is a series on another topic, which may have taken over the name of the sensor of `s`."""
+
+
+def newest_of(tables: Sequence[str], condition: str) -> str:
+    """A subquery `newest` for the newest value in these tables of the sensor of `s`, if it is in that series."""
+    newest = " UNION ALL ".join(f"({_NEWEST.replace('TABLE', table)})" for table in tables)
+    received = ", ".join(_LAST_RECEIVED.replace("TABLE", table) for table in tables)
+    query = f"""
+SELECT event_time, receive_time, value, bad_quality, text, is_dead, death_time, death_received FROM (
     SELECT series, event_time, receive_time, value, bad_quality, text,
         bool_or(is_death AND is_last_received) OVER () AS is_dead,
         max(event_time) FILTER (WHERE is_death) OVER () AS death_time,
@@ -160,13 +171,21 @@ SELECT event_time, receive_time, value, bad_quality, is_dead, death_time, death_
     FROM (
         SELECT v.*, {is_sparkplug("sibling", "DEATH")} AS is_death,
             row_number() OVER (ORDER BY receive_time DESC NULLS LAST, {rank_of("v")} DESC) = 1 AS is_last_received
-        FROM {{series}} AS sibling, LATERAL ({_NEWEST}
+        FROM {{series}} AS sibling, LATERAL ({newest}
         ) AS v WHERE {sensor_of("sibling")} = {sensor_of("s")}
     ) AS v
     ORDER BY is_death, event_time > now() + {_CLOCK_AHEAD_MAX}, event_time DESC, receive_time DESC, {rank_of("v")} DESC
     LIMIT 1
-) AS newest WHERE newest.series = s.id AND text IS NULL AND NOT (is_named AND EXISTS ({_REPLACED}))"""
-_NO_CURRENT: Final = "now(), now(), NULL::float8, NULL::text, false, now(), now()"
+) AS newest WHERE newest.series = s.id AND {condition} AND NOT (is_named AND EXISTS (
+    SELECT FROM {{series}} AS other WHERE {HAS_SAME_NAME}
+    AND (greatest({received}), other.id) > (newest.receive_time, s.id)
+))"""
+    nulls = "now(), now(), NULL::float8, NULL::text, NULL::text, false, now(), now()"
+    return f"""LATERAL (
+    {without_jit(query, nulls, "now()")}
+) AS newest (event_time, receive_time, value, bad_quality, text, is_dead, death_time, death_received)"""
+
+
 _HELD_UNTIL: Final = f"""
     SELECT to_timestamp({held_until("s", ms("v.event_time"), "next_ms")} / 1000) FROM (
         SELECT {ms("min(later.event_time)")} AS next_ms FROM unnest(sensor.ids) AS wanted, LATERAL (
@@ -186,7 +205,7 @@ SELECT hour, edge, device, topic, field, count,
     CASE WHEN abs(sum) < 1e-290 THEN 0 WHEN {_IS_PLAUSIBLE} THEN (sum / count)::double precision END AS mean,
     CASE WHEN {_IS_PLAUSIBLE} THEN sum END AS sum,
     coalesce(hour <= complete_up_to - interval '1 hour', false)
-        AND NOT EXISTS (SELECT FROM {{state}} WHERE scan_time IS NOT NULL) AND NOT EXISTS (SELECT FROM {{pending}})
+        AND {IS_UP_TO_DATE}
         AND set_aside.edge IS NULL AS final,
     stream, unit, first_value, last_value, time_weighted_mean, covered_s, held_until, source, plain_field
 FROM (
@@ -216,9 +235,7 @@ SELECT edge, device, {data_topic("s")} AS topic, field,
     CASE WHEN is_dead THEN death_time ELSE event_time END AS event_time,
     CASE WHEN is_dead THEN death_received ELSE receive_time END AS receive_time,
     stream, source, plain_field
-FROM {{series}} AS s, LATERAL (
-    {without_jit(_CURRENT, _NO_CURRENT, "now()")}
-) AS newest (event_time, receive_time, value, bad_quality, is_dead, death_time, death_received)""",
+FROM {{series}} AS s, {newest_of(["{values}"], IS_NOT_ONLY_TEXT)}""",
     "periods": f"""
 CREATE OR REPLACE VIEW {{periods}} AS
 SELECT event_time, (

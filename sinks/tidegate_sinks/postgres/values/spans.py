@@ -24,6 +24,9 @@ PAGE_HOURS: Final = 1_000
 _PAGE_VALUES: Final = 200_000
 _PAGE_RANGES: Final = 10
 
+WHERE_WHOLE: Final = "'2101-01-01 00:00Z'"
+"""A range of changes with this last hour leaves out the hours that have lost values, so that they keep their means."""
+
 READ_ACTIVITY: Final = """
     SELECT (SELECT coalesce(sum(next_offset), 0) FROM {offsets}),
         concat_ws(' ', count(*), count(source), max(to_time), (SELECT count(*) FROM {rejected})) FROM {losses}
@@ -106,11 +109,16 @@ _SPLIT_RANGES: Final = f"""
         ) AS next WHERE next.hour <= last_hour
     )
     INSERT INTO {{changes}} SELECT hour, series, hour, hour FROM (
-        SELECT series, hour FROM found WHERE hour IS NOT NULL
+        SELECT series, hour FROM found WHERE hour IS NOT NULL AND (last_hour <> {WHERE_WHOLE} OR NOT EXISTS (
+            SELECT FROM {{spans}} AS s WHERE (s.series, s.hour) = (found.series, found.hour) AND area IS NOT NULL
+            AND start_ms < (
+                SELECT {ms("min(event_time)")} FROM {{values}} WHERE series = found.series AND event_time >= found.hour
+            )
+        ))
         UNION SELECT series, hour FROM ranges AS r, LATERAL (
             SELECT hour FROM {{hours}} WHERE series = r.series AND hour BETWEEN first_hour AND last_hour
             UNION ALL SELECT hour FROM {{spans}} WHERE series = r.series AND hour BETWEEN first_hour AND last_hour
-        ) AS summarized
+        ) AS summarized WHERE last_hour <> {WHERE_WHOLE}
     ) AS hours ON CONFLICT DO NOTHING
 """
 _HAS_RANGES: Final = "SELECT FROM {changes} WHERE due = '-infinity' LIMIT 1"

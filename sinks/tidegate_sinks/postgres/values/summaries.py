@@ -93,8 +93,9 @@ _NAME_HOURS: Final = """
 _DELETE_SERIES: Final = """
     DELETE FROM {series} AS s WHERE id = ANY($1::bigint[])
     AND (SELECT true FROM {values} WHERE series = s.id LIMIT 1) IS NULL
-    AND (SELECT true FROM {hours} WHERE series = s.id LIMIT 1) IS NULL RETURNING id
+    AND (SELECT true FROM {hours} WHERE series = s.id LIMIT 1) IS NULL
 """
+_HAS_NO_MARKS: Final = "AND (SELECT true FROM {marks} WHERE series = s.id LIMIT 1) IS NULL"
 
 
 async def add_points(connection: Connection, schema: Schema, all_series: Sequence[Series], *, is_retry: bool) -> None:
@@ -149,13 +150,15 @@ async def rebuild_hours(connection: Connection, schema: Schema, hours: Iterable[
 
 async def delete_empty_series(connection: Connection, schema: Schema, series_ids: list[int]) -> None:
     """Delete those of the series that have neither values nor summaries."""
-    deleted = await fetch(connection, schema.statement(_DELETE_SERIES), series_ids)
+    template = _DELETE_SERIES + (_HAS_NO_MARKS if schema.version > 5 else "")
+    deleted = await fetch(connection, schema.statement(f"{template} RETURNING id"), series_ids)
     await forget(connection, schema, [row[0] for row in deleted])
 
 
 async def forget(connection: Connection, schema: Schema, series_ids: Sequence[int]) -> None:
     """Delete the summaries of series that are deleted."""
-    for table in ("{hours}", "{spans}", "{changes}") if schema.version > 2 else ("{hours}",):
+    tables = ("{hours}", "{spans}", "{changes}") if schema.version > 2 else ("{hours}",)
+    for table in (*tables, "{kinds}") if schema.version > 5 else tables:
         statement = schema.statement(f"DELETE FROM {table} WHERE series = ANY($1::bigint[])")
         await connection.execute(statement, [list(series_ids)])
 

@@ -1,0 +1,287 @@
+"""The SQL that reads the points of states and counters, and chooses those that outlast the values. It does no I/O.
+
+The module `holding` explains sensors and spans. A **mark** is a copy of a value that the views of states and counters
+need. An hour gets its marks whenever its span is stored, and loses them with it. The views read the marks, and also
+the values of the hours that have changed since. The marks alone give the same figures as all values:
+
+- A state keeps each change of its word, the first value after a gap and in each quarter of an hour, and the last one.
+- A counter keeps the first two and the last two readings, and those by which an unusual step is judged. Where readings
+  between two marks are left out, all steps were plain rises, and the later mark names the earlier one in `follows`.
+
+New marks are chosen from an hour's marks and values together. So a late value also counts after the others have been
+deleted, and a replay counts nothing twice.
+
+Each function takes SQL expressions, and returns a template for `Schema.statement`. A template may refer to `sensor`,
+which has an edge, a stream and the series' `ids`. `tidegate.counters` has the rule for steps in Python.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tidegate.counters import NOISE_SHARE, NUMBER_MIN, PACE_FACTOR, SLACK_MS, SMALL_TOTAL, TICKS
+from tidegate_sinks.postgres.tables.holding import (
+    HOLD_MS_MAX,
+    HOUR_MS,
+    HOUR_VALUES_MAX,
+    held_until,
+    is_plausible,
+    ms,
+    next_break,
+    rank_of,
+    sibling_ids,
+)
+
+MARK_COLUMNS: Final = "series, event_time, id, receive_time, value, bad_quality, text"
+"""The columns that the tables of marks and of values have in common."""
+WORD: Final = "coalesce(text, value::text)"
+"""A number that was stored before its field was declared a state has no text."""
+
+_TABLES: Final = {"{marks}": "follows, false", "{values}": "NULL::bigint, true"}
+_IS_NUMBER: Final = is_plausible("value")
+_NUMBER: Final = f"CASE WHEN abs(value) >= {NUMBER_MIN} THEN value ELSE 0 END"
+_IN_ORDER: Final = "ORDER BY event_time, received, rank, id, series"
+
+
+def _sorted(direction: str) -> str:
+    keys = "event_time", "coalesce(receive_time, event_time)", rank_of("p"), "id"
+    return "ORDER BY " + ", ".join(f"{key} {direction}" for key in keys)
+
+
+def _rows(table: str, condition: str, end: str = "OFFSET 0") -> str:
+    return f"""
+            SELECT found.* FROM unnest(sensor.ids) AS wanted, LATERAL (
+                SELECT {MARK_COLUMNS}, {_TABLES[table]} FROM {table} AS p WHERE series = wanted AND {condition} {end}
+            ) AS found"""
+
+
+def neighbours(start: str, end: str, *, of_counter: bool) -> list[str]:
+    """Queries for the points outside a period that its figures depend on."""
+    condition, count = (_IS_NUMBER, 2) if of_counter else ("true", 1)
+    return [
+        _rows(table, f"{times} AND {condition}", f"{_sorted(direction)} LIMIT {limit}")
+        for table in _TABLES
+        for times, direction, limit in ((f"event_time < {start}", "DESC", count), (f"event_time >= {end}", "ASC", 1))
+    ]
+
+
+def points(start: str, end: str, changed: str, others: list[str]) -> str:
+    """A query for a sensor's points in a period and in other queries, each with what is declared for it.
+
+    `changed` is an array of the hours whose values are read too, in which -infinity stands for the whole period.
+    Two readings can be compared if they have the same `basis`.
+    """
+    in_hour = f"""event_time >= greatest(due, {start})
+                AND event_time < CASE WHEN due = '-infinity' THEN {end} ELSE due + interval '1 hour' END
+                AND NOT EXISTS (
+                    SELECT FROM {{hours}} AS h WHERE (h.series, h.hour) = (wanted, due) AND count > {HOUR_VALUES_MAX}
+                )"""
+    inside = [
+        _rows("{marks}", f"event_time >= {start} AND event_time < {end}"),
+        f"\n            SELECT v.* FROM unnest({changed}) AS due, LATERAL ({_rows('{values}', in_hour)}) AS v",
+    ]
+    return f"""
+    SELECT p.*, kind, unit, zero, one, low, high, rate_per_ms, basis FROM (
+        SELECT DISTINCT ON (event_time, id, series) {MARK_COLUMNS}, follows,
+            {ms("event_time")} AS time_ms, coalesce(receive_time, event_time) AS received, {rank_of("p")} AS rank
+        FROM ({" UNION ALL ".join([*inside, *others])}
+        ) AS p ({MARK_COLUMNS}, follows, is_value)
+        ORDER BY event_time, id, series, follows, is_value DESC
+    ) AS p LEFT JOIN (
+        SELECT declared.*, CASE WHEN kind = 'counter' THEN concat_ws(' ', zero, one, unit) END AS basis
+        FROM unnest(sensor.ids) AS wanted, LATERAL (
+            SELECT *, (SELECT nullif(unit, '') FROM {{series}} WHERE id = wanted) AS unit,
+                lead(since_ms) OVER (ORDER BY since_ms) AS end_ms
+            FROM {{kinds}} WHERE series = wanted
+        ) AS declared OFFSET 0
+    ) AS k ON k.series = p.series AND time_ms >= since_ms AND (time_ms >= end_ms) IS NOT TRUE"""
+
+
+# --- counters
+
+_LENGTH_MS: Final = f"(time_ms - start_ms + {SLACK_MS})"
+_STEP: Final = "(number - start)"
+_TOTAL: Final = "(number - zero)"
+_WRAPPED: Final = "CASE WHEN start <= high AND number >= low THEN (high - start) + (number - low) END"
+_IS_SMALL_FALL: Final = f"(start > number AND start - number <= {NOISE_SHARE} * abs(start - zero))"
+_IS_BRIDGED: Final = "(follows = start_id AND number >= start)"
+
+
+def _is_within_rate(increase: str) -> str:
+    return f"""({increase} BETWEEN 0 AND rate_per_ms * {_LENGTH_MS} OR EXISTS (
+                SELECT FROM unnest(ARRAY{list(TICKS)}::float8[]) AS tick
+                WHERE abs({increase} / (one * tick) - 1) < 0.1
+                AND abs({_TOTAL} / (one * tick) - floor({_TOTAL} / (one * tick) + 0.5)) < 0.1
+            ))"""
+
+
+def _is_misread(before: str, reading: str, after: str) -> str:
+    return f"({before} <= {after} AND {reading} NOT BETWEEN {before} AND {after})"
+
+
+_IS_EARLIER_TOTAL: Final = f"""event_time <= step.event_time AND {_IS_NUMBER} AND {_NUMBER} <> zero
+                AND (event_time, coalesce(receive_time, event_time), {rank_of("p")}, id)
+                    < (step.event_time, step.received, step.rank, step.id)"""
+_EARLIER_TOTALS: Final = [_rows(table, _IS_EARLIER_TOTAL, f"{_sorted('DESC')} LIMIT 1") for table in _TABLES]
+_IS_TOTAL_BACK: Final = f"""(
+            SELECT value > zero + {SMALL_TOTAL} * one AND value <= number FROM ({" UNION ALL ".join(_EARLIER_TOTALS)}
+            ) AS p {_sorted("DESC")} LIMIT 1
+        )"""
+_PACE: Final = (
+    f"greatest(0, (start - before) / (start_ms - before_ms + {SLACK_MS}),"
+    f" (after - number) / (after_ms - time_ms + {SLACK_MS}))"
+)
+_AT_PACE: Final = f"{PACE_FACTOR} * {_PACE} * {_LENGTH_MS}"
+_OUTCOME: Final = f"""CASE
+        WHEN start_basis IS NULL THEN NULL
+        WHEN start_basis <> basis THEN 'left out'
+        WHEN {_IS_BRIDGED} THEN 'rise'
+        WHEN rate_per_ms IS NOT NULL THEN CASE
+            WHEN (number >= start OR {_IS_SMALL_FALL}) AND {_is_within_rate(f"abs{_STEP}")} THEN 'rise'
+            WHEN number < start AND {_is_within_rate(_WRAPPED)} THEN 'rollover'
+            WHEN (number < start OR start < zero) AND {_is_within_rate(_TOTAL)} THEN 'reset'
+            ELSE 'left out' END
+        WHEN {_is_misread("before", "start", "number")} OR {_is_misread("start", "number", "after")} THEN 'unexplained'
+        WHEN start = zero AND number > zero + {SMALL_TOTAL} * one AND {_IS_TOTAL_BACK} THEN 'unexplained'
+        WHEN number >= start AND NOT (start < zero AND zero <= number) THEN 'rise'
+        WHEN CASE WHEN number > start THEN {_STEP} ELSE {_WRAPPED} END <= greatest({_AT_PACE}, sqrt((high - low) * one))
+            THEN CASE WHEN number > start THEN 'rise' ELSE 'rollover' END
+        WHEN {_TOTAL} BETWEEN 0 AND {_AT_PACE} AND NOT {_IS_SMALL_FALL} THEN 'reset'
+        ELSE 'unexplained' END"""
+
+
+def _difference(one: str, other: str) -> str:
+    return f"{one}::text::numeric - {other}::text::numeric"
+
+
+def steps(all_points: str, start: str, end: str) -> str:
+    """A query for the steps that end in a period, each with its `outcome` and its `increase`.
+
+    `settled_ms` is the time of the last reading that the outcome depends on. It is infinite until that has arrived.
+    """
+    return f"""
+    SELECT unit, outcome, settled_ms, CASE outcome
+        WHEN 'rise' THEN {_difference("number", "start")} WHEN 'reset' THEN {_difference("number", "zero")}
+        WHEN 'rollover' THEN {_difference("high", "start")} + {_difference("number", "low")} END AS increase
+    FROM (
+        SELECT *, {_OUTCOME} AS outcome,
+            CASE WHEN rate_per_ms IS NULL AND number <> start THEN coalesce(after_ms, 'infinity') END AS settled_ms
+        FROM (
+            SELECT *, lag(number) OVER w AS start, lag(time_ms) OVER w AS start_ms, lag(id) OVER w AS start_id,
+                lag(basis) OVER w AS start_basis,
+                CASE WHEN lag(basis, 2) OVER w = basis THEN lag(number, 2) OVER w END AS before,
+                CASE WHEN lead(basis) OVER w = basis THEN lead(number) OVER w END AS after,
+                lag(time_ms, 2) OVER w AS before_ms, lead(time_ms) OVER w AS after_ms
+            FROM (SELECT *, {_NUMBER} AS number FROM ({all_points}) AS p WHERE {_IS_NUMBER}) AS readings
+            WINDOW w AS ({_IN_ORDER})
+        ) AS step WHERE kind = 'counter' AND event_time >= {start} AND event_time < {end} OFFSET 0
+    ) AS judged"""
+
+
+# --- states
+
+_FIRST_TIMES: Final = ", ".join(
+    f"(SELECT min(event_time) FROM {table} WHERE series = successor AND event_time >= held.event_time)"
+    for table in _TABLES
+)
+_SUCCEEDED_MS: Final = f"(SELECT {ms(f'min(least({_FIRST_TIMES}))')} FROM unnest(sensor.successors) AS successor)"
+
+
+def holds(all_points: str, start: str, end: str) -> str:
+    """A query for the words that hold before the end of a period, from `time_ms` to `until_ms`.
+
+    `sensor.successors` has the series on other topics that may have taken over the sensor's name.
+    """
+    undisturbed_ms = f"(SELECT least({ms('now()')}, {next_break('sensor', f'{ms(start)} - {HOLD_MS_MAX}')}))"
+    return f"""
+    SELECT word, event_time, received, rank, id, series, time_ms, next_ms,
+        CASE WHEN next_ms <= least(time_ms + {HOLD_MS_MAX}, {undisturbed_ms}) THEN next_ms
+        ELSE {held_until("sensor", "time_ms", "next_ms")} END AS until_ms
+    FROM (
+        SELECT *, coalesce(own_next_ms, {_SUCCEEDED_MS}) AS next_ms FROM (
+            SELECT *, {WORD} AS word, lead(time_ms) OVER ({_IN_ORDER}) AS own_next_ms FROM ({all_points}) AS p
+        ) AS held WHERE kind = 'state' AND word IS NOT NULL AND event_time < {end} OFFSET 0
+    ) AS held OFFSET 0"""
+
+
+def periods(all_holds: str) -> str:
+    """A query that merges the holds of one word that follow each other without a pause."""
+    return f"""
+    SELECT word, min(time_ms) AS from_ms, max(until_ms) AS to_ms FROM (
+        SELECT *, count(*) FILTER (WHERE is_first) OVER ({_IN_ORDER}) AS number FROM (
+            SELECT *, lag(word) OVER w <> word OR lag(until_ms) OVER w < time_ms AS is_first
+            FROM ({all_holds}) AS holds WHERE until_ms > time_ms OR next_ms IS NULL WINDOW w AS ({_IN_ORDER})
+        ) AS marked
+    ) AS numbered GROUP BY number, word ORDER BY number"""
+
+
+# --- storing marks
+
+_HOUR_END: Final = "sensor.hour + interval '1 hour'"
+_IS_PLAIN_RISE: Final = f"""start_basis = basis AND number >= start
+            AND (number = start OR zero NOT BETWEEN start AND number)
+            AND (rate_per_ms IS NULL OR {_IS_BRIDGED} OR {_is_within_rate(_STEP)})"""
+_QUARTER_MS: Final = HOUR_MS // 4
+_BY_ROLE: Final = f"PARTITION BY is_reading {_IN_ORDER}"
+_HAS_BREAK: Final = f"(SELECT {next_break('sensor', ms('sensor.hour'))} < {ms(_HOUR_END)})"
+# A step is judged by the two readings before its end, and by the one after it.
+_CHOSEN: Final = f"""
+    SELECT {MARK_COLUMNS},
+        CASE WHEN is_reading AND lag(id) OVER w <> start_id OR {_IS_BRIDGED} THEN lag(id) OVER w END AS follows
+    FROM (
+        SELECT *, CASE WHEN is_reading THEN
+            bool_or(is_unusual) OVER (w ROWS BETWEEN 1 PRECEDING AND 2 FOLLOWING) OR lead(id, 2) OVER w IS NULL
+            ELSE is_unusual OR lead(id) OVER w IS NULL END AS is_kept
+        FROM (
+            SELECT *, CASE WHEN is_reading THEN ({_IS_PLAIN_RISE}) IS NOT TRUE
+                ELSE is_new_word OR coalesce({_HAS_BREAK} AND {next_break("sensor", "start_ms")} <= time_ms, false)
+                END AS is_unusual
+            FROM (
+                SELECT *, lag(number) OVER w AS start, lag(time_ms) OVER w AS start_ms, lag(id) OVER w AS start_id,
+                    lag(basis) OVER w AS start_basis, lag(run) OVER w IS DISTINCT FROM run AS is_new_word
+                FROM (
+                    SELECT *, coalesce(kind = 'counter' AND {_IS_NUMBER}, false) AS is_reading,
+                        CASE WHEN {_IS_NUMBER} THEN {_NUMBER} END AS number,
+                        ARRAY[series::text, floor(time_ms / {_QUARTER_MS})::text, kind,
+                            CASE WHEN kind = 'state' THEN {WORD} END] AS run
+                    FROM ({points("sensor.hour", _HOUR_END, "ARRAY[sensor.hour]", [])}) AS p
+                ) AS p WINDOW w AS ({_BY_ROLE})
+            ) AS step
+        ) AS judged WINDOW w AS ({_BY_ROLE})
+    ) AS chosen WHERE is_kept WINDOW w AS ({_BY_ROLE})"""
+
+STORE_MARKS: Final = f"""
+DECLARE
+    sensor record;
+BEGIN
+    IF TG_RELID <> {{spans_name}}::regclass THEN
+        RAISE insufficient_privilege USING MESSAGE = 'only the spans of a sink may change its marks';
+    ELSIF TG_OP = 'DELETE' THEN
+        FOR sensor IN SELECT series, hour FROM changed
+            WHERE (SELECT true FROM {{marks}} WHERE series = changed.series LIMIT 1)
+        LOOP
+            DELETE FROM {{marks}}
+            WHERE series = sensor.series AND event_time >= sensor.hour AND event_time < {_HOUR_END};
+        END LOOP;
+    ELSIF EXISTS (SELECT FROM {{kinds}}) THEN
+        FOR sensor IN SELECT * FROM (
+            SELECT DISTINCT hour, edge, stream, {sibling_ids("s")} AS ids
+            FROM changed, LATERAL (SELECT * FROM {{series}} WHERE id = changed.series LIMIT 1) AS s
+        ) AS stored WHERE (SELECT true FROM {{kinds}} WHERE series = ANY(ids) AND kind <> 'measurement' LIMIT 1)
+        LOOP
+            WITH chosen AS ({_CHOSEN}
+            ), removed AS (
+                DELETE FROM {{marks}}
+                WHERE series = ANY(sensor.ids) AND event_time >= sensor.hour AND event_time < {_HOUR_END}
+                AND (series, event_time, id) NOT IN (SELECT series, event_time, id FROM chosen)
+            )
+            INSERT INTO {{marks}} AS m ({MARK_COLUMNS}, follows) SELECT * FROM chosen
+            ON CONFLICT (series, event_time, id) DO UPDATE
+            SET value = excluded.value, bad_quality = excluded.bad_quality, text = excluded.text,
+                follows = excluded.follows
+            WHERE m IS DISTINCT FROM excluded;
+        END LOOP;
+    END IF;
+    RETURN NULL;
+END"""
+"""The body of the triggers on the table of spans. So a sink of an earlier version stores and deletes marks too."""
