@@ -123,8 +123,8 @@ class Series:
         """The id in the rows. `SeriesCatalog` finds the right one."""
         self.rows: list[bytes] = []
         self.points: list[Point] = []
-        self.meanings: set[Meaning | None] = set()
-        """Those of its values that a mapping has read."""
+        self.meanings: dict[Meaning | None, int] = {}
+        """Those of its values that a mapping has read, each with the latest of their times in ms."""
         self.is_only_words = True
         """Whether its values only end earlier ones. It then gets no row of its own in the table of series."""
         self.event: Event | None = None
@@ -172,7 +172,7 @@ class ValueEncoder:
     """
 
     def __init__(
-        self, known: Mapping[int, Known], only_words: Container[int], clocks: Clocks, *, separates_sources: bool
+        self, known: Mapping[int, Known], only_words: Container[int], clocks: Clocks, *, tables_version: int
     ) -> None:
         self.events: list[Event] = []
         self.series: list[Series] = []
@@ -187,7 +187,7 @@ class ValueEncoder:
         self._known, self._only_words, self._clocks = known, only_words, clocks
         self._by_event: dict[tuple[object, ...], Sent] = {}
         self._by_sender: dict[tuple[object, ...], Sent] = {}
-        self._separates_sources = separates_sources
+        self._separates_sources, self._has_kinds = tables_version > 2, tables_version > 5
 
     def add(self, events: Iterable[Event], count_min: int) -> bool:
         """Take events from an iterator until there are `count_min` more values. Return False if it ended before."""
@@ -241,14 +241,15 @@ class ValueEncoder:
                 series.event, series.repeats, value_id = event, 0, event_id
             if unit != series.unit:
                 series = self._with_unit(series, unit, event)
-            if is_mapped:
-                series.meanings.add(value.meaning)
+            if is_mapped and series.meanings.get(value.meaning, -1) < time_ms:
+                series.meanings[value.meaning] = time_ms
             time_us = time_ms * 1000 - POSTGRES_EPOCH_US
             end = good_end if word is None else receive_field + NULL + text_field(word)
             if number is None:
                 end = end if quality == "good" else receive_field + text_field(quality) + NULL
                 series.rows.append(_start_without_number(7, 8, series.id, 8, time_us, 8, value_id) + NULL + end)
             else:
+                end = end if self._has_kinds else good_end  # earlier views hide a number that has a text
                 series.rows.append(_start_with_number(7, 8, series.id, 8, time_us, 8, value_id, 8, number) + end)
                 series.points.append((value_id, time_ms, number, receive_ms))
             series.is_only_words &= is_stray

@@ -139,7 +139,7 @@ class ValueWriter:
         return self._statement(template.replace("COLUMNS", ", ".join(columns)).replace("GIVEN", unnest_of(columns)))
 
     def _encoder(self, known: Mapping[int, Known]) -> ValueEncoder:
-        return ValueEncoder(known, self._catalog.only_words, self._clocks, separates_sources=self._schema.version > 2)
+        return ValueEncoder(known, self._catalog.only_words, self._clocks, tables_version=self._schema.version)
 
     def _encoded(self, events: Iterable[Event]) -> ValueEncoder:
         encoder, remaining = self._encoder({}), iter(events)
@@ -173,7 +173,7 @@ class ValueWriter:
             if (first := merged.setdefault(one.id, one)) is not one:
                 first.rows += one.rows
                 first.points += one.points
-                first.meanings |= one.meanings
+                first.meanings |= {key: max(ms, first.meanings.get(key, ms)) for key, ms in one.meanings.items()}
         return list(merged.values())
 
     async def _store_rows(self, connection: Connection, series: Sequence[Series], *, expects_duplicates: bool) -> bool:
