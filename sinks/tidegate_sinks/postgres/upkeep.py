@@ -109,7 +109,7 @@ class Upkeep:
         days = retention_days_of(settings)
         self._retention = retention or Retention(settings)
         self._expiring = {name for name, limit in days.items() if limit}
-        days |= {"times": days["events"]} | dict.fromkeys(("hours", "spans"), settings.hourly_retention_days)
+        days |= {"times": days["events"]} | dict.fromkeys(("hours", "spans", "marks"), settings.hourly_retention_days)
         self._compactions = {
             name: Compaction(self._schema, name, disk or DiskWatch(), has_retention=bool(days[name])) for name in days
         }
@@ -146,7 +146,7 @@ class Upkeep:
             await self._attempt(partial(self._partitioner.maintain, relation=name), f"partition_{name}")
         await self._retention.apply(self._attempt, self._schema)
         for name, compaction in self._compactions.items():
-            if (summarizes or name in self._expiring) and self._schema.version > 2:
+            if (summarizes or name in self._expiring) and self._schema.version > (5 if name == "marks" else 2):
                 await self._attempt(compaction.compact, f"compact_{name}")
         return True
 

@@ -33,7 +33,7 @@ ValueKey = tuple[int, int, int]
 """The primary key of a value: its series, its time in microseconds since PostgreSQL's epoch, and its id."""
 
 Content = float | bytes
-"""A value's number, or else its encoded quality and text."""
+"""A value's number if it has no text. Otherwise its encoded number, quality and text."""
 
 
 class EventEntry(NamedTuple):
@@ -132,7 +132,7 @@ class RemapIndex:
         return int(self._file.execute("SELECT count(*) FROM stored").fetchone()[0])
 
     def add_partial_hour(self, series: int, hour: int, topic: int, first_ms: int, last_ms: int) -> bool:
-        """Add a summary of more values than the table holds. Return whether it must be kept as it is.
+        """Add a summary of more values than the table holds. Return whether that adds one which must be kept.
 
         It can be computed again if the first and the last event that it has counted still exist, because retention
         deletes the oldest events first.
@@ -140,7 +140,9 @@ class RemapIndex:
         statement = "SELECT count(*) FROM readable WHERE topic = ? AND receive_ms IN (?, ?)"
         (found,) = self._file.execute(statement, (topic, first_ms, last_ms)).fetchone()
         is_kept = bool(found < len({first_ms, last_ms}))
-        self._file.execute("INSERT INTO partial_hours VALUES (?, ?, ?)", (series, hour, is_kept))
+        if self.is_kept(series, hour):
+            return False
+        self._file.execute("INSERT OR REPLACE INTO partial_hours VALUES (?, ?, ?)", (series, hour, is_kept))
         return is_kept
 
     def is_kept(self, series: int, hour: int) -> bool:

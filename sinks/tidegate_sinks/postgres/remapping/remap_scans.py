@@ -62,10 +62,25 @@ _NEXT_HOURS: Final = f"""
     FROM {_GIVEN_POSITIONS},
     LATERAL (SELECT * FROM {{hours}} WHERE series = s AND hour > t ORDER BY hour LIMIT $4::integer) AS h
 """
+# The summary of an hour counts no words. Its marks show whether it has lost some.
+_NEXT_MARKED_HOURS: Final = f"""
+    SELECT s, timestamptz_send(hour), 0, (extract(epoch FROM hour) / 3600)::bigint, first_ms, last_ms, is_partial
+    FROM {_GIVEN_POSITIONS}, LATERAL (
+        SELECT hour FROM {{spans}} WHERE series = s AND hour > t
+        AND (SELECT true FROM {{marks}} WHERE series = s LIMIT 1) ORDER BY hour LIMIT $4::integer
+    ) AS h, LATERAL (
+        SELECT {in_ms("min(coalesce(receive_time, event_time))")} AS first_ms,
+            {in_ms("max(coalesce(receive_time, event_time))")} AS last_ms,
+            bool_or((SELECT true FROM {{values}} WHERE (series, event_time, id) = (s, m.event_time, m.id)) IS NULL)
+                AS is_partial
+        FROM {{marks}} AS m WHERE series = s AND event_time >= hour AND event_time < hour + interval '1 hour'
+    ) AS marked
+"""
 
 _value_key = struct.Struct("!hiqiqiq")
 _time_key = struct.Struct("!hiq").pack
 _number_at = struct.Struct("!d").unpack_from
+_number_field = struct.Struct("!id").pack
 _digest = lru_cache(maxsize=10_000)(digest)
 
 T = TypeVar("T")
@@ -103,6 +118,7 @@ class Scans:
     def __init__(self, connection: Connection, schema: Schema, selection: Selection) -> None:
         self._connection = connection
         self._statement = schema.statement
+        self._hour_scans = (_NEXT_HOURS, _NEXT_MARKED_HOURS) if schema.version > 5 else (_NEXT_HOURS,)
         self._selection = selection
 
     async def _fetch(self, template: str, *parameters: object) -> list[tuple[Any, ...]]:
@@ -139,7 +155,7 @@ class Scans:
                 (
                     *(topics[series], _NO_RECEIVE_MS if receive_ms is None else receive_ms),
                     *(value_id, series, _microseconds(time)),
-                    text_field(quality) + text_field(text) if number is None else number,
+                    _content(number, quality, text),
                 )
                 for series, time, value_id, receive_ms, number, quality, text in rows
             )
@@ -147,13 +163,14 @@ class Scans:
 
     async def index_hours(self, index: RemapIndex) -> AsyncIterator[tuple[int, int]]:
         """Add the summaries that have lost values. Yield how many each step has checked, and how many must be kept."""
-        async for rows, topics in self._of_each_series(index, _NEXT_HOURS, _SCAN_HOURS):
-            kept = sum(
-                index.add_partial_hour(series, hour, topics[series], first_ms, last_ms)
-                for series, _, _, hour, first_ms, last_ms, is_partial in rows
-                if is_partial
-            )
-            yield len(rows), kept
+        for template in self._hour_scans:
+            async for rows, topics in self._of_each_series(index, template, _SCAN_HOURS):
+                kept = sum(
+                    index.add_partial_hour(series, hour, topics[series], first_ms, last_ms)
+                    for series, _, _, hour, first_ms, last_ms, is_partial in rows
+                    if is_partial
+                )
+                yield len(rows), kept
 
     async def _of_each_series(
         self, index: RemapIndex, template: str, rows_max: int
@@ -187,12 +204,19 @@ def decode_value(row: bytes) -> tuple[ValueKey, Content]:
     """The key and the content of a row that `ValueEncoder` has made."""
     _, _, series, _, time_us, _, value_id = _value_key.unpack_from(row)
     rest = row[_value_key.size :]
-    if not rest.startswith(NULL):
+    number = NULL if rest.startswith(NULL) else rest[:12]
+    start = end = len(number) + (4 if rest.startswith(NULL, len(number)) else 12)  # after the receive time
+    if number != NULL and rest.startswith(NULL + NULL, start):
         return (series, time_us, value_id), _number_at(rest, 4)[0]
-    start = end = 8 if rest.startswith(NULL, 4) else 16  # after the receive time
     for _ in ("quality", "text"):
         end += 4 + max(int.from_bytes(rest[end : end + 4], signed=True), 0)
-    return (series, time_us, value_id), rest[start:end]
+    return (series, time_us, value_id), number + rest[start:end]
+
+
+def _content(number: float | None, quality: str | None, text: str | None) -> Content:
+    if number is not None and text is None:
+        return number
+    return (NULL if number is None else _number_field(8, number)) + text_field(quality) + text_field(text)
 
 
 def _event_arrays(keys: Iterable[tuple[int, str]]) -> list[EncodedArray]:

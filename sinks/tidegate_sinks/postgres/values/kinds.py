@@ -1,13 +1,89 @@
-"""Stores the kinds that mappings declare for the series, inside the caller's transaction."""
+"""Stores the kinds that mappings declare for the series, inside the caller's transaction.
+
+A value shows that its meaning is in force from that meaning's start up to the value's own time. Stored rows that
+contradict this are replaced. So a corrected entry applies from the next value on, to the whole period of that entry.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from typing import Final, NamedTuple
 
-from tidegate_sinks.postgres.database import Connection
+from tidegate.counters import counter_of
+from tidegate.mapping_fields import ALWAYS_MS, Meaning
+from tidegate_sinks.postgres.database import Connection, fetch
+from tidegate_sinks.postgres.tables.holding import sibling_ids
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.value_rows import Series
+from tidegate_sinks.postgres.values.spans import WHERE_WHOLE
+
+_NUMBERS: Final = "zero, one, low, high, rate_per_ms"
+_HAS_ANY: Final = "SELECT FROM {kinds} LIMIT 1"
+_READ: Final = f"SELECT series, since_ms, kind, {_NUMBERS} FROM {{kinds}} WHERE series = ANY($1::bigint[])"
+_DELETE: Final = "DELETE FROM {kinds} WHERE (series, since_ms) IN (SELECT * FROM unnest($1::bigint[], $2::bigint[]))"
+_STORE: Final = f"""
+    INSERT INTO {{kinds}} (series, since_ms, kind, {_NUMBERS}) SELECT * FROM unnest(
+        $1::bigint[], $2::bigint[], $3::text[], $4::float8[], $5::float8[], $6::float8[], $7::float8[], $8::float8[]
+    ) ORDER BY 1, 2
+    ON CONFLICT (series, since_ms) DO UPDATE
+    SET (kind, {_NUMBERS}) = (excluded.kind, {", ".join(f"excluded.{name}" for name in _NUMBERS.split(", "))})
+"""
+_RENEW_MARKS: Final = f"""
+    INSERT INTO {{changes}} SELECT DISTINCT timestamptz '-infinity', id, hour, timestamptz {WHERE_WHOLE} FROM (
+        SELECT unnest({sibling_ids("s")}) AS id FROM {{series}} AS s WHERE id = ANY($1::bigint[])
+    ) AS s, LATERAL (
+        SELECT date_trunc('hour', event_time, 'UTC') AS hour FROM {{values}} WHERE series = s.id
+        ORDER BY event_time LIMIT 1
+    ) AS oldest ON CONFLICT DO NOTHING
+"""
+
+
+class _Declared(NamedTuple):
+    """The columns of a row of the table of kinds, after its key."""
+
+    kind: str
+    zero: float | None = None
+    one: float | None = None
+    low: float | None = None
+    high: float | None = None
+    rate_per_ms: float | None = None
+
+
+_Timeline = dict[int, _Declared]
+"""The rows of one series, by their start in ms."""
+_MEASUREMENT: Final = _Declared("measurement")
 
 
 async def store_kinds(connection: Connection, schema: Schema, all_series: Sequence[Series], *, is_remap: bool) -> None:
-    """Store the kinds of the series' values."""
+    """Store the kinds of the series' values. Only a remap removes the kinds of a series that has no mapping any more."""
+    relevant = [one for one in all_series if one.meanings or is_remap]
+    if schema.version < 6 or not relevant:
+        return
+    has_rows = any(_corrected({}, one.meanings) for one in relevant if any(one.meanings))
+    if not has_rows and not await fetch(connection, schema.statement(_HAS_ANY)):
+        return
+    stored: defaultdict[int, _Timeline] = defaultdict(dict)
+    for series, since_ms, *columns in await fetch(connection, schema.statement(_READ), [one.id for one in relevant]):
+        stored[series][since_ms] = _Declared(*columns)
+    removed, added, renewed = [], [], []
+    for one in relevant:
+        old = stored[one.id]
+        if (new := _corrected(old, one.meanings)) != old:
+            removed += [(one.id, since_ms) for since_ms in old.keys() - new.keys()]
+            added += [(one.id, since_ms, *row) for since_ms, row in new.items() if old.get(since_ms) != row]
+            renewed += [(one.id,)] if set(new.values()) - {_MEASUREMENT} else []
+    for template, rows in ((_DELETE, removed), (_STORE, added), (_RENEW_MARKS, renewed)):
+        if rows:
+            await connection.execute(schema.statement(template), [list(column) for column in zip(*rows, strict=True)])
+
+
+def _corrected(timeline: _Timeline, meanings: Mapping[Meaning | None, int]) -> _Timeline:
+    """`meanings` has the time of the latest value of each. A measurement needs a row only to end an earlier kind."""
+    timeline = dict(timeline) if meanings else {}
+    for meaning, latest_ms in meanings.items():
+        start_ms = ALWAYS_MS if meaning is None else meaning.since_ms
+        timeline = {since_ms: row for since_ms, row in timeline.items() if not start_ms <= since_ms <= latest_ms}
+        if meaning is not None and (meaning.kind != "measurement" or start_ms != ALWAYS_MS):
+            timeline[start_ms] = _Declared(meaning.kind, *counter_of(meaning) or ())
+    return timeline

@@ -1,0 +1,60 @@
+"""What faulty meters send, and the increase of each of their steps."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from tidegate.mapping_fields import FieldMeaning, Meaning
+
+M = 5_000_000
+RATE = {"max_rate": "1000/h"}
+BITS_16 = {"wraps_at": 2**16}
+SIGNED = {"wraps_at": 2**31, "wraps_to": -(2**31)}
+
+
+class Case(NamedTuple):
+    name: str
+    settings: dict
+    sent: list
+    increases: list
+    step_s: int = 600
+
+
+def meaning_of(settings):
+    return Meaning([FieldMeaning(**{"name": "n", "kind": "counter", **settings})])
+
+
+def both(name, settings, sent, increases):
+    return Case(name, settings, sent, increases), Case(f"{name}, with a rate", settings | RATE, sent, increases)
+
+
+CASES = [
+    *both("decimals", {}, [12.3, 12.4, 12.4, 12.7], [0.1, 0, 0.3]),
+    *both("unsigned rollover", BITS_16, [65_400, 65_500, 64, 164], [100, 100, 100]),
+    *both("rollover of an idle meter", BITS_16, [65_500, 65_500, 64, 64], [0, 100, 0]),
+    *both("signed rollover", SIGNED, [2**31 - 150, 2**31 - 50, 50 - 2**31, 150 - 2**31], [100, 100, 100]),
+    *both("signed counter passes 0", SIGNED, [-150, -50, 50, 150], [100, 100, 100]),
+    *both("reset of a negative register", SIGNED, [-M, 100 - M, 30, 130], [100, 30, 100]),
+    *both("negative scale", {"scale": -0.1, **BITS_16}, [150, 50, 65_486, 65_386], [10, 10, 10]),
+    *both("reset with an offset", {"offset": 7000}, [900, 1000, 40, 140], [100, 40, 100]),
+    *both("reset to 0", {}, [M, M + 100, 0, 100], [100, 0, 100]),
+    *both("reset to a small number", {}, [M, M + 100, 40, 140], [100, 40, 100]),
+    *both("reset in the upper half", BITS_16, [60_000, 60_100, 0, 100], [100, 0, 100]),
+    *both("daily reset", {}, [12.3, 12.3, 0, 0, 0, 0.4], [0, 0, 0, 0, 0.4]),
+    *both("rain gauge", {}, [0, 0.2, 0.2, 0, 0, 0.2], [0.2, 0, 0, 0, 0.2]),
+    *both("digit missing", BITS_16, [50_000, 50_100, 5_020, 50_300, 50_400], [100, None, None, 100]),
+    *both("digit added", {}, [M, M + 100, 10 * M, M + 300, M + 400], [100, None, None, 100]),
+    *both("replaced by a lower meter", {}, [M, M + 100, 40_000, 40_100], [100, None, 100]),
+    *both("false zeros of an idle meter", {}, [M, M, 0, 0, 0, M, M], [0, 0, 0, 0, None, 0]),
+    Case("false 0", {}, [M, M + 100, 0, M + 300, M + 400], [100, None, None, 100]),
+    Case("false 0, with a rate", RATE, [M, M + 100, 0, M + 300, M + 400], [100, 0, None, 100]),
+    Case("large steps", BITS_16, [20_000, 45_000, 4_464, 29_464, 54_464, 13_928], [25_000] * 5),
+    Case("fall without a wrap", {}, [65_400, 65_500, 30_000, 30_100], [100, None, 100]),
+    Case("noise", {}, [1000, 1010, 1009, 1012, 1020], [None, None, None, 8]),
+    Case("noise, with a rate", RATE, [1000, 1010, 1009, 1012, 1020], [10, -1, 3, 8]),
+    Case("replaced by a higher meter, with a rate", RATE, [M, M + 100, 2 * M, 2 * M + 100], [100, None, 100]),
+    Case("slightly beyond the rate", RATE, [0, 166, 336], [166, None]),
+    Case("coarse ticks", {"max_rate": "2/h"}, [12.3, 12.3, 12.4, 12.4, 12.9], [0, 0.1, 0, None], step_s=1),
+    Case("equal times", RATE, [7, 7, 8, 500], [0, 1, None], step_s=0),
+    Case("extreme numbers", RATE | {"scale": 1e-30}, [1e-290, 2e-290, 9e37, 1e-290], [0, None, 0]),
+]
