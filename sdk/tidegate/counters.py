@@ -17,9 +17,11 @@ from tidegate.mapping_fields import Meaning
 SLACK_MS: Final = 1_000
 """Each step counts as this much longer, because many devices give their times in whole seconds."""
 NOISE_SHARE: Final = 0.1
-"""A fall of at most this share of the reading is no reset."""
+"""A fall of at most this share of the reading is no reset, and such a rise is no jump."""
 PACE_FACTOR: Final = 3
 """Without a declared rate, a rollover or a reset may be this many times as fast as a step next to it."""
+JUMP_FACTOR: Final = 1_000
+"""Without a declared rate, a large rise may be this many times as fast as the rises before and after it."""
 TICKS: Final = (1, 0.1, 0.01, 0.001)
 """The steps of a counter's last digit, as the device sends it."""
 SMALL_TOTAL: Final = 10
@@ -121,14 +123,19 @@ def _without_rate(
     step, total = end.number - start.number, end.number - counter.zero
     if _is_misread(before, start, end) or _is_misread(start, end, after):
         return None
+    paces = [(b.number - a.number) / _length_ms(a, b) for a, b in ((before, start), (end, after)) if a and b]
     if step >= 0 and not start.number < counter.zero <= end.number:
+        is_jump = (
+            step > NOISE_SHARE * abs(start.number - counter.zero)
+            and sum(pace > 0 for pace in paces) == 2
+            and step > JUMP_FACTOR * max(paces) * _length_ms(start, end)
+        )
         is_total_back = (
             start.number == counter.zero
             and earlier_total is not None
             and counter.zero + SMALL_TOTAL * counter.one < earlier_total <= end.number
         )
-        return None if is_total_back else _difference(end.number, start.number)
-    paces = [(b.number - a.number) / _length_ms(a, b) for a, b in ((before, start), (end, after)) if a and b]
+        return None if is_jump or is_total_back else _difference(end.number, start.number)
     allowed = PACE_FACTOR * max([0, *paces]) * _length_ms(start, end)
     near = 0 if counter.high is None or counter.low is None else math.sqrt((counter.high - counter.low) * counter.one)
     rise = _difference(end.number, start.number) if step > 0 else _through_wrap(counter, start, end)

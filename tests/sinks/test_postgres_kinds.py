@@ -140,9 +140,9 @@ async def test_sql_and_python_agree_on_faulty_meters_in_any_order_of_batches(dsn
             for topic, readings in written.items():
                 meaning, good = meaning_of(meters[topic]), [one for one in readings if one[1] != "error"]
                 samples = [(1000 * one[0], meaning.converted(one[1]), meaning) for one in sorted(good, key=first)]
-                steps = zip(samples, increases(samples), strict=True)
-                for number, group in groupby(steps, lambda step: step[0][0] // 1000 // length_s):
-                    found = [step for sample, step in group if sample is not samples[0]]
+                steps = zip([one[0] // 1000 // length_s for one in samples], samples, increases(samples), strict=True)
+                for number, group in groupby(steps, first):
+                    found = [step for _, sample, step in group if sample is not samples[0]]
                     expected[topic, number] = summed(found, has_rate="max_rate" in meters[topic])
             assert counted(dsn, view, period) == expected
 

@@ -1,7 +1,6 @@
 """Runs the SQL of the manual's pages on queries, customers and exports as printed, and checks the numbers."""
 
 import asyncio
-import json
 import os
 import subprocess
 import sys
@@ -14,22 +13,24 @@ import psycopg
 import pytest
 
 from tests.sinks.dashboard import QUERIES, ask, choose
-from tests.sinks.postgres_rig import keep_up, opened
+from tests.sinks.postgres_rig import keep_up, message, opened
 from tests.sinks.readings import add_gap
-from tests.sinks.rig import batch_of, event
+from tests.sinks.rig import batch_of
 from tests.support.machines import is_quoted, steps_of
 from tests.support.markdown import manual, programs_of
 from tests.support.postgres import PASSWORD, query
+from tidegate_sinks.postgres.tables.kind_definitions import KIND_VIEWS
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres")]
 
 CURRENT, PLOT, HOURS, DAYS, METER, VALVE, LOCAL_DAYS = programs_of(manual("data/queries"), "sql")
+VALVE_PERIODS, METER_LOCAL_DAYS = programs_of(manual("data/states-and-counters"), "sql")
+KINDS = [{"name": "energy", "kind": "counter", "max_rate": "50/h"}, {"name": "state", "kind": "state"}]
 SATURDAY, SUNDAY = date(2025, 3, 29), date(2025, 3, 30)  # Berlin's clocks go forward on Sunday
 MIDNIGHT_S = datetime.fromisoformat("2025-03-29T00:00Z").timestamp()
 BY_HOURS_SINCE_MIDNIGHT = {
     ("freezer", "celsius"): {0: -20, 0.5: -10, 0.6: 0, 0.7: -20, 3.5: -18, 30: -19},
     ("meter", "energy"): {1: 1000, 5: 1010, 6: 1009, 7: 1012, 8: 3, 22: 10, 23.5: 14, 60: 20},
-    ("export", "energy"): {1: -467_000, 2: -467_114, 3: -467_200, 4: -5},
     ("valve", "state"): {-3: "open", 2: "closed", 10: "open", 14: "closed", 23: "open", 26: "closed"},
     ("room", "celsius"): {-6: 10, 12: 20, 24: 30, 47: 0},
 }
@@ -46,7 +47,7 @@ def dsn(postgres):
     rows += [("hub", "cellar", now_s - 20, {"celsius": 9}), ("hub", "attic", now_s - 10, {"celsius": 31})]
     rows += [("hub", "cellar", now_s - 30, {"celsius": 8})]
     events = [
-        event(offset, json.dumps(payload).encode(), device=device, topic=topic, time_ms=round(1000 * time_s))
+        message(offset, payload, {"fields": KINDS}, device=device, topic=topic, time_ms=round(1000 * time_s))
         for offset, (device, topic, time_s, payload) in enumerate(rows)
     ]
 
@@ -73,9 +74,9 @@ def test_the_means_of_hours_and_of_days_with_silent_hours(dsn):
 
 
 def test_a_meter_with_noise_and_a_reset(dsn):
-    days = [(row[0], *row[3:]) for row in query(dsn, METER)]
-    assert days == [(SATURDAY, 12 + 10, 1), (SUNDAY, 4, 0), (date(2025, 3, 31), 6, 0)]
-    assert [row[3:] for row in query(dsn, METER.replace("'meter'", "'export'"))] == [(-205, 1)]
+    monday = date(2025, 3, 31)
+    assert [(row[0], *row[3:5]) for row in query(dsn, METER)] == [(SATURDAY, 12 + 14, 1), (monday, 6, 0)]
+    assert [(row[0], row[3]) for row in query(dsn, METER_LOCAL_DAYS)] == [(SATURDAY, 12 + 10), (SUNDAY, 4), (monday, 6)]
 
 
 @pytest.mark.parametrize(
@@ -91,11 +92,13 @@ def test_local_days(dsn, zone, saturday, sunday):
 
 
 async def test_a_valve_is_not_called_open_during_a_gap(dsn):
-    assert query(dsn, VALVE) == [("t", timedelta(hours=2 + 4 + 1), timedelta(0))]
+    assert [row[1:3] for row in query(dsn, VALVE)] == [("closed", 17), ("open", 2 + 4 + 1)]
+    periods = [(word, (end - start) / timedelta(hours=1)) for _, word, start, end in query(dsn, VALVE_PERIODS)]
+    assert periods == [("open", 4), ("closed", 9), ("open", 3), ("closed", 0)]
     add_gap(dsn, MIDNIGHT_S + 11 * 3600, MIDNIGHT_S + 12 * 3600)
     try:
         await keep_up(dsn)
-        assert query(dsn, VALVE) == [("t", timedelta(hours=2 + 1 + 1), timedelta(hours=3))]
+        assert [row[1:3] for row in query(dsn, VALVE)] == [("closed", 17), ("open", 2 + 1 + 1)]
     finally:
         query(dsn, "DELETE FROM readings_losses")
         await keep_up(dsn)
@@ -106,7 +109,7 @@ async def database_with(postgres, rows):
     dsn, events = postgres.new_database(), []
     for offset, (site, device, topic, at, payload) in enumerate(rows):
         time_ms = round(1000 * at.timestamp())
-        one = event(offset, json.dumps(payload).encode(), device=device, topic=topic, time_ms=time_ms)
+        one = message(offset, payload, {"fields": KINDS}, device=device, topic=topic, time_ms=time_ms)
         events.append(replace(one, headers=[("edge", site.encode()), *one.headers[1:3], ("received", b"%d" % time_ms)]))
     async with opened(dsn) as target:
         await target.write(batch_of(events))
@@ -130,8 +133,8 @@ def follow(text, postgres, dsn, folder):
 
 async def test_each_customer_reads_only_their_own_sites_also_in_the_dashboard(postgres, tmp_path):
     at, sites = datetime.fromisoformat("2023-11-15T00:00Z"), {"acme": {"plant-7", "plant-8"}, "rival": {"mill-7"}}
-    all_sites = sorted(set.union(*sites.values()))
-    dsn = await database_with(postgres, [(site, "hub", "t", at, {"celsius": 4}) for site in all_sites])
+    all_sites, payload = sorted(set.union(*sites.values())), {"celsius": 4, "energy": 1, "state": "RUN"}
+    dsn = await database_with(postgres, [(site, "hub", "t", at, payload) for site in all_sites])
     query(dsn, "INSERT INTO readings_times SELECT event_time, event_time, receive_time, id, '[{}]' FROM readings")
     for site in all_sites:
         add_gap(dsn, at.timestamp() + 60, at.timestamp() + 120, site)
@@ -172,7 +175,7 @@ async def test_the_export_has_one_local_month_of_one_site(postgres, tmp_path):
 
 async def test_deleted_readings_leave_the_views_as_if_they_had_never_arrived(postgres):
     rows = [
-        (site, device, device, datetime.fromisoformat(f"2026-03-02T{hour:02}:10Z"), {"celsius": hour})
+        (site, device, device, datetime.fromisoformat(f"2026-03-02T{hour:02}:10Z"), {"energy": hour, "state": hour})
         for site, device in (("plant-7", "probe"), ("plant-7", "boiler"), ("plant-8", "probe"))
         for hour in (7, 8, 9, 10)
     ]
@@ -180,7 +183,7 @@ async def test_deleted_readings_leave_the_views_as_if_they_had_never_arrived(pos
     await keep_up(dsn)
     (delete,) = programs_of(manual("data/postgres", "Delete a device's bad or test readings"), "sql")
     query(dsn, delete)
-    for view in ("fields", "hourly", "current", "periods"):
+    for view in ("fields", "hourly", "current", "periods", *KIND_VIEWS):
         assert set(query(dsn, f"TABLE readings_{view}")) == set(query(expected, f"TABLE readings_{view}")), view
     query(dsn, delete.replace("2026-03-02 08:00Z", "-infinity").replace("2026-03-02 10:00Z", "infinity"))
     for name in ("readings", "readings_last", "readings_current", "readings_hourly"):

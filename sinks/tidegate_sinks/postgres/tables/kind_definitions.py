@@ -38,8 +38,8 @@ CREATE TABLE IF NOT EXISTS {marks} (
 
 KIND_FUNCTIONS: Final = {
     "marking": (
-        "() RETURNS trigger\n"
-        "SECURITY DEFINER SET search_path FROM CURRENT SET jit = off SET plan_cache_mode = force_generic_plan",
+        """() RETURNS trigger
+SECURITY DEFINER SET search_path FROM CURRENT SET jit = off SET plan_cache_mode = force_generic_plan""",
         STORE_MARKS,
     )
 }

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from tidegate.counters import NOISE_SHARE, NUMBER_MIN, PACE_FACTOR, SLACK_MS, SMALL_TOTAL, TICKS
+from tidegate.counters import JUMP_FACTOR, NOISE_SHARE, NUMBER_MIN, PACE_FACTOR, SLACK_MS, SMALL_TOTAL, TICKS
 from tidegate_sinks.postgres.tables.holding import (
     HOLD_MS_MAX,
     HOUR_MS,
@@ -104,6 +104,7 @@ _STEP: Final = "(number - start)"
 _TOTAL: Final = "(number - zero)"
 _WRAPPED: Final = "CASE WHEN start <= high AND number >= low THEN (high - start) + (number - low) END"
 _IS_SMALL_FALL: Final = f"(start > number AND start - number <= {NOISE_SHARE} * abs(start - zero))"
+_IS_LARGE_RISE: Final = f"({_STEP} > {NOISE_SHARE} * abs(start - zero))"
 _IS_BRIDGED: Final = "(follows = start_id AND number >= start)"
 
 
@@ -143,7 +144,10 @@ _OUTCOME: Final = f"""CASE
             ELSE 'left out' END
         WHEN {_is_misread("before", "start", "number")} OR {_is_misread("start", "number", "after")} THEN 'unexplained'
         WHEN start = zero AND number > zero + {SMALL_TOTAL} * one AND {_IS_TOTAL_BACK} THEN 'unexplained'
-        WHEN number >= start AND NOT (start < zero AND zero <= number) THEN 'rise'
+        WHEN number >= start AND NOT (start < zero AND zero <= number) THEN CASE
+            WHEN {_IS_LARGE_RISE} AND before < start AND number < after
+                AND {_STEP} > {JUMP_FACTOR} * {_PACE} * {_LENGTH_MS} THEN 'unexplained'
+            ELSE 'rise' END
         WHEN CASE WHEN number > start THEN {_STEP} ELSE {_WRAPPED} END <= greatest({_AT_PACE}, sqrt((high - low) * one))
             THEN CASE WHEN number > start THEN 'rise' ELSE 'rollover' END
         WHEN {_TOTAL} BETWEEN 0 AND {_AT_PACE} AND NOT {_IS_SMALL_FALL} THEN 'reset'
@@ -220,7 +224,8 @@ def periods(all_holds: str) -> str:
 _HOUR_END: Final = "sensor.hour + interval '1 hour'"
 _IS_PLAIN_RISE: Final = f"""start_basis = basis AND number >= start
             AND (number = start OR zero NOT BETWEEN start AND number)
-            AND (rate_per_ms IS NULL OR {_IS_BRIDGED} OR {_is_within_rate(_STEP)})"""
+            AND ({_IS_BRIDGED}
+                OR CASE WHEN rate_per_ms IS NULL THEN NOT {_IS_LARGE_RISE} ELSE {_is_within_rate(_STEP)} END)"""
 _QUARTER_MS: Final = HOUR_MS // 4
 _BY_ROLE: Final = f"PARTITION BY is_reading {_IN_ORDER}"
 _HAS_BREAK: Final = f"(SELECT {next_break('sensor', ms('sensor.hour'))} < {ms(_HOUR_END)})"

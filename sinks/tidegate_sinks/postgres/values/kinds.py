@@ -56,7 +56,7 @@ _MEASUREMENT: Final = _Declared("measurement")
 
 
 async def store_kinds(connection: Connection, schema: Schema, all_series: Sequence[Series], *, is_remap: bool) -> None:
-    """Store the kinds of the series' values. Only a remap removes the kinds of a series that has no mapping any more."""
+    """Store the kinds of the series' values. Only a remap removes the kinds of a series that has lost its mapping."""
     relevant = [one for one in all_series if one.meanings or is_remap]
     if schema.version < 6 or not relevant:
         return
