@@ -36,10 +36,12 @@ CREATE TABLE IF NOT EXISTS {marks} (
 )""",
 }
 
+# Planning would take longer than storing an hour's marks. The one plan must also suit tables that have grown since.
 KIND_FUNCTIONS: Final = {
     "marking": (
         """() RETURNS trigger
-SECURITY DEFINER SET search_path FROM CURRENT SET jit = off SET plan_cache_mode = force_generic_plan""",
+SECURITY DEFINER SET search_path FROM CURRENT
+SET plan_cache_mode = force_generic_plan SET enable_seqscan = off SET jit = off""",
         STORE_MARKS,
     )
 }

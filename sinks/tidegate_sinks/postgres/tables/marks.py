@@ -81,20 +81,21 @@ def points(start: str, end: str, changed: str, others: list[str]) -> str:
         f"\n            SELECT v.* FROM unnest({changed}) AS due, LATERAL ({_rows('{values}', in_hour)}) AS v",
     ]
     return f"""
+    WITH k AS MATERIALIZED (
+        SELECT declared.*, CASE WHEN kind = 'counter' THEN concat_ws(' ', zero, one, unit) END AS basis
+        FROM unnest(sensor.ids) AS wanted, LATERAL (
+            SELECT *, (SELECT nullif(unit, '') FROM {{series}} WHERE id = wanted) AS unit,
+                lead(since_ms) OVER (ORDER BY since_ms) AS end_ms
+            FROM {{kinds}} WHERE series = wanted
+        ) AS declared
+    )
     SELECT p.*, kind, unit, zero, one, low, high, rate_per_ms, basis FROM (
         SELECT DISTINCT ON (event_time, id, series) {MARK_COLUMNS}, follows,
             {ms("event_time")} AS time_ms, coalesce(receive_time, event_time) AS received, {rank_of("p")} AS rank
         FROM ({" UNION ALL ".join([*inside, *others])}
         ) AS p ({MARK_COLUMNS}, follows, is_value)
         ORDER BY event_time, id, series, follows, is_value DESC
-    ) AS p LEFT JOIN (
-        SELECT declared.*, CASE WHEN kind = 'counter' THEN concat_ws(' ', zero, one, unit) END AS basis
-        FROM unnest(sensor.ids) AS wanted, LATERAL (
-            SELECT *, (SELECT nullif(unit, '') FROM {{series}} WHERE id = wanted) AS unit,
-                lead(since_ms) OVER (ORDER BY since_ms) AS end_ms
-            FROM {{kinds}} WHERE series = wanted
-        ) AS declared OFFSET 0
-    ) AS k ON k.series = p.series AND time_ms >= since_ms AND (time_ms >= end_ms) IS NOT TRUE"""
+    ) AS p LEFT JOIN k ON k.series = p.series AND time_ms >= since_ms AND (time_ms >= end_ms) IS NOT TRUE"""
 
 
 # --- counters
@@ -247,8 +248,8 @@ _CHOSEN: Final = f"""
                 FROM (
                     SELECT *, coalesce(kind = 'counter' AND {_IS_NUMBER}, false) AS is_reading,
                         CASE WHEN {_IS_NUMBER} THEN {_NUMBER} END AS number,
-                        ARRAY[series::text, floor(time_ms / {_QUARTER_MS})::text, kind,
-                            CASE WHEN kind = 'state' THEN {WORD} END] AS run
+                        concat(series, ' ', floor(time_ms / {_QUARTER_MS})::bigint, kind,
+                            CASE WHEN kind = 'state' THEN ' ' || {WORD} END) AS run
                     FROM ({points("sensor.hour", _HOUR_END, "ARRAY[sensor.hour]", [])}) AS p
                 ) AS p WINDOW w AS ({_BY_ROLE})
             ) AS step
