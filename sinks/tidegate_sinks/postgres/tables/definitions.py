@@ -160,8 +160,6 @@ ALTER TABLE {{series}} ADD COLUMN IF NOT EXISTS source_id text,
         THEN substr(field, length({_PREFIX}) + 1) ELSE field END
     ) STORED;
 ALTER TABLE {{values}} ADD COLUMN IF NOT EXISTS sent_by text, ADD COLUMN IF NOT EXISTS sent_as text"""
-# The default describes a series that a sink before 0.6.0 has added, or adds later.
-ADD_IS_EARLIER: Final = "\nALTER TABLE {series} ADD COLUMN IF NOT EXISTS is_earlier boolean NOT NULL DEFAULT true"
 ADD_HAS_GAPS: Final = "\nALTER TABLE {complete} ADD COLUMN IF NOT EXISTS has_gaps boolean"
 
 NEEDS_ATTENTION: Final = "(is_open AND (kind = 'mixed' OR noticed_time > now() - interval '1 day'))"

@@ -15,7 +15,6 @@ from tidegate_sinks.postgres.tables.definitions import (
     ADD_COLUMNS,
     ADD_FUNCTIONS,
     ADD_HAS_GAPS,
-    ADD_IS_EARLIER,
     ADD_SENDERS,
     ADDED_TABLES,
     CONDITIONS,
@@ -44,8 +43,7 @@ _HAS_COLUMNS: Final = """
         EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass({series_name}) AND attname = 'may_be_mixed'),
         EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass({series_name}) AND attname = 'plain_field')
         AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass({values_name}) AND attname = 'sent_by'),
-        to_regproc({convert_name}) IS NOT NULL,
-        EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass({series_name}) AND attname = 'is_earlier')
+        to_regproc({convert_name}) IS NOT NULL
 """
 _NEEDED: Final = """
     unnest($1::text[], $2::text[]) AS needed (name, privileges), unnest(string_to_array(privileges, ', ')) privilege,
@@ -118,7 +116,7 @@ class Schema:
     def script(self, *, writer: str | None, readers: Iterable[str], deletes_events: bool) -> str:
         """The SQL that creates or upgrades everything, and grants the privileges. It may run more than once."""
         templates = [*EVENT_TABLES.values(), *ADDED_TABLES.values(), _MAKE_HYPERTABLE, ADD_HAS_GAPS, ADD_COLUMNS]
-        templates += [*SUMMARY_UPGRADE, ADD_SENDERS, ADD_IS_EARLIER, *ADD_FUNCTIONS, ADD_MARK_TRIGGERS]
+        templates += [*SUMMARY_UPGRADE, ADD_SENDERS, *ADD_FUNCTIONS, ADD_MARK_TRIGGERS]
         templates += [*VIEWS.values(), TRIGGER, SET_REPLICA_IDENTITIES]
         lines = ["BEGIN;", "SET LOCAL lock_timeout = '5s';", self.keeping_rights(templates).as_string() + ";\n"]
         grants = {reader: dict.fromkeys(_READ_BY_USERS, "SELECT") for reader in readers}
@@ -173,11 +171,11 @@ class Schema:
         raise error
 
     async def _additions(self, connection: Connection, missing: list[str]) -> list[str]:
-        ((has_gaps, _, *has_later_additions),) = await fetch(connection, self.statement(_HAS_COLUMNS))
+        ((has_gaps, _, has_senders, has_functions),) = await fetch(connection, self.statement(_HAS_COLUMNS))
         tables = [ADDED_TABLES[relation] for relation in missing if relation in ADDED_TABLES]
         views, columns = set(missing), [] if has_gaps else [ADD_HAS_GAPS]
-        if tables or not all(has_later_additions):
-            columns += [ADD_COLUMNS, *SUMMARY_UPGRADE, ADD_SENDERS, ADD_IS_EARLIER, *ADD_FUNCTIONS, ADD_MARK_TRIGGERS]
+        if tables or not has_senders or not has_functions:
+            columns += [ADD_COLUMNS, *SUMMARY_UPGRADE, ADD_SENDERS, *ADD_FUNCTIONS, ADD_MARK_TRIGGERS]
             views |= {*SUMMARY_VIEWS, *KIND_VIEWS, "problems"}
             # The view of tables 1 reads the events. `Upkeep` replaces it when their values are complete.
             if await fetch(connection, self.statement(_READS_TABLE), self.quoted("fields"), self.quoted("values")):
@@ -202,7 +200,7 @@ class Schema:
         needed = ("complete", *ADDED_TABLES)
         statement = self.statement(f"{_HAS_COLUMNS}, {_UNUSABLE}")
         names, privileges = list(map(self.quoted, needed)), [PRIVILEGES[relation] for relation in needed]
-        ((has_gaps, has_sources, has_senders, has_functions, has_kinds, unusable, self.missing_right),) = await fetch(
+        ((has_gaps, has_sources, has_senders, has_functions, unusable, self.missing_right),) = await fetch(
             connection, statement, names, privileges
         )
         older = set(unusable) - set(map(self.quoted, KIND_TABLES))
@@ -215,7 +213,7 @@ class Schema:
         elif not has_functions:
             self.version = 4
         else:
-            self.version = VERSION if has_kinds and not unusable else 5
+            self.version = 5 if unusable else VERSION
         return self.version > 1
 
     @property
