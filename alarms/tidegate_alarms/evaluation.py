@@ -228,4 +228,5 @@ class Evaluation:
             self._save_at_s = 0.0
             await self._publish()
         await self._journal.publish(closures(self.engine, ledger, sites.known, sites.complete_ms))
+        await self._journal.advise([alarm for one in self.engine.troubled() if one.advice for alarm in one.raised()])
         sites.requests.want(awaited_progress(self.engine, ledger))

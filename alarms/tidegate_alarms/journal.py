@@ -146,6 +146,15 @@ class Journal:
             for alarm in new:
                 _log.info(f"alarm_{alarm.state}", id=alarm.id, text=describe(alarm))
 
+    async def advise(self, raises: Iterable[Alarm]) -> None:
+        """Put the advice of these raises into the list of open alarms. That sends no notification."""
+        async with self._lock:
+            changed = {one.id: one for one in raises if one.id in self.open and self.open[one.id].hint != one.hint}
+            for key, alarm in changed.items():
+                self.open[key] = self.open[key].model_copy(update={"text": alarm.text, "hint": alarm.hint})
+            for first in range(0, len(changed), _RECORDS_AT_ONCE):
+                await self._write([], list(changed)[first : first + _RECORDS_AT_ONCE])
+
     async def store(self, values: dict[str, bytes | None]) -> None:
         """Change keys of `state`, in this order. None deletes a key."""
         await self._confirm_active()

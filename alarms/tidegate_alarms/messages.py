@@ -64,7 +64,7 @@ def compose(records: Sequence[Alarm], bytes_max: int, *, zone: tzinfo = UTC, rem
 def _without_hint(alarm: Alarm) -> Alarm:
     """Take the hint out of the text, and drop the advice to remove a site, which is wrong in nearly every outage."""
     if alarm.rule != STATUS_RULE:
-        return alarm
+        return alarm.model_copy(update={"text": alarm.text.replace(f". {alarm.hint}", "")}) if alarm.hint else alarm
     text = _SENTENCE_END.split(alarm.text.removesuffix(alarm.hint).strip())
     hint = _SENTENCE_END.split(alarm.hint)
     if not (alarm.hint or alarm.topic) and alarm.field.startswith("edge:"):  # a record of 0.4.0 does not mark its hint

@@ -28,6 +28,8 @@ from tidegate_alarms.site_series import SiteSeries, data_topic
 from tidegate_alarms.uptime import Uptime
 
 _NAMES_CHARS_MAX: Final = 2048
+_SPARE_NAMES: Final = 256
+"""A site's advisor remembers only a few more names than its series have, because random client ids have no end."""
 _FIELDLESS_MAX: Final = 20
 _MISSED_FIELDS_MAX: Final = 64
 """A message that lacks more of its sensor's fields is from a device that sends them in turns."""
@@ -232,6 +234,7 @@ class SiteWatch:
             sender = sender._replace(device=sender.device + CLIENT_SEPARATOR + event.client_id)
         if sender.topic in held.unclaimed:
             self._follow(held.claim(sender))
+        held.sensors.advisor.size_max = _SPARE_NAMES + 4 * len(held)
         sensor = held.sensors.add(key, sender, since_ms)
         held.sensors.note(sensor, event, found, self.arrival.position)
         if sender.under(event.mappings).is_own is None and (replaced := held.sensors.advisor.predecessor(sensor)):

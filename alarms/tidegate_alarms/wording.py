@@ -111,7 +111,8 @@ class Wording:
         if alarm.value is not None:
             which = "first reported with" if self.is_reminder else "last value" if alarm.ended_ms is None else "then"
             figures.append(f"{which} {self._with_unit(alarm.value)}")
-        return f"{text} ({', '.join(figures)})" if figures else text
+        what, *advice = text.partition(f". {alarm.hint}") if alarm.hint else (text,)
+        return f"{what} ({', '.join(figures)}){''.join(advice)}" if figures else text
 
     def _with_unit(self, value: float | str) -> str:
         if isinstance(value, bool):

@@ -233,6 +233,11 @@ class TopicMapping(BaseModel):
         return bool(self.settings_used) and self.settings_used <= _APPLIED_AFTER_READING
 
     @cached_property
+    def only_names(self) -> bool:
+        """Whether it only says which sensor a value belongs to, and changes no value."""
+        return self.only_describes and self.settings_used <= {"per_client", "sensors"}
+
+    @cached_property
     def settings_used(self) -> frozenset[str]:
         """The settings that differ from their defaults, apart from `topic`."""
         known = TopicMapping.model_fields

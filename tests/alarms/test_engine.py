@@ -15,6 +15,7 @@ from tests.alarms.rig import DOOR, SILENT, WARM, Rig, at
 from tests.sdk.sensor_events import mappings_of
 from tests.support.commits import V0_4_0, V0_5_0
 from tidegate_alarms.topic_index import TopicIndex
+from tidegate_alarms.wording import describe
 from tidegate_wire.mqtt.topics import filter_matches
 
 
@@ -218,6 +219,7 @@ def test_the_alarms_of_a_client_that_another_has_followed_carry_the_mapping_that
     for alarm in raised:
         assert "`tidegate mapping set freezers/1 --merge --no-per-client`" in alarm.hint
         assert alarm.text.endswith(f". {alarm.hint}")
+    assert "celsius is above -15 (last value -9). The client id 'ESP-2b8' has" in describe(raised[0])
     assert rig.open() == []
 
 

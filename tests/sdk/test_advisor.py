@@ -10,7 +10,7 @@ import pytest
 from tests.sdk.sensor_events import START_MS, EventFactory
 from tidegate import Event
 from tidegate.mappings import TopicMapping, TopicMappings
-from tidegate.sensors import Sensors, advisor
+from tidegate.sensors import Sensors
 from tidegate.values import read_values
 
 HUBS = ["mqttjs_5be1c07a", "mqttjs_c41d9e02"]
@@ -67,7 +67,7 @@ def test_both_mappings_that_a_doubt_prints_settle_it(messages, counts):
 def test_a_guessed_quality_is_reported_and_either_mapping_settles_it():
     events = [EventFactory().send(topic="it's", ph=7.75, quality="Bad")]
     _, (doubt,) = read(events)
-    for options, number in zip(commands(doubt), (7.75, None), strict=True):
+    for options, number in zip(commands(doubt), (None, 7.75), strict=True):
         (event,) = under(options, events)
         assert (read_values(event).values[0].number, read([event])[1]) == (number, [])
 
@@ -112,6 +112,7 @@ def test_neither_a_replay_nor_the_order_of_partitions_makes_a_doubt():
         [{"device_id": name} for name in ("kitchen", "cellar", "attic", "garage")],
         [{"Wifi": {"BSSId": name}, "rxInfo": [{"gatewayId": name, "rssi": -80}]} for name in ("a1", "b2") * 4],
         [{"data": {"id": number}} for number in range(200)],
+        [{"Value": 5, "StatusCode": 2150694912}, {"value": 5, "status": "BadNoCommunication"}],
     ],
 )
 def test_usual_payloads_are_no_doubt(messages):
@@ -134,10 +135,10 @@ def test_the_clients_of_two_sites_do_not_follow_each_other():
         assert sensors.doubts() == []
 
 
-def test_the_advisors_memory_is_bounded(monkeypatch):
-    monkeypatch.setattr(advisor, "_REMEMBERED_MAX", 50)
+def test_the_advisors_memory_is_bounded():
     site, sensors = EventFactory(), Sensors()
+    sensors.advisor.size_max = 50
     for number in range(500):
         event = site.send(f"esp-{number}", topic=f"t{number // 3}", id=f"m-{number}", c=1)
         assert sensors.identify(event, read_values(event)).label == f"esp-{number}/m-{number}"
-    assert 40 < max(map(len, vars(sensors.advisor).values())) <= 50
+    assert 40 < max(len(one) for one in (vars(sensors) | vars(sensors.advisor)).values() if isinstance(one, dict)) <= 50

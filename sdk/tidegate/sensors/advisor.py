@@ -10,13 +10,14 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
+from operator import itemgetter
 from typing import Final, TypeVar
 
 from tidegate.event import Event
 from tidegate.mappings import WHOLE_GATEWAY, TopicMapping
 from tidegate.sensors import doubts
 from tidegate.sensors.doubts import Doubt, Path
-from tidegate.sensors.sender import Sensor, node_topic
+from tidegate.sensors.sender import Sender, Sensor, node_topic
 from tidegate.values.keys import LAYOUTS
 from tidegate.values.meanings import InvalidValue
 from tidegate.values.model import NO_SOURCE, WHOLE_PAYLOAD, PayloadValues, Source
@@ -26,7 +27,6 @@ from tidegate.values.source import may_name_sensor
 Position = tuple[int, int]
 """An event's receive time in ms, and its sequence."""
 
-_REMEMBERED_MAX: Final = 200_000
 _NAMES_CHARS_MAX: Final = 2_048
 _FIELDS_MAX: Final = 10_000
 _CHANGES_MAX: Final = 100
@@ -35,6 +35,7 @@ _EARLIER: Final = (-1, 0)
 """The position of whatever a reader has stored before it started."""
 _DOUBTED_KEY: Final = re.compile(r"(?:^|,)([^,=]+)=")
 _DIGIT_OR_TAG: Final = re.compile("[0-9=]")
+_name_of: Final = itemgetter(0)
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -66,6 +67,21 @@ class _Names:
     streak: int = 0
     """The events since a name began to follow another one, or the negative number of alternations in a row."""
     is_reported: bool = False
+    """Whether each event may make or end a report."""
+
+    def repeat(self, seen: _Seen, at: Position) -> bool:
+        """Take the usual event, which only continues what is known. Return False if it may lead to a report."""
+        previous = self.previous
+        if self.is_reported or at < seen.last:
+            return False
+        if seen is not self.current:
+            if self.streak >= 0:
+                return False
+            self.previous, self.current = self.current, seen
+        elif previous and self.streak > 0 and (self.streak < 3 or seen.first < previous.last):
+            return False
+        seen.last, self.repeats = at, self.repeats + 1
+        return True
 
     @property
     def are_ever_new(self) -> bool:
@@ -97,10 +113,14 @@ class Advisor:
     """Gives one reader's advice, in bounded memory."""
 
     def __init__(self) -> None:
+        self.size_max = 100_000
+        """How many topics, and how many names, it remembers."""
         self._only: dict[tuple[str, str], _Seen | None] = {}
         """By edge and topic: its only sender, or None once it has had several. Most topics need no more than this."""
         self._groups: dict[tuple[str, ...], _Names] = {}
         self._seen: dict[tuple[tuple[str, ...], str], _Seen] = {}
+        self._places: dict[Sender, tuple[object, list[tuple[_Names, _Seen]]]] = {}
+        """For each sender on a shared topic: the mappings under which it was compared, and its place in each group."""
         self._changes: dict[int, _Changes] = {}
 
     def knows(self, edge: str, topic: str) -> bool:
@@ -112,7 +132,7 @@ class Advisor:
         for sensor in stored:
             key = sensor.sender[:2]
             if key not in self._only:
-                put(self._only, key, _Seen(sensor, _EARLIER, _EARLIER, is_stored=True), _REMEMBERED_MAX)
+                put(self._only, key, _Seen(sensor, _EARLIER, _EARLIER, is_stored=True), self.size_max)
                 continue
             self._share(key)
             for group, name in _groups_of(sensor):
@@ -130,9 +150,10 @@ class Advisor:
             only.last = at
             if only.first is _EARLIER:
                 only.first = at
-        elif sum(map(len, (sender.topic, sender.device, sender.source))) <= _NAMES_CHARS_MAX:
+        elif not self._repeat(sensor, event, at):
             reports = tuple(self._compare(sensor, event, found, at))
-        if found.doubt or found.has_objects or found.guessed_quality or (found.is_mapped and sensor.is_named):
+        is_nested = found.has_objects and any(map(_is_notable, map(_name_of, found.values)))
+        if is_nested or found.doubt or found.guessed_quality or (found.is_mapped and sensor.is_named):
             return [*reports, *self._check_payload(sensor, event, found, at)]
         return reports
 
@@ -146,25 +167,39 @@ class Advisor:
             None if earlier.key == sensor.key else (earlier, doubts.about_following_ids(earlier.sender, sensor.sender))
         )
 
+    def _repeat(self, sensor: Sensor, event: Event, at: Position) -> bool:
+        mappings, places = self._places.get(sensor.sender, (None, None))
+        if places is None or mappings is not event.mappings:
+            return False
+        for names, seen in places:  # noqa: SIM110 # a generator takes twice as long
+            if not names.repeat(seen, at):
+                return False
+        return True
+
     def _compare(self, sensor: Sensor, event: Event, found: PayloadValues, at: Position) -> Iterator[Doubt]:
         key, fields = sensor.sender[:2], [value.name for value in found.values if value.number is not None]
         seen = _Seen(sensor, at, at, fields[-1] if fields else "", found.source_fields)
-        if not found.values or event.is_will:
+        if not found.values or event.is_will or sum(map(len, (*sensor.sender[1:3], found.source))) > _NAMES_CHARS_MAX:
             return
         if key not in self._only:
-            put(self._only, key, seen, _REMEMBERED_MAX)
+            put(self._only, key, seen, self.size_max)
             return
         self._share(key)
         mapping = event.mappings.find(event.topic) if event.mappings else None
         clients, sources = _groups_of(sensor)
-        if sensor.sender.is_own is None and (names := self._add(*clients, seen)).previous:
+        places = []
+        if sensor.sender.is_own is None:
+            places.append((names := self._add(*clients, seen), names.current))
             per_client = event.mappings.per_client(event.topic) if event.mappings else None
             is_own_setting = mapping is not None and mapping.per_client is not None and mapping.topic != WHOLE_GATEWAY
-            if not (per_client or is_own_setting):
+            names.is_reported = False
+            if names.previous and not (per_client or is_own_setting):
                 yield from _about_clients(names, names.previous.sensor, sensor, at)
-        is_declared = sensor.is_named or (mapping is not None and bool(mapping.source))
-        if fields and not is_declared and (names := self._add(*sources, seen)).previous:
-            yield from _about_sources(names, names.previous, fields, at)
+        if fields and not (sensor.is_named or (mapping and mapping.source)):
+            places.append((names := self._add(*sources, seen), names.current))
+            if names.previous:
+                yield from _about_sources(names, names.previous, fields, at)
+        put(self._places, sensor.sender, (event.mappings, places), self.size_max)
 
     def _share(self, key: tuple[str, str]) -> None:
         """Give a topic's only sender its place among the others."""
@@ -177,14 +212,14 @@ class Advisor:
         """Widen the span of a name, and count the event unless the span had it."""
         if (seen := self._seen.get((group, name))) is None:
             seen = replace(new)
-            put(self._seen, (group, name), seen, _REMEMBERED_MAX)
+            put(self._seen, (group, name), seen, self.size_max)
             is_new, is_counted = True, True
         else:
             is_new, is_counted = False, not seen.first <= new.last <= seen.last
             seen.first = new.first if seen.first is _EARLIER else min(seen.first, new.first)
             seen.sensor, seen.last = new.sensor, max(seen.last, new.last)
         if (names := self._groups.get(group)) is None:
-            put(self._groups, group, names := _Names(seen), _REMEMBERED_MAX)
+            put(self._groups, group, names := _Names(seen), self.size_max)
             return names
         if has_changed := seen is not names.current:
             names.previous, names.current = names.current, seen
@@ -218,7 +253,7 @@ class Advisor:
 
     def _has_returned(self, sensor: Sensor, paths: tuple[Path, ...], text: str, at: Position) -> bool:
         if (changes := self._changes.get(key := hash((sensor.key, paths)))) is None:
-            put(self._changes, key, changes := _Changes(), _FIELDS_MAX)
+            put(self._changes, key, changes := _Changes(), min(self.size_max, _FIELDS_MAX))
         return changes.has_returned(text, at)
 
 
@@ -232,7 +267,8 @@ def _groups_of(sensor: Sensor) -> tuple[tuple[tuple[str, ...], str], ...]:
 def _about_clients(names: _Names, earlier: Sensor, sensor: Sensor, at: Position) -> Iterator[Doubt]:
     """One message from another client is a test, and one return is the sensor after that test."""
     if earlier.parts == sensor.parts:
-        if names.streak <= -2 and not sensor.is_named:
+        names.is_reported = names.streak < 0 and not sensor.is_named
+        if names.is_reported and names.streak <= -2:
             yield doubts.about_alternating_ids(earlier.sender, sensor.sender)
     elif names.streak == 2 or (names.streak > 2 and names.current.first == at):
         if not (earlier.is_named and sensor.is_named):
@@ -273,10 +309,16 @@ def _possible_names(found: PayloadValues, mapping: TopicMapping | None) -> Itera
     """Yield the fields that may name a sensor and are not in the source, as a text and with their paths."""
     if found.doubt:
         yield found.doubt, tuple((key,) for key in _DOUBTED_KEY.findall(found.doubt))
-    if found.has_objects and not (mapping and (mapping.source or mapping.device or not mapping.guess)):
+    is_declared = mapping is not None and bool(mapping.source or mapping.device or not mapping.guess)
+    if found.has_objects and not is_declared and any(value.number is not None for value in found.values):
         for value in found.values:
             if (path := _naming_path(value.name)) and value.raw.__class__ in {str, int}:
                 yield f"{value.name}={value.raw}", (path,)
+
+
+@lru_cache(maxsize=50_000)
+def _is_notable(name: str) -> bool:
+    return "," in name or _naming_path(name) is not None
 
 
 @lru_cache(maxsize=50_000)

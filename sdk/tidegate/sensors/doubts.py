@@ -15,7 +15,6 @@ from tidegate.values.model import WHOLE_PAYLOAD, Source
 
 _TOPIC_CHARS_MAX: Final = 200
 _ESCAPED_BACKTICK: Final = "\\u0060"
-_GOOD: Final = "'good'"
 _PLAIN_KEY: Final = re.compile(r"[A-Za-z_]\w*", re.ASCII)
 
 Path = tuple[str, ...]
@@ -131,9 +130,9 @@ def about_quality(sender: Sender, key: str, name: str) -> Doubt:
     """Describe a number that the built-in rules have blanked."""
     return Doubt(
         "quality",
-        f"The field {_quoted(name)} has no number, because {_quoted(key)} is read as its quality. If that is wrong, "
-        f"run {_command(sender, ['--quality', _GOOD])}. If it is right, give "
-        f"{shlex.join(['--quality', _place(tuple(key.split('.')))])}.",
+        f"The field {_quoted(name)} has no number, because {_quoted(key)} is read as its quality. If that is right, "
+        f"run {_command(sender, ['--quality', _place(tuple(key.split('.')))])}. "
+        """If the numbers are valid, give --quality "'good'".""",
     )
 
 
@@ -151,8 +150,7 @@ def _command(sender: Sender, options: list[str]) -> str:
     topic = node_topic(sender.topic)
     topic += "/#" if topic != sender.topic else ""
     is_typable = 0 < len(topic) <= _TOPIC_CHARS_MAX and topic.isprintable() and "`" not in topic and topic[0] != "-"
-    words = [f'"{word}"' if word == _GOOD else shlex.quote(word) for word in options]
-    return f"`tidegate mapping set {shlex.quote(topic) if is_typable else 'TOPIC'} --merge {' '.join(words)}`"
+    return f"`tidegate mapping set {shlex.join([topic if is_typable else 'TOPIC', '--merge', *options])}`"
 
 
 def _quoted(name: str) -> str:

@@ -115,7 +115,9 @@ class Sensor(NamedTuple):
         """Return the sensor of a sender's values at a time."""
         declared, mapping = sender.under(mappings, time_ms), mappings and mappings.find(sender.topic)
         since_ms = mapping.names_start_ms(sender.edge, time_ms) if mapping else ALWAYS_MS
-        aliases = mappings.named_sources[declared.edge, declared.device] if mappings and declared.is_named else ()
+        aliases = (
+            mappings.named_sources.get((declared.edge, declared.device), ()) if mappings and declared.is_named else ()
+        )
         names = declared.edge, declared.topic, path_of(*declared.parts), declared.device, declared.source
         return cls(*names, sender, aliases, declared.parts, since_ms)
 

@@ -20,7 +20,6 @@ DOUBT_MS: Final = 86_400_000
 _DOUBTS_MAX: Final = 1_000
 _SAVED_KINDS: Final = frozenset({"ambiguous", "client_ids", "source", "clock"})
 """Version 0.5.0 can't read a snapshot with any other kind."""
-_CACHED_MAX: Final = 100_000
 _CACHED_CHARS_MAX: Final = 2_048
 
 
@@ -92,7 +91,7 @@ class Sensors:
         """Return a sender's sensor, and cache it. A reader may have applied settings of its own to the sender."""
         sensor = self.sensor_of(sender, time_ms)
         if len(sender.topic) + len(sender.device) + len(sender.source) <= _CACHED_CHARS_MAX:
-            put(self._cached, key, sensor, _CACHED_MAX)
+            put(self._cached, key, sensor, self.advisor.size_max)
         return sensor
 
     def note(self, sensor: Sensor, event: Event, found: PayloadValues, at: Position) -> None:

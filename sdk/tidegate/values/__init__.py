@@ -61,5 +61,7 @@ def values_of(event: Event, *, values_max: int = VALUES_MAX) -> list[Value]:
 def read_values(event: Event, *, values_max: int = VALUES_MAX) -> PayloadValues:
     """Return the values as `values_of` does, with the payload's problems and the sensor that it names."""
     mapping = None if event.mappings is None else event.mappings.find(event.topic)
-    found = Reader(event, mapping, values_max)
-    return read_document(found, document_of(found))
+    found = Reader(event, None if mapping is None or mapping.only_names else mapping, values_max)
+    found = read_document(found, document_of(found))
+    found.is_mapped = mapping is not None
+    return found

@@ -11,6 +11,7 @@ from tidegate.values.model import LAG_MS_MIN
 from tidegate.values.scalars import (
     code_of,
     has_opc_ua_form,
+    is_opc_ua_name,
     number_of,
     opc_ua_quality_of,
     quality_of,
@@ -90,7 +91,8 @@ def rated(found: Collector, members: dict[str, Any], layout: Layout, scope: Scop
             stated |= {f"{key}.{name}": _value_quality(found, name, inner[name], codes) for name in names}
     for key, quality in stated.items():
         if quality is not None and quality != "good":
-            found.guessed_quality = "" if codes else key
+            is_standard = spelling_of(key) == "statuscode" or is_opc_ua_name(members.get(key))
+            found.guessed_quality = found.guessed_quality if codes or is_standard else key
             return scope._replace(quality=quality)
     return scope
 

@@ -200,6 +200,11 @@ def has_opc_ua_form(code: int) -> bool:
     return code < 0xC000_0000 and not code & 0x3E00_3800 and bool(code & 0x400 or not code & 0x3FF)
 
 
+def is_opc_ua_name(raw: object) -> bool:
+    """Whether a field is the name of an OPC UA status with its reason, such as `BadSensorFailure`."""
+    return isinstance(raw, str) and _OPC_UA_NAME.fullmatch(raw[:TEXT_CHARS_MAX]) is not None
+
+
 def opc_ua_quality_of(raw: object) -> Quality | None:
     """Return the quality if a field looks like an OPC UA status, such as `BadSensorFailure` or 0x808C0000."""
     if isinstance(raw, str) and (len(raw) < 3 or (raw.islower() and raw.isalpha())):  # the usual `status`

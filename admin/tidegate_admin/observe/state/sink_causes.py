@@ -26,6 +26,7 @@ _HEADLINES: Final = {
     "series": "has reached a limit on series",
     "client_ids": "can't tell whether client ids are one sensor",
     "source": "can't tell whether a text names a sensor",
+    "records": "can't tell what names a record",
     "clock": "gets values from a wrong clock",
     "mixed": "has series that may mix sensors",
     "unfinished": "has an unfinished remap",
