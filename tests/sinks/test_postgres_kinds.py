@@ -11,7 +11,7 @@ from itertools import groupby
 import psycopg
 import pytest
 
-from tests.sinks.postgres_rig import expire, keep_up, message, opened, replay, write_as_released
+from tests.sinks.postgres_rig import expire, keep_up, message, opened, replay, timescale, write_as_released
 from tests.sinks.readings import Reading, add_gap, event_of
 from tests.sinks.rig import batch_of
 from tests.support.commits import V0_3_0, V0_4_0, V0_5_0
@@ -21,7 +21,7 @@ from tidegate.counters import increases
 from tidegate.mappings import TopicMapping, TopicMappings
 from tidegate_sinks.postgres.remapping.remap import replace_values
 from tidegate_sinks.postgres.remapping.remap_scans import Selection
-from tidegate_sinks.postgres.settings import PostgresSettings
+from tidegate_sinks.postgres.settings import TABLE_NAME_BYTES_MAX, PostgresSettings
 from tidegate_sinks.postgres.tables.kind_definitions import KIND_VIEWS
 from tidegate_sinks.postgres.tables.schema import Schema
 
@@ -397,6 +397,27 @@ async def test_a_role_that_may_not_upgrade_tables_5_keeps_writing_until_their_ow
         await feed.write([(1800, "ON")])
     await delete_values(limited)
     assert [row[0] for row in query(limited, PERIODS)] == ["1", "TRIPPED", "0", "ON"]
+
+
+@pytest.mark.timeout(900)
+async def test_the_figures_outlast_the_chunks_of_timescaledb():
+    with timescale() as dsn:
+        async with opened(dsn, partition_tables=True) as target:
+            feed = Feed(target, COUNTER)
+            await feed.write([(60 * n, 9000 + n, "meter") for n in range(90)])
+            feed.fields = [STATE]
+            await feed.write([(60 * n, "RUN" if n < 70 else "IDLE", "pump") for n in range(90)])
+        for _ in ("from values", "from marks"):
+            assert query(dsn, HOURLY) == [(0, 59), (1, 30)]
+            assert query(dsn, PERIODS) == [("RUN", 0, 4200), ("IDLE", 4200, 5340)]
+            await delete_values(dsn, partition_tables=True)
+        assert query(dsn, "SELECT FROM timescaledb_information.chunks WHERE hypertable_name = 'readings_values'") == []
+
+
+async def test_the_longest_table_name_leaves_each_view_a_name_of_its_own(dsn):
+    async with opened(dsn, table := "x" * TABLE_NAME_BYTES_MAX) as target:
+        await Feed(target, COUNTER).write([(0, 1), (60, 2)])
+    assert [row_count(dsn, f"{table}_{view}") for view in KIND_VIEWS] == [0, 0, 0, 0, 1, 1]
 
 
 async def test_a_table_of_another_role_cannot_use_the_trigger_function(dsn):
