@@ -414,7 +414,7 @@ def _typed_like(context: typer.Context) -> Callable[[str], str]:
             given = context.params[name]
             values = given if isinstance(given, list | tuple) else [given]
             options += [word for value in values for word in (one.opts[0], str(value))]
-    start = "sudo tidegate mapping" if "SUDO_USER" in os.environ else "tidegate mapping"
+    start = as_root("tidegate mapping") if "SUDO_USER" in os.environ else "tidegate mapping"
     return lambda words: f"{start} {words} {shlex.join(options)}".rstrip()
 
 
