@@ -6,11 +6,12 @@ The PostgreSQL sink applies the same rule in SQL. The manual explains it in `dat
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
 from decimal import Decimal
 from functools import lru_cache
 from itertools import groupby
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from tidegate.mapping_fields import Meaning
 
@@ -24,11 +25,16 @@ JUMP_FACTOR: Final = 1_000
 """Without a declared rate, a large rise may be this many times as fast as the rises before and after it."""
 TICKS: Final = (1, 0.1, 0.01, 0.001)
 """The steps of a counter's last digit, as the device sends it."""
-SMALL_TOTAL: Final = 10
-"""A counter that has been reset may well reach so small a total again in one step, as a rain gauge does."""
+TICK_ERROR: Final = 1e-6
+"""The share of a tick that floating-point arithmetic may lose."""
+NEAR_HOURS: Final = 3
+"""Without a declared rate, a rise is compared with the falls in its hour of UTC, and in so many before and after it."""
+NEAR_FALLS_MAX: Final = 20
+"""It is compared with at most so many falls on each side, which limits the work for a noisy meter."""
 NUMBER_MIN: Final = 1e-100
 """A smaller number counts as 0, because an underflow is an error in PostgreSQL."""
 _SETTING_MAX: Final = 1e38
+_HOUR_MS: Final = 3_600_000
 
 Sample = tuple[int, float, Meaning]
 """A reading's time in ms, its number, and what was declared for it."""
@@ -78,16 +84,16 @@ def increases(samples: Sequence[Sample]) -> list[float | None]:
             _Reading(time_ms, float(number) if abs(number) >= NUMBER_MIN else 0.0, counter_of(meaning))
             for time_ms, number, meaning in group
         ]
-        padded = [None, None, *readings, None]
+        padded, steps = [None, None, *readings, None], []
         for before, start, end, after in zip(padded, padded[1:], readings, padded[3:], strict=False):
             if start is None or end.counter is None:
                 results.append(None)
-            elif end.counter.rate_per_ms is None:
-                results.append(_without_rate(end.counter, (before, start, end, after), earlier_total))
             else:
-                results.append(_with_rate(end.counter, start, end, end.counter.rate_per_ms))
+                steps.append(_step(end.counter, (before, start, end, after), earlier_total))
             if basis is None or end.number != basis[0]:
                 earlier_total = end.number
+        for _, lap in groupby(steps, lambda step: step.kind == "rollover"):
+            results += _unless_undone(list(lap))
     return results
 
 
@@ -97,12 +103,38 @@ class _Reading(NamedTuple):
     counter: Counter | None
 
 
+_Around = tuple[_Reading | None, _Reading, _Reading, _Reading | None]
+"""A step's start and end, between the readings before and after them."""
+
+
+class _Step(NamedTuple):
+    start: float
+    end: float
+    hour: int
+    increase: float | None
+    kind: Literal["rise", "burst", "fall", "rollover", "other"]
+    """A burst is a large rise that is faster than its neighbours. With a declared rate, each step is `other`."""
+
+
+def _step(counter: Counter, readings: _Around, earlier_total: float | None) -> _Step:
+    before, start, end, after = readings
+    step = _Step(start.number, end.number, end.time_ms // _HOUR_MS, None, "other")
+    if start.number == counter.zero and earlier_total is not None and counter.zero < earlier_total <= end.number:
+        return step
+    if counter.rate_per_ms is not None:
+        return step._replace(increase=_with_rate(counter, start, end, counter.rate_per_ms))
+    step = step._replace(kind="fall" if end.number < start.number else "rise")
+    if _is_misread(before, start, end) or _is_misread(start, end, after):
+        return step
+    return _without_rate(counter, readings, step, is_first=start.number == counter.zero and earlier_total is None)
+
+
 def _with_rate(counter: Counter, start: _Reading, end: _Reading, rate_per_ms: float) -> float | None:
     allowed, total = rate_per_ms * _length_ms(start, end), end.number - counter.zero
 
     def is_plausible(increase: float) -> bool:
         return 0 <= increase <= allowed or any(
-            abs(increase / tick - 1) < 0.1 and abs(total / tick - math.floor(total / tick + 0.5)) < 0.1
+            abs(increase / tick - 1) < TICK_ERROR and abs(total / tick - math.floor(total / tick + 0.5)) < TICK_ERROR
             for tick in (counter.one * each for each in TICKS)
         )
 
@@ -116,33 +148,50 @@ def _with_rate(counter: Counter, start: _Reading, end: _Reading, rate_per_ms: fl
     return None
 
 
-def _without_rate(
-    counter: Counter, readings: tuple[_Reading | None, _Reading, _Reading, _Reading | None], earlier_total: float | None
-) -> float | None:
+def _without_rate(counter: Counter, readings: _Around, step: _Step, *, is_first: bool) -> _Step:
+    """`is_first` says that the counter has sent nothing but 0 so far."""
     before, start, end, after = readings
-    step, total = end.number - start.number, end.number - counter.zero
-    if _is_misread(before, start, end) or _is_misread(start, end, after):
-        return None
+    change, total = end.number - start.number, end.number - counter.zero
     paces = [(b.number - a.number) / _length_ms(a, b) for a, b in ((before, start), (end, after)) if a and b]
-    if step >= 0 and not start.number < counter.zero <= end.number:
-        is_jump = (
-            step > NOISE_SHARE * abs(start.number - counter.zero)
-            and sum(pace > 0 for pace in paces) == 2
-            and step > JUMP_FACTOR * max(paces) * _length_ms(start, end)
-        )
-        is_total_back = (
-            start.number == counter.zero
-            and earlier_total is not None
-            and counter.zero + SMALL_TOTAL * counter.one < earlier_total <= end.number
-        )
-        return None if is_jump or is_total_back else _difference(end.number, start.number)
-    allowed = PACE_FACTOR * max([0, *paces]) * _length_ms(start, end)
+    pace, length_ms = max([0, *paces]), _length_ms(start, end)
+    allowed, is_large = PACE_FACTOR * pace * length_ms, change > NOISE_SHARE * abs(start.number - counter.zero)
+    if is_large and change > allowed:
+        step = step._replace(kind="burst")
+    if change >= 0 and not start.number < counter.zero <= end.number:
+        is_between_rises = sum(one > 0 for one in paces) + is_first == 2
+        is_jump = is_large and is_between_rises and change > JUMP_FACTOR * pace * length_ms
+        return step if is_jump else step._replace(increase=_difference(end.number, start.number))
     near = 0 if counter.high is None or counter.low is None else math.sqrt((counter.high - counter.low) * counter.one)
-    rise = _difference(end.number, start.number) if step > 0 else _through_wrap(counter, start, end)
+    rise = _difference(end.number, start.number) if change > 0 else _through_wrap(counter, start, end)
     if rise is not None and rise <= max(allowed, near):
-        return rise
+        return step._replace(increase=rise, kind=step.kind if change > 0 else "rollover")
     is_reset = 0 <= total <= allowed and not _is_small_fall(counter, start, end)
-    return _difference(end.number, counter.zero) if is_reset else None
+    return step._replace(increase=_difference(end.number, counter.zero)) if is_reset else step
+
+
+def _unless_undone(lap: Sequence[_Step]) -> Iterator[float | None]:
+    """Yield the increases between two rollovers, without the rises that may be the other edge of a glitch.
+
+    Such a rise gets back to where an unexplained fall began, or passes the reading at which a later one ends.
+    A burst that gets back to the total from before a reset is one too.
+    """
+    falls = [at for at, step in enumerate(lap) if step.kind == "fall"]
+    for at, step in enumerate(lap):
+        if not falls or step.kind not in {"rise", "burst"} or step.start == step.end:
+            yield step.increase
+            continue
+        count = bisect_left(falls, at)
+        is_rebound = any(
+            step.start < fall.start <= step.end and (fall.increase is None or step.kind == "burst")
+            for fall in (lap[each] for each in falls[max(0, count - NEAR_FALLS_MAX) : count])
+            if step.hour - fall.hour <= NEAR_HOURS
+        )
+        is_spike = any(
+            step.start <= fall.end < step.end and fall.increase is None
+            for fall in (lap[each] for each in falls[count : count + NEAR_FALLS_MAX])
+            if fall.hour - step.hour <= NEAR_HOURS
+        )
+        yield None if is_rebound or is_spike else step.increase
 
 
 def _is_misread(before: _Reading | None, reading: _Reading, after: _Reading | None) -> bool:

@@ -15,9 +15,9 @@ from tests.sinks.postgres_rig import expire, keep_up, message, opened, replay, t
 from tests.sinks.readings import Reading, add_gap, event_of
 from tests.sinks.rig import batch_of
 from tests.support.commits import V0_3_0, V0_4_0, V0_5_0
-from tests.support.counters import BITS_16, CASES, RATE, meaning_of
+from tests.support.counters import BITS_16, CASES, RATE, M, meaning_of
 from tests.support.postgres import PASSWORD, query, row_count
-from tidegate.counters import increases
+from tidegate.counters import NEAR_HOURS, increases
 from tidegate.mappings import TopicMapping, TopicMappings
 from tidegate_sinks.postgres.remapping.remap import replace_values
 from tidegate_sinks.postgres.remapping.remap_scans import Selection
@@ -169,6 +169,18 @@ def first(reading):
     return reading[0]
 
 
+async def test_a_glitch_across_midnight_leaves_both_days_without_a_number(dsn):
+    async with opened(dsn) as target:
+        feed = Feed(target, COUNTER)
+        for topic, glitch in (("high", 900), ("low", -900)):
+            sent = [M + n + glitch * (50 <= n < 150) for n in range(200)]
+            await feed.write([(DAY_S + 60 * (n - 100), number, topic) for n, number in enumerate(sent)])
+    for _ in ("from values", "from marks"):
+        assert counted(dsn, "daily", DAY) == {(topic, day): (None, 1) for topic in ("high", "low") for day in (0, 1)}
+        await delete_values(dsn)
+    assert row_count(dsn, "readings_marks") < 50
+
+
 async def test_a_late_reading_corrects_hours_whose_values_were_deleted(dsn):
     async with opened(dsn) as target:
         feed = Feed(target, COUNTER | RATE)
@@ -193,7 +205,9 @@ async def test_a_period_is_final_when_nothing_that_it_depends_on_can_arrive(dsn)
         set_complete(dsn, HOUR_S)
         assert query(dsn, final, START_S) == [("idle", True), ("rate", True), ("rose", False)]
         await feed.write([(2 * HOUR_S, 3, "rose")])
-    set_complete(dsn, 2 * HOUR_S)
+    set_complete(dsn, (NEAR_HOURS + 1) * HOUR_S - 1)
+    assert query(dsn, final, START_S) == [("idle", True), ("rate", True), ("rose", False)]
+    set_complete(dsn, (NEAR_HOURS + 1) * HOUR_S)
     assert query(dsn, final, START_S) == [("idle", True), ("rate", True), ("rose", True)]
     query(dsn, "INSERT INTO readings_rejected SELECT *, 'refused' FROM readings ORDER BY event_time LIMIT 1")
     assert query(dsn, final, START_S) == [("idle", False), ("rate", False), ("rose", False)]

@@ -10,6 +10,8 @@ M = 5_000_000
 RATE = {"max_rate": "1000/h"}
 BITS_16 = {"wraps_at": 2**16}
 SIGNED = {"wraps_at": 2**31, "wraps_to": -(2**31)}
+LOW_TWICE = [5_688_556, 5_688_566, 5_213_928, 5_213_930, 5_688_570, 5_688_580]
+HIGH_TWICE = [425.89355, 425.8942, 426.90498, 426.90592, 425.90592, 425.90594]
 
 
 class Case(NamedTuple):
@@ -41,7 +43,11 @@ CASES = [
     *both("reset to a small number", {}, [M, M + 100, 40, 140], [100, 40, 100]),
     *both("reset in the upper half", BITS_16, [60_000, 60_100, 0, 100], [100, 0, 100]),
     *both("daily reset", {}, [12.3, 12.3, 0, 0, 0, 0.4], [0, 0, 0, 0, 0.4]),
-    *both("rain gauge", {}, [0, 0.2, 0.2, 0, 0, 0.2], [0.2, 0, 0, 0, 0.2]),
+    *both("rain gauge", {}, [0, 0.2, 0.4, 0.4, 0, 0, 0.2, 0.4], [0.2, 0.2, 0, 0, 0, 0.2, 0.2]),
+    *both("false zeros of a small total", {}, [3.73, 3.74, 0, 0, 0, 3.78, 3.79], [0.01, 0, 0, 0, None, 0.01]),
+    *both("first reading is a false 0", {}, [0, 12_345.6, 12_345.7, 12_345.8], [None, 0.1, 0.1]),
+    *both("new meter", {}, [0, 0, 40, 41, 41, 90], [0, 40, 1, 0, 49]),
+    *both("false reset", {}, [5000, 5100, 5, 6, 5300, 5400], [100, 5, 1, None, 100]),
     *both("digit missing", BITS_16, [50_000, 50_100, 5_020, 50_300, 50_400], [100, None, None, 100]),
     *both("digit added", {}, [M, M + 100, 10 * M, M + 300, M + 400], [100, None, None, 100]),
     *both("replaced by a lower meter", {}, [M, M + 100, 40_000, 40_100], [100, None, 100]),
@@ -57,6 +63,20 @@ CASES = [
     Case("burst after a rest", {}, [5, 5, 9000, 9001], [0, 8995, 1]),
     Case("slightly beyond the rate", RATE, [0, 166, 336], [166, None]),
     Case("coarse ticks", {"max_rate": "2/h"}, [12.3, 12.3, 12.4, 12.4, 12.9], [0, 0.1, 0, None], step_s=1),
+    Case("low twice", {}, LOW_TWICE, [10, None, 2, None, 10], step_s=15),
+    Case("low twice, with a rate", {"max_rate": "48000/h"}, LOW_TWICE, [10, None, 2, None, 10], step_s=15),
+    Case("high twice", {}, HIGH_TWICE, [0.00065, None, 0.00094, None, 0.00002], step_s=291),
+    Case("high twice, with a rate", {"max_rate": "3/h"}, HIGH_TWICE, [0.00065, None, 0.00094, None, 0.00002], 291),
+    Case("low for hours", {}, [M, M, M - 900, M - 900, M - 900, M, M], [0, None, 0, 0, None, 0], step_s=3600),
+    Case("high, then low", {}, [500, 900, 900, 501, 502, 300, 300, 503], [None, 0, None, 1, None, 0, None]),
+    Case("fall after the near hours", {}, [500, 900, 900, 900, 900, 900, 600], [400, 0, 0, 0, 0, None], step_s=3600),
+    Case("bursts", {}, [425.1, 425.1, 425.9, 425.9, 425.91, 427, 427], [0, 0.8, 0, 0.01, 1.09, 0]),
+    Case("false 0 before a pause", {"max_rate": "15/h"}, [1400.3, 0, 1400.3], [0, None], step_s=5 * 86_400),
+    Case("false 0 among daily readings", {"max_rate": "50/h"}, [120, 0, 140, 150], [0, None, 10], step_s=86_400),
+    Case("false 0 within the rate", {"max_rate": "3.6/h"}, [0.2, 0.25, 0, 0.3], [0.05, 0, None], step_s=300),
+    Case("fall of nearly a tick", {"max_rate": "3.6/h"}, [29.9, 29.95, 29.0, 29.05], [0.05, None, 0.05], step_s=300),
+    Case("rise of nearly a tick", {"max_rate": "3/h"}, [425, 426.01, 427.01], [None, None], step_s=300),
+    Case("reboot or rollover", {"wraps_at": 2**32, "max_rate": "12500000/s"}, [2**32 - M, 50], [M + 50], step_s=300),
     Case("equal times", RATE, [7, 7, 8, 500], [0, 1, None], step_s=0),
     Case("extreme numbers", RATE | {"scale": 1e-30}, [1e-290, 2e-290, 9e37, 1e-290], [0, None, 0]),
 ]

@@ -17,7 +17,16 @@ from tidegate_sinks.postgres.tables.holding import (
     sibling_ids,
     without_jit,
 )
-from tidegate_sinks.postgres.tables.marks import STORE_MARKS, WORD, holds, neighbours, periods, points, steps
+from tidegate_sinks.postgres.tables.marks import (
+    STORE_MARKS,
+    WORD,
+    holds,
+    neighbours,
+    periods,
+    points,
+    steps,
+    with_near_hours,
+)
 from tidegate_sinks.postgres.tables.summary_definitions import HAS_SAME_NAME, IS_UP_TO_DATE, newest_of
 
 KIND_TABLES: Final = {
@@ -66,9 +75,6 @@ _ALL_DUES: Final = """ARRAY(
             ) SELECT due FROM dues
         )"""
 """The key of the changes starts with `due`, so this lets a query look up those of one series."""
-_PERIOD_DUES: Final = (
-    f"ARRAY(SELECT generate_series({_START}, {_END} - interval '1 hour', '1 hour')) || '-infinity'::timestamptz"
-)
 
 
 def _changed(dues: str) -> str:
@@ -128,8 +134,9 @@ def _hours_in(table: str) -> str:
         SELECT hour FROM unnest(sensor.ids) AS id, LATERAL (SELECT hour FROM {table} WHERE series = id OFFSET 0) AS h"""
 
 
-def _points_of_period(*, of_counter: bool) -> str:
-    return points(_START, _END, _changed(_PERIOD_DUES), neighbours(_START, _END, of_counter=of_counter))
+def _points_of(start: str, end: str, *, of_counter: bool) -> str:
+    dues = f"ARRAY(SELECT generate_series({start}, {end} - interval '1 hour', '1 hour')) || '-infinity'::timestamptz"
+    return points(start, end, _changed(dues), neighbours(start, end, of_counter=of_counter))
 
 
 _NAMES: Final = f"s.edge, s.device, {data_topic('s')} AS topic, s.field"
@@ -138,18 +145,19 @@ _MORE_NAMES: Final = "s.stream, s.source, s.plain_field"
 
 def _counters(view: str, period: _Period) -> str:
     counts = {"rollovers": "rollover", "resets": "reset", "left_out": "left out", "unexplained": "unexplained"}
+    near = with_near_hours(_START, _END)
     query = f"""
     SELECT unit, CASE WHEN bool_or(outcome = 'unexplained') THEN NULL ELSE sum(increase)::float8 END AS increase,
         {", ".join(f"count(*) FILTER (WHERE outcome = '{outcome}') AS {name}" for name, outcome in counts.items())},
         max(settled_ms) AS settled_ms
-    FROM ({steps(_points_of_period(of_counter=True), _START, _END)}
+    FROM ({steps(_points_of(*near, of_counter=True), _START, _END)}
     ) AS steps GROUP BY 1"""
     columns = {"unit": "text", "increase": "float8", **dict.fromkeys(counts, "bigint"), "settled_ms": "float8"}
     is_complete = f"{_END} <= complete_up_to AND (settled_ms > {ms('complete_up_to')}) IS NOT TRUE"
     return f"""
 CREATE OR REPLACE VIEW {{{view}}} AS
 SELECT {_LABELS[period]}, {_NAMES}, increase, total.unit, {", ".join(counts)},
-    {_is_final(is_complete, _START, _END)}, {_MORE_NAMES}
+    {_is_final(is_complete, *near)}, {_MORE_NAMES}
 FROM {_sensors("counter")},
 {_periods(period, _hours_in("{hours}"))},
 {_rows("total", columns, query)}"""
@@ -167,8 +175,9 @@ _STATE_HOURS: Final = f"""
 
 
 def _states(view: str, period: _Period) -> str:
+    all_points = _points_of(_START, _END, of_counter=False)
     query = f"""
-    SELECT word, sum(held_ms) / 1000 AS duration_s FROM ({holds(_points_of_period(of_counter=False), _START, _END)}
+    SELECT word, sum(held_ms) / 1000 AS duration_s FROM ({holds(all_points, _START, _END)}
     ) AS holds, LATERAL (SELECT least(until_ms, {ms(_END)}) - greatest(time_ms, {ms(_START)}) AS held_ms) AS clipped
     WHERE held_ms > 0 GROUP BY 1"""
     return f"""

@@ -7,6 +7,7 @@ the values of the hours that have changed since. The marks alone give the same f
 - A state keeps each change of its word, the first value after a gap and in each quarter of an hour, and the last one.
 - A counter keeps the first two and the last two readings, and those by which an unusual step is judged. Where readings
   between two marks are left out, all steps were plain rises, and the later mark names the earlier one in `follows`.
+  Such a stretch passes a number if one of its steps does, so a fall in another hour can still put it in doubt.
 
 New marks are chosen from an hour's marks and values together. So a late value also counts after the others have been
 deleted, and a replay counts nothing twice.
@@ -19,7 +20,17 @@ from __future__ import annotations
 
 from typing import Final
 
-from tidegate.counters import JUMP_FACTOR, NOISE_SHARE, NUMBER_MIN, PACE_FACTOR, SLACK_MS, SMALL_TOTAL, TICKS
+from tidegate.counters import (
+    JUMP_FACTOR,
+    NEAR_FALLS_MAX,
+    NEAR_HOURS,
+    NOISE_SHARE,
+    NUMBER_MIN,
+    PACE_FACTOR,
+    SLACK_MS,
+    TICK_ERROR,
+    TICKS,
+)
 from tidegate_sinks.postgres.tables.holding import (
     HOLD_MS_MAX,
     HOUR_MS,
@@ -112,8 +123,8 @@ _IS_BRIDGED: Final = "(follows = start_id AND number >= start)"
 def _is_within_rate(increase: str) -> str:
     return f"""({increase} BETWEEN 0 AND rate_per_ms * {_LENGTH_MS} OR EXISTS (
                 SELECT FROM unnest(ARRAY{list(TICKS)}::float8[]) AS tick
-                WHERE abs({increase} / (one * tick) - 1) < 0.1
-                AND abs({_TOTAL} / (one * tick) - floor({_TOTAL} / (one * tick) + 0.5)) < 0.1
+                WHERE abs({increase} / (one * tick) - 1) < {TICK_ERROR}
+                AND abs({_TOTAL} / (one * tick) - floor({_TOTAL} / (one * tick) + 0.5)) < {TICK_ERROR}
             ))"""
 
 
@@ -126,9 +137,10 @@ _IS_EARLIER_TOTAL: Final = f"""event_time <= step.event_time AND {_IS_NUMBER} AN
                     < (step.event_time, step.received, step.rank, step.id)"""
 _EARLIER_TOTALS: Final = [_rows(table, _IS_EARLIER_TOTAL, f"{_sorted('DESC')} LIMIT 1") for table in _TABLES]
 _IS_TOTAL_BACK: Final = f"""(
-            SELECT value > zero + {SMALL_TOTAL} * one AND value <= number FROM ({" UNION ALL ".join(_EARLIER_TOTALS)}
+            SELECT value > zero AND value <= number FROM ({" UNION ALL ".join(_EARLIER_TOTALS)}
             ) AS p {_sorted("DESC")} LIMIT 1
         )"""
+"""It is null if the counter has sent nothing but 0 so far."""
 _PACE: Final = (
     f"greatest(0, (start - before) / (start_ms - before_ms + {SLACK_MS}),"
     f" (after - number) / (after_ms - time_ms + {SLACK_MS}))"
@@ -138,16 +150,17 @@ _OUTCOME: Final = f"""CASE
         WHEN start_basis IS NULL THEN NULL
         WHEN start_basis <> basis THEN 'left out'
         WHEN {_IS_BRIDGED} THEN 'rise'
+        WHEN start = zero AND number > zero AND {_IS_TOTAL_BACK}
+            THEN CASE WHEN rate_per_ms IS NULL THEN 'unexplained' ELSE 'left out' END
         WHEN rate_per_ms IS NOT NULL THEN CASE
             WHEN (number >= start OR {_IS_SMALL_FALL}) AND {_is_within_rate(f"abs{_STEP}")} THEN 'rise'
             WHEN number < start AND {_is_within_rate(_WRAPPED)} THEN 'rollover'
             WHEN (number < start OR start < zero) AND {_is_within_rate(_TOTAL)} THEN 'reset'
             ELSE 'left out' END
         WHEN {_is_misread("before", "start", "number")} OR {_is_misread("start", "number", "after")} THEN 'unexplained'
-        WHEN start = zero AND number > zero + {SMALL_TOTAL} * one AND {_IS_TOTAL_BACK} THEN 'unexplained'
         WHEN number >= start AND NOT (start < zero AND zero <= number) THEN CASE
-            WHEN {_IS_LARGE_RISE} AND before < start AND number < after
-                AND {_STEP} > {JUMP_FACTOR} * {_PACE} * {_LENGTH_MS} THEN 'unexplained'
+            WHEN {_IS_LARGE_RISE} AND number < after AND {_STEP} > {JUMP_FACTOR} * {_PACE} * {_LENGTH_MS}
+                AND (before < start OR start = zero AND {_IS_TOTAL_BACK} IS NULL) THEN 'unexplained'
             ELSE 'rise' END
         WHEN CASE WHEN number > start THEN {_STEP} ELSE {_WRAPPED} END <= greatest({_AT_PACE}, sqrt((high - low) * one))
             THEN CASE WHEN number > start THEN 'rise' ELSE 'rollover' END
@@ -159,27 +172,75 @@ def _difference(one: str, other: str) -> str:
     return f"{one}::text::numeric - {other}::text::numeric"
 
 
+_IS_FALL: Final = "(rate_per_ms IS NULL AND number < start AND own IN ('reset', 'unexplained'))"
+_FALL_COLUMNS: Final = {
+    "peak": "start",
+    "trough": "number",
+    "hour": "hour_number",
+    "lap": "lap",
+    "is_unexplained": "own = 'unexplained'",
+}
+
+
+def _fall(column: str) -> str:
+    return f"(SELECT {column} FROM falls)[n]"
+
+
+_IS_UNDONE: Final = f"""EXISTS (
+            SELECT FROM generate_series(
+                greatest(1, fall_count - {NEAR_FALLS_MAX - 1}),
+                least(fall_count + {NEAR_FALLS_MAX}, (SELECT cardinality(peak) FROM falls))
+            ) AS n
+            WHERE CASE WHEN n <= fall_count
+                THEN start < {_fall("peak")} AND {_fall("peak")} <= number AND ({_fall("is_unexplained")} OR is_burst)
+                ELSE start <= {_fall("trough")} AND {_fall("trough")} < number AND {_fall("is_unexplained")} END
+            AND {_fall("lap")} = lap AND abs({_fall("hour")} - hour_number) <= {NEAR_HOURS}
+        )"""
+
+
+def with_near_hours(start: str, end: str) -> tuple[str, str]:
+    """The period whose points `steps` needs."""
+    return f"({start} - interval '{NEAR_HOURS} hours')", f"({end} + interval '{NEAR_HOURS} hours')"
+
+
 def steps(all_points: str, start: str, end: str) -> str:
     """A query for the steps that end in a period, each with its `outcome` and its `increase`.
 
-    `settled_ms` is the time of the last reading that the outcome depends on. It is infinite until that has arrived.
+    `settled_ms` is the time up to which readings can change the outcome. It is infinite while the next one is awaited.
+    A step's `own` outcome ignores the falls nearby. A `lap` ends with a rollover or a change of the basis.
     """
+    near_start, near_end = with_near_hours(start, end)
+    falls = ", ".join(f"array_agg({value} ORDER BY fall_count) AS {name}" for name, value in _FALL_COLUMNS.items())
     return f"""
-    SELECT unit, outcome, settled_ms, CASE outcome
-        WHEN 'rise' THEN {_difference("number", "start")} WHEN 'reset' THEN {_difference("number", "zero")}
-        WHEN 'rollover' THEN {_difference("high", "start")} + {_difference("number", "low")} END AS increase
-    FROM (
-        SELECT *, {_OUTCOME} AS outcome,
-            CASE WHEN rate_per_ms IS NULL AND number <> start THEN coalesce(after_ms, 'infinity') END AS settled_ms
+    WITH near AS MATERIALIZED (
+        SELECT event_time, unit, own, start, number, zero, low, high, rate_per_ms, is_burst, next_ms,
+            floor(time_ms / {HOUR_MS}) AS hour_number, count(*) FILTER (WHERE {_IS_FALL}) OVER w AS fall_count,
+            count(*) FILTER (WHERE own = 'rollover' AND rate_per_ms IS NULL OR start_basis IS DISTINCT FROM basis)
+                OVER w AS lap
         FROM (
-            SELECT *, lag(number) OVER w AS start, lag(time_ms) OVER w AS start_ms, lag(id) OVER w AS start_id,
-                lag(basis) OVER w AS start_basis,
-                CASE WHEN lag(basis, 2) OVER w = basis THEN lag(number, 2) OVER w END AS before,
-                CASE WHEN lead(basis) OVER w = basis THEN lead(number) OVER w END AS after,
-                lag(time_ms, 2) OVER w AS before_ms, lead(time_ms) OVER w AS after_ms
-            FROM (SELECT *, {_NUMBER} AS number FROM ({all_points}) AS p WHERE {_IS_NUMBER}) AS readings
-            WINDOW w AS ({_IN_ORDER})
-        ) AS step WHERE kind = 'counter' AND event_time >= {start} AND event_time < {end} OFFSET 0
+            SELECT *, {_OUTCOME} AS own, coalesce(after_ms, 'infinity') AS next_ms,
+                {_IS_BRIDGED} IS NOT TRUE AND {_IS_LARGE_RISE} AND {_STEP} > {_AT_PACE} AS is_burst
+            FROM (
+                SELECT *, lag(number) OVER w AS start, lag(time_ms) OVER w AS start_ms, lag(id) OVER w AS start_id,
+                    lag(basis) OVER w AS start_basis,
+                    CASE WHEN lag(basis, 2) OVER w = basis THEN lag(number, 2) OVER w END AS before,
+                    CASE WHEN lead(basis) OVER w = basis THEN lead(number) OVER w END AS after,
+                    lag(time_ms, 2) OVER w AS before_ms, lead(time_ms) OVER w AS after_ms
+                FROM (SELECT *, {_NUMBER} AS number FROM ({all_points}) AS p WHERE {_IS_NUMBER}) AS readings
+                WINDOW w AS ({_IN_ORDER})
+            ) AS step WHERE kind = 'counter' AND event_time >= {near_start} AND event_time < {near_end} OFFSET 0
+        ) AS step WINDOW w AS ({_IN_ORDER})
+    ), falls AS MATERIALIZED (SELECT {falls} FROM near WHERE {_IS_FALL})
+    SELECT unit, outcome, CASE outcome
+        WHEN 'rise' THEN {_difference("number", "start")} WHEN 'reset' THEN {_difference("number", "zero")}
+        WHEN 'rollover' THEN {_difference("high", "start")} + {_difference("number", "low")} END AS increase,
+        CASE WHEN rate_per_ms IS NOT NULL THEN NULL WHEN number < start THEN next_ms WHEN number > start THEN greatest(
+            next_ms, (hour_number + {NEAR_HOURS + 1}) * {HOUR_MS}, (SELECT max(next_ms) FROM near WHERE number < start)
+        ) END AS settled_ms
+    FROM (
+        SELECT *, CASE WHEN rate_per_ms IS NULL AND number > start AND own IN ('rise', 'reset')
+            AND (SELECT peak IS NOT NULL FROM falls) AND {_IS_UNDONE} THEN 'unexplained' ELSE own END AS outcome
+        FROM near WHERE event_time >= {start} AND event_time < {end} OFFSET 0
     ) AS judged"""
 
 
