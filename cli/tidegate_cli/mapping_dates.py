@@ -16,9 +16,10 @@ from tidegate_wire.errors import ConfigError
 if TYPE_CHECKING:
     from tidegate.mapping_fields import FieldMeaning
     from tidegate.mappings import NamedSensor
-    from tidegate_admin.mappings.history import Alternative, Rewrite
+    from tidegate_admin.mappings.history import Alternative, Regrouped, Rewrite
 
 _COMMANDS_CHARS_MAX: Final = 20_000
+_TOPICS_MAX: Final = 5
 
 
 class Dates:
@@ -100,8 +101,28 @@ def rewrite_lines(
                 "  a date can't express all of the change, such as a dropped unit or name; check with `mapping try`"
             )
     if rewrite.undatable:
-        lines.append(f"these settings can't have a date: {', '.join(map(flag_of, rewrite.undatable))}")
+        flags = (flag_of(f"no_{name}" if one is False else name) for name, one in sorted(rewrite.undatable.items()))
+        lines.append(f"these settings can't have a date: {', '.join(flags)}")
+    return lines + _regrouped_lines(rewrite.regrouped, typed)
+
+
+def _regrouped_lines(regrouped: list[Regrouped], typed: Callable[[str], str]) -> list[str]:
+    lines = []
+    if split := [one for one in regrouped if one.after > one.before]:
+        lines += ["warning: this SPLITS sensors by their client ids, on these topics:", *_counted(split)]
+    if joined := [one for one in regrouped if one.after < one.before]:
+        lines += ["warning: this JOINS the values of different client ids, on these topics:", *_counted(joined)]
+        lines.append("if the clients of a topic are different devices, keep them apart:")
+        lines += [f"  {typed(f'set {shlex.quote(one.topic)} --merge --per-client')}" for one in joined[:_TOPICS_MAX]]
     return lines
+
+
+def _counted(topics: list[Regrouped]) -> list[str]:
+    lines = [
+        f"  {topic} had {before:,} sensor{'s' * (before != 1)} in the recent events, and now has {after:,}"
+        for topic, before, after in topics[:_TOPICS_MAX]
+    ]
+    return lines + ([f"  and {len(topics) - _TOPICS_MAX:,} more"] if len(topics) > _TOPICS_MAX else [])
 
 
 def _set_words(alternative: Alternative, now: str) -> str:

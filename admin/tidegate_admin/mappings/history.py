@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -40,6 +40,14 @@ class Alternative(NamedTuple):
     """Whether its entries mean the same as the saved ones from the date on."""
 
 
+class Regrouped(NamedTuple):
+    """A topic whose client ids are joined or split, with its number of sensors in the recent events."""
+
+    topic: str
+    before: int
+    after: int
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rewrite:
     """What a change without a date does to the past."""
@@ -47,8 +55,10 @@ class Rewrite:
     is_certain: bool
     evidence: str
     alternatives: list[Alternative]
-    undatable: list[str]
-    """The changed settings that have no date, and so apply to the past under the alternatives too."""
+    regrouped: list[Regrouped]
+    """The topic with the most sensors comes first."""
+    undatable: dict[str, object]
+    """The changed settings that have no date, and so apply to the past anyway, with the new or dropped value."""
 
 
 def rewrite_of(plan: Plan, recent: Recent | str, now: str) -> Rewrite | None:
@@ -57,7 +67,8 @@ def rewrite_of(plan: Plan, recent: Recent | str, now: str) -> Rewrite | None:
     A new or changed entry with a date changes the past on purpose, so it does not count.
     """
     before, after = TopicMappings(plan.saved), TopicMappings(plan.mappings.values())
-    intended, alternatives, undatable, lost = [], [], set(), False
+    intended, alternatives, lost = [], [], False
+    undatable: dict[str, object] = {}
     for change in (one for one in plan.changes() if one.before != one.after and not plan.is_absorbed(one)):
         old, new = (_in_force(change.topic, one, after) for one in (before, after))
         if change.after and (dated := _with_dated(old, new)) != old:
@@ -67,14 +78,20 @@ def rewrite_of(plan: Plan, recent: Recent | str, now: str) -> Rewrite | None:
             alternatives.append(Alternative(None, change.before, is_dated=False, is_exact=False))
         elif entries_of(old) != entries_of(new):
             alternatives.append(_alternative(change, old, new, now))
-        undatable |= changed if change.after else set()
+        for name in changed if change.after else ():
+            undatable[name] = getattr(old if getattr(new, name) is None else new, name)
         lost |= any(one.since and start_ms(one.since) < start_ms(now) for one in entries_of(old) - entries_of(new))
     if not alternatives and not undatable:
         return None
+    regrouped = [] if isinstance(recent, str) else _regrouped(recent.events, before, after)
     verdict = _verdict(recent, TopicMappings([*before, *intended]), after, has_lost_dates=lost)
+    if regrouped and not (verdict and verdict[0]):
+        verdict = True, "stored values now belong to other sensors"
     if verdict is None:
         return None
-    return Rewrite(is_certain=verdict[0], evidence=verdict[1], alternatives=alternatives, undatable=sorted(undatable))
+    return Rewrite(
+        is_certain=verdict[0], evidence=verdict[1], alternatives=alternatives, regrouped=regrouped, undatable=undatable
+    )
 
 
 def _in_force(topic: str, mappings: TopicMappings, after: TopicMappings) -> TopicMapping:
@@ -177,14 +194,22 @@ def _mean_the_same(one: TopicMapping, other: TopicMapping, time_ms: int) -> bool
 def _effect(meaning: Meaning | None) -> tuple[object, ...]:
     one = meaning or Meaning([FieldMeaning(name="*", error_codes=(), scale=1)])
     limits = one.min, one.max, one.error_numbers, one.error_texts
-    return one.converted(0), one.converted(1), one.unit, limits, _as_kind(one)
+    return one.converted(0), one.converted(1), one.unit, limits, _kind_of(one)
+
+
+def _kind_of(meaning: Meaning | None) -> tuple[object, ...]:
+    """Return what makes two kinds the same, however their rates are written. It is empty for a measurement."""
+    if meaning is None or meaning.kind != "counter":
+        return () if meaning is None or meaning.kind == "measurement" else (meaning.kind,)
+    return meaning.kind, meaning.wraps_to, meaning.wraps_at, meaning.max_rate_per_s
 
 
 def _as_kind(meaning: Meaning | None) -> str:
     if meaning is None or meaning.kind != "counter":
-        return "" if meaning is None or meaning.kind == "measurement" else "a state"
+        return f"a {meaning.kind if meaning else 'measurement'}"
     wraps = "" if meaning.wraps_at is None else f", from {meaning.wraps_to} to {meaning.wraps_at}"
-    return f"a counter{wraps}" + (f", at most {meaning.max_rate_per_s:.6g}/s" if meaning.max_rate_per_s else "")
+    rate = next((f", at most {one.max_rate}" for one in reversed(meaning.entries) if one.max_rate), "")
+    return f"a counter{wraps}{rate}"
 
 
 def _verdict(
@@ -198,8 +223,6 @@ def _verdict(
     total = len(recent.events)
     if changed := list(filter(None, (_difference(one, before, after) for one in recent.events))):
         return True, f"{len(changed):,} of {total:,} recent events now read differently, such as {changed[-1]}"
-    if topic := _regrouped(recent.events, before, after):
-        return True, f"the client ids on {topic} now make other sensors"
     if has_lost_dates:
         return False, "it drops an entry with a date, which may have applied to older events"
     return (
@@ -214,7 +237,7 @@ class _Reading(NamedTuple):
     quality: str
     time_ms: int
     sensor: str
-    kind: str
+    meaning: Meaning | None
 
 
 def _readings(event: Event, mappings: TopicMappings) -> list[_Reading]:
@@ -223,9 +246,7 @@ def _readings(event: Event, mappings: TopicMappings) -> list[_Reading]:
         device, sources = one.device or event.device, found.source_fields.spellings
         name = mapping and mapping.sensor_name(event.edge, event.topic, device, sources, one.time_ms)
         sensor = name or "/".join(filter(None, (device, found.source)))
-        readings.append(
-            _Reading(one.name, one.number, one.unit, one.quality, one.time_ms, sensor, _as_kind(one.meaning))
-        )
+        readings.append(_Reading(one.name, one.number, one.unit, one.quality, one.time_ms, sensor, one.meaning))
     return readings
 
 
@@ -244,8 +265,8 @@ def _difference(event: Event, before: TopicMappings, after: TopicMappings) -> st
             return f"{one.field}, which has another time"
         if one[:4] != other[:4]:
             return f"{one.field} = {_shown(one)}, which becomes {_shown(other)}"
-        if one.kind and one.kind != other.kind:
-            return f"{one.field}, which was {one.kind} and is now {other.kind or 'a measurement'}"
+        if _kind_of(one.meaning) not in {(), _kind_of(other.meaning)}:
+            return f"{one.field}, which was {_as_kind(one.meaning)} and is now {_as_kind(other.meaning)}"
     return "" if len(old) == len(new) else f"one with {len(old):,} values, which now has {len(new):,}"
 
 
@@ -254,12 +275,17 @@ def _shown(reading: _Reading) -> str:
     return " ".join(filter(None, (number, reading.unit, "" if reading.quality == "good" else f"({reading.quality})")))
 
 
-def _regrouped(events: Sequence[Event], before: TopicMappings, after: TopicMappings) -> str:
-    """Return a topic whose client ids are joined or split."""
-    ids: defaultdict[tuple[str, str], set[str]] = defaultdict(set)
+def _regrouped(events: Sequence[Event], before: TopicMappings, after: TopicMappings) -> list[Regrouped]:
+    """Return the topics whose client ids are joined or split. A declared device ignores the client id."""
+    ids: defaultdict[tuple[str, str, str | None, str | None], set[str]] = defaultdict(set)
     for event in events:
-        ids[event.edge, event.topic].add(event.device)
-    for (_, topic), some in ids.items():
-        if len({count_devices(some, per_client=one.per_client(topic)) for one in (before, after)}) > 1:
-            return topic
-    return ""
+        if before.per_client(event.topic) != after.per_client(event.topic):
+            found = read_values(replace(event, mappings=after))
+            for device in {one.device for one in found.values}:
+                ids[event.topic, event.edge, device, found.source].add(device or event.device)
+    old, new = Counter[str](), Counter[str]()
+    for (topic, *_), some in ids.items():
+        old[topic] += count_devices(some, per_client=before.per_client(topic))
+        new[topic] += count_devices(some, per_client=after.per_client(topic))
+    changed = (Regrouped(topic, count, new[topic]) for topic, count in old.items() if count != new[topic])
+    return sorted(changed, key=lambda one: (-max(one.before, one.after), one.topic))

@@ -12,7 +12,7 @@ from tidegate.event import Event
 from tidegate.mapping_fields import FieldMeaning, Meanings, Place, start_ms
 from tidegate.mappings import LATEST_MS, NamedSensor, TopicMapping, TopicMappings, name_pattern
 from tidegate.values import read_values
-from tidegate.values.model import Source
+from tidegate.values.model import Source, Value
 from tidegate_admin.mappings.entries import field_label, settings_of
 
 _WARNINGS_MAX: Final = 10
@@ -65,12 +65,14 @@ class _Check:
         self._sites = evidence.sites and {*evidence.sites, *(one.edge for one in evidence.events)}
         self._seen: defaultdict[str, dict[_Seen, int]] = defaultdict(dict)
         """By field: its sensors, each with the latest time."""
+        self._beyond_wrap: dict[FieldMeaning, str] = {}
         for event in evidence.events if mapping.fields else ():
             if mappings.find(event.topic) == mapping:
                 found = read_values(replace(event, mappings=mappings))
                 for value in found.values:
                     seen = _Seen(event.edge, event.topic, value.device or event.device, found.source_fields)
                     self._seen[value.name][seen] = max(value.time_ms, self._seen[value.name].get(seen, 0))
+                    self._beyond_wrap.update(_beyond_wrap(value))
 
     def field(self, entry: FieldMeaning) -> str:
         """Return the first thing that is wrong with a field's entry."""
@@ -79,6 +81,7 @@ class _Check:
             or self._far(entry.since)
             or self._unknown_sensor(entry)
             or self._left_out(entry.name)
+            or self._beyond_wrap.get(entry)
             or self._unseen(entry)
         )
         return problem and f"the declared field {field_label(entry.model_dump())!r} {problem}"
@@ -207,6 +210,23 @@ class _Check:
         own = settings_of(entry).keys()
         rivals = [one for one in meaning.entries[meaning.entries.index(entry) + 1 :] if settings_of(one).keys() & own]
         return rivals[-1] if own <= {key for one in rivals for key in settings_of(one)} else None
+
+
+def _beyond_wrap(value: Value) -> Iterator[tuple[FieldMeaning, str]]:
+    """Yield the entry whose range a counter's reading contradicts, with the problem."""
+    meaning = value.meaning
+    if meaning is None or meaning.kind != "counter" or meaning.wraps_at is None or value.number is None:
+        return
+    first, end = meaning.converted(meaning.wraps_to), meaning.converted(meaning.wraps_at)
+    sign = 1 if first < end else -1
+    if sign * value.number >= sign * end:
+        setting, rule = f"wraps_at={meaning.wraps_at:.15g}", "the first number that the counter no longer reaches"
+    elif sign * value.number < sign * first:
+        setting, rule = f"wraps_to={meaning.wraps_to:.15g}", "the lowest number that the counter sends"
+    else:
+        return
+    entry = next(one for one in reversed(meaning.entries) if one.wraps_at is not None)
+    yield entry, f"has {setting}, but a device sent {value.raw}; give {rule}, before any scale"
 
 
 def _label(entry: FieldMeaning) -> str:

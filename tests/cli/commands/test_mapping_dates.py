@@ -125,7 +125,7 @@ def test_joining_client_ids_changes_the_past(office):
         office.produce("events", "1", client, "fleet")
     assert "past" not in office.run("mapping set fleet --per-client").stderr
     office.run("mapping remove fleet")
-    assert "the client ids on fleet now make" in office.run("mapping set '#' --merge --no-per-client").stderr
+    assert "fleet had 2 sensors" in office.run("mapping set '#' --merge --no-per-client").stderr
     assert "several devices" not in office.run("mapping name x --site plant-7 --topic fleet").stderr
     assert (
         "several devices"
@@ -193,6 +193,48 @@ def test_try_shows_each_counters_increase(office):
     events = json.loads(office.run(f"{line} --json").stdout)["events"]
     assert [one["values"][0]["increase"] for one in events] == [None, None, 10, 2]
     assert re.findall("counter.*", office.run(line).stdout) == ["counter", "counter", "counter: +10", "counter: +2"]
+
+
+@pytest.mark.slow
+def test_joined_topics_are_listed_by_size_with_their_exception_beside_another_difference(office):
+    for topic, count in (*((f"hall/{n}", 2) for n in range(6)), ("hall/all meters", 4)):
+        for client in range(count):
+            office.produce("events", '{"e": 1}', f"meter-{client}", topic)
+    printed = office.run("mapping set 'hall/#' --no-per-client --field 'e scale=2'").stderr
+    assert "which becomes 2" in printed
+    assert "can't have a date: --no-per-client" in printed
+    joined = printed.partition("JOINS")[2].splitlines()
+    assert joined[1] == "  hall/all meters had 4 sensors in the recent events, and now has 1"
+    assert joined[6] == "  and 2 more"
+    assert "set 'hall/all meters' --merge --per-client" in joined[8]
+    split = paste(joined[8]).partition("SPLITS")[2]
+    assert "hall/all meters had 1 sensor in the recent events, and now has 4" in split
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("meters")
+def test_a_counters_rate_is_repeated_as_typed_and_its_wrap_is_checked(office):
+    line = "mapping set meters/1 --field 'kwh kind=counter {}'"
+    office.run(line.format("max_rate=60/min"))
+    assert "past" not in office.run(line.format("max_rate=1/s")).stderr
+    printed = office.run(line.format("max_rate=48000/h wraps_at=10")).stderr
+    assert "at most 48000/h" in printed
+    assert "has wraps_at=10, but a device sent 1000" in printed
+
+
+@pytest.mark.parametrize(
+    ("settings", "sent", "words"),
+    [
+        ("wraps_at=10", 100, "has wraps_at=10, but a device sent 100"),
+        ("wraps_at=65535 scale=-0.1", 65_535, "has wraps_at=65535, but a device sent 65535"),
+        ("wraps_at=32768", -5, "has wraps_to=0, but a device sent -5"),
+        ("wraps_at=32768 wraps_to=-32768 scale=-10", -32_768, None),
+        ("wraps_at=10 error_codes=100", 100, None),
+    ],
+)
+def test_a_reading_beyond_the_wrap_is_reported(settings, sent, words):
+    warnings = tried(f"--field 'e kind=counter {settings}'", json.dumps({"e": sent}))["warnings"]
+    assert [words in one for one in warnings] == ([True] if words else [])
 
 
 def tried(options, payload='{"model": "TH", "id": 5, "temp": 4, "pump": "TRIPPED"}'):
