@@ -163,7 +163,7 @@ class ValueRows(_Rows):
             text = value.word if meaning.kind == "state" and value.word is not None else row[5]
             rows[index] = (*row[:5], text, *row[6:-2], meaning.kind, row[-1])
             if meaning.kind == "counter" and value.number is not None:
-                key = sensor.edge, event.stream, node_topic(sensor.topic), sensor.label, value.name, value.unit
+                key = sensor.edge, event.stream, node_topic(sensor.sender.topic), sensor.label, value.name, value.unit
                 sample = value.time_ms, event.receive_time_ms or 0, self._count + index, value.number, meaning
                 self._counters.setdefault(key, []).append(sample)
 

@@ -406,6 +406,7 @@ def test_what_0_5_0_has_joined_keeps_its_open_alarms_until_a_mapping_settles_it(
             {"topic": "freezers/ids", "device": f"ESP-{turn}a7", "payload": {}},
             {"topic": "freezers/random", "device": f"mqttjs_{turn}be1c07a", "payload": {}},
             {"topic": "freezers/words", "payload": {"sensor": ["floor", "air", "both", "none"][turn]}},
+            {"topic": "freezers/optional", "payload": {} if turn else {"device_id": "x7"}},
             *({"topic": "freezers/fleet", "device": name, "payload": {}} for name in ("boiler", "pump", "door")),
         ]
 
@@ -423,11 +424,12 @@ def test_what_0_5_0_has_joined_keeps_its_open_alarms_until_a_mapping_settles_it(
     rig.sequence = 100
     send(61, 2, -9)
     rig.restart()
-    assert (len(ids), rig.engine.series_count, run_as(V0_5_0, rig, [])[0]) == (6, 6, ids)
+    assert (len(ids), rig.engine.series_count, run_as(V0_5_0, rig, [])[0]) == (7, 7, ids)
     doubts = {topic: one.detail for _, topic, one in rig.engine.doubts(recent_only=True)}
-    assert {topic: "0.5.0 has joined" in text for topic, text in doubts.items()} == {
+    assert {topic: "has joined" in text for topic, text in doubts.items()} == {
         "freezers/ids": True,
         "freezers/words": True,
+        "freezers/optional": True,
     }
     send(62, 3, -20)
     assert sorted((one.id, one.state) for one in rig.records()) == [(one, "cleared") for one in ids]

@@ -48,6 +48,9 @@ def commands(doubt):
         ([{"items": [{"wer": name, "t": 1}]} for name in ("oven", "fan") * 2], (2, 1)),
         ([{"up": {"x": {"id": number, "t": 1}}, "id": "gw-1"} for number in (1, 2) * 2], (2, 1)),
         ([{"a b": {"probe": {"name": name}}, "d": {}} for name in ("in", "out") * 2], (2, 1)),
+        ([{"probe": number} for number in (1, 2) * 2], (2, 1)),
+        ([{"rom": name} for name in ("28FF641E8216C3A1", "28FF641E8216C3B7") * 2], (2, 1)),
+        ([{"meta": {"node": {"addr": number}}} for number in (1, 2) * 2], (2, 1)),
         ([{"sensor": "left"}, {"sensor": "right"}], (1, 2)),
         ([{"my data": {"sensor": name, "t": 1}} for name in ("left", "right")], (1, 2)),
         ([{"value": 1, "type": name} for name in ("periodic", "alarm", "periodic")], (1, 2)),
@@ -97,6 +100,13 @@ def test_a_fleet_on_one_topic_is_reported_under_the_gateways_declaration():
     assert "--merge --per-client`" in doubt.detail
 
 
+def test_ids_that_a_new_mapping_has_joined_are_not_reported_as_apart():
+    site = EventFactory()
+    events = [site.send("ESP-1a7"), site.send("ESP-2b8")]
+    site.mappings = EventFactory(per_client=False).mappings
+    assert read([*events, site.send("ESP-2b8"), site.send("ESP-3c9")])[1] == []
+
+
 def test_neither_a_replay_nor_the_order_of_partitions_makes_a_doubt():
     site = EventFactory()
     restarts = [site.send(name) for name in HUBS for _ in range(3)]
@@ -112,6 +122,7 @@ def test_neither_a_replay_nor_the_order_of_partitions_makes_a_doubt():
         [{"device_id": name} for name in ("kitchen", "cellar", "attic", "garage")],
         [{"Wifi": {"BSSId": name}, "rxInfo": [{"gatewayId": name, "rssi": -80}]} for name in ("a1", "b2") * 4],
         [{"data": {"id": number}} for number in range(200)],
+        [{"sensor": number, "raw": f"0a1f0a1f0a1{number % 2}"} for number in (0, 1) * 4 + (512, 513) * 4],
         [{"Value": 5, "StatusCode": 2150694912}, {"value": 5, "status": "BadNoCommunication"}],
     ],
 )

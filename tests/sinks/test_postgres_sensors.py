@@ -88,7 +88,7 @@ async def test_what_0_5_0_has_joined_stays_joined_until_a_mapping_settles_it(dsn
         async with opened(dsn) as target:
             await write_each(target, one_round(c))
             await replay(target, earlier)
-    assert (len(expected), series(dsn), await attention()) == (7, expected, ["ids", "words"])
+    assert (len(expected), series(dsn), await attention()) == (7, expected, ["ids", "optional", "words"])
     assert query(dsn, "TABLE readings_histories") == histories
     await remap(dsn)
     assert series(dsn) == expected
@@ -97,6 +97,12 @@ async def test_what_0_5_0_has_joined_stays_joined_until_a_mapping_settles_it(dsn
         f"ids ESP-{c}a7 c": [c] for c in range(4)
     }
     assert "ids" not in await attention()
+    async with opened(dsn) as target:
+        await write_each(target, [site.send(topic="words", c=4, sensor="air"), site.send(topic="optional", c=4)])
+        assert all("has joined" in one.detail for one in await notices(dsn))
+        site.mappings = mappings_of(source=["sensor", "device_id"])
+        await write_each(target, [site.send(topic="words", c=5, sensor="air"), site.send(topic="optional", c=5)])
+    assert [series(dsn)[f"{name}/c"] for name in ("words hub air", "optional hub (no source)")] == [[5], [5]]
 
 
 async def test_a_split_is_reported_across_runs_and_one_command_joins_it(dsn):
@@ -113,6 +119,15 @@ async def test_a_split_is_reported_across_runs_and_one_command_joins_it(dsn):
     await remap(dsn, per_client=False)
     assert series(dsn) == {"t ESP-2b8 c": [0, 0, 1, 1, 2, 2, 3]}
     assert query(dsn, "SELECT count(DISTINCT sent_by) FROM readings_fields") == [(3,)]
+
+
+@pytest.mark.parametrize("nothing", [None, " "])
+async def test_a_state_without_a_word_ends_the_word_before_it(dsn, nothing):
+    site = EventFactory(fields=[{"name": "c", "kind": "state"}])
+    async with opened(dsn) as target:
+        await write_each(target, [site.send(c=c, after_s=600) for c in ("RUN", nothing, "STOP", "RUN")])
+    durations = "SELECT word, sum(duration_s) FROM readings_daily_states GROUP BY 1 ORDER BY 1"
+    assert query(dsn, durations) == [("RUN", 600), ("STOP", 600)]
 
 
 @pytest.mark.parametrize("size", [1, 9])

@@ -10,7 +10,6 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
-from operator import itemgetter
 from typing import Final, TypeVar
 
 from tidegate.event import Event
@@ -22,7 +21,7 @@ from tidegate.values.keys import LAYOUTS
 from tidegate.values.meanings import InvalidValue
 from tidegate.values.model import NO_SOURCE, WHOLE_PAYLOAD, PayloadValues, Source
 from tidegate.values.scalars import number_of
-from tidegate.values.source import may_name_sensor
+from tidegate.values.source import Role, naming_role
 
 Position = tuple[int, int]
 """An event's receive time in ms, and its sequence."""
@@ -35,7 +34,11 @@ _EARLIER: Final = (-1, 0)
 """The position of whatever a reader has stored before it started."""
 _DOUBTED_KEY: Final = re.compile(r"(?:^|,)([^,=]+)=")
 _DIGIT_OR_TAG: Final = re.compile("[0-9=]")
-_name_of: Final = itemgetter(0)
+_ID_CHARS_MIN: Final = 12
+_HEXADECIMAL_ID: Final = re.compile(r"(?:0x)?(?=.*[a-f])(?:[0-9a-f]{2}[:-]?){6,8}\Z", re.IGNORECASE)
+"""A chip's address, such as that of a 1-Wire probe."""
+_SMALL_IDS: Final = range(1, 248)
+"""The addresses of a bus. A larger number under a key such as `sensor` is its reading, and 0 may mean off."""
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -152,8 +155,13 @@ class Advisor:
                 only.first = at
         elif not self._repeat(sensor, event, at):
             reports = tuple(self._compare(sensor, event, found, at))
-        is_nested = found.has_objects and any(map(_is_notable, map(_name_of, found.values)))
-        if is_nested or found.doubt or found.guessed_quality or (found.is_mapped and sensor.is_named):
+        for value in found.values:
+            raw = value[4]
+            if _NOTABLE[value[0]] or (
+                raw.__class__ is str and len(raw) >= _ID_CHARS_MIN and _HEXADECIMAL_ID.match(raw)
+            ):
+                return [*reports, *self._check_payload(sensor, event, found, at)]
+        if found.doubt or found.guessed_quality or (found.is_mapped and sensor.is_named):
             return [*reports, *self._check_payload(sensor, event, found, at)]
         return reports
 
@@ -266,7 +274,7 @@ def _groups_of(sensor: Sensor) -> tuple[tuple[tuple[str, ...], str], ...]:
 
 def _about_clients(names: _Names, earlier: Sensor, sensor: Sensor, at: Position) -> Iterator[Doubt]:
     """One message from another client is a test, and one return is the sensor after that test."""
-    if earlier.parts == sensor.parts:
+    if earlier.parts == sensor.parts or not sensor.parts[0]:  # a mapping may have joined them since
         names.is_reported = names.streak < 0 and not sensor.is_named
         if names.is_reported and names.streak <= -2:
             yield doubts.about_alternating_ids(earlier.sender, sensor.sender)
@@ -309,23 +317,36 @@ def _possible_names(found: PayloadValues, mapping: TopicMapping | None) -> Itera
     """Yield the fields that may name a sensor and are not in the source, as a text and with their paths."""
     if found.doubt:
         yield found.doubt, tuple((key,) for key in _DOUBTED_KEY.findall(found.doubt))
-    is_declared = mapping is not None and bool(mapping.source or mapping.device or not mapping.guess)
-    if found.has_objects and not is_declared and any(value.number is not None for value in found.values):
-        for value in found.values:
-            if (path := _naming_path(value.name)) and value.raw.__class__ in {str, int}:
-                yield f"{value.name}={value.raw}", (path,)
+    if mapping is not None and (mapping.source or mapping.device or not mapping.guess):
+        return
+    numbers = sum(value.number is not None for value in found.values)
+    for name, number, _, _, raw, _, _ in found.values:
+        if (role := _role_of(name)) is None or numbers <= (number is not None):  # it must stand beside a reading
+            continue
+        if isinstance(raw, str):
+            is_name = role == "id" or (not found.source and (role == "place" or bool(_HEXADECIMAL_ID.match(raw))))
+        else:
+            is_small = raw.__class__ is int and not found.source and raw in _SMALL_IDS
+            is_name = (role == "id" and raw.__class__ is int) or (role in {"place", "sensor"} and is_small)
+        if is_name:
+            yield f"{name}={raw}", (tuple(name.split(".")),)
 
 
 @lru_cache(maxsize=50_000)
-def _is_notable(name: str) -> bool:
-    return "," in name or _naming_path(name) is not None
+def _role_of(name: str) -> Role | None:
+    """In a record, a field that names it is already in the record's name."""
+    return None if "/" in name else naming_role(tuple(name.split(".")))
 
 
-@lru_cache(maxsize=50_000)
-def _naming_path(name: str) -> Path | None:
-    """Return the keys of a nested field that may name a sensor. In a record, such a field is in the record's name."""
-    path = tuple(name.split("."))
-    return path if len(path) > 1 and "/" not in name and may_name_sensor(path) else None
+class _Notable(dict[str, bool]):
+    """Whether a field may name a sensor, or has the name of a record. A dict is faster than a cached function."""
+
+    def __missing__(self, name: str) -> bool:
+        put(self, name, is_notable := "," in name or _role_of(name) not in {None, "unknown"}, 50_000)
+        return is_notable
+
+
+_NOTABLE: Final = _Notable()
 
 
 def _blanked_field(found: PayloadValues) -> str | None:

@@ -76,6 +76,16 @@ def about_joined_words(sender: Sender, source: Source) -> Doubt:
     return _about_source(start, sender, [path for path, is_id in source.paths if is_id], source)
 
 
+def about_joined_to_id(sender: Sender, source: str) -> Doubt:
+    """Describe payloads without an id, which an earlier version has given to the topic's only source."""
+    return Doubt(
+        "source",
+        f"An earlier version has joined this topic's payloads without an id to {_quoted(source)}, and they stay one "
+        f"sensor here. If they are one, run {_command(sender, _source_options([]))}. If they are two, give --source "
+        "with the field of that id.",
+    )
+
+
 def about_word(earlier: Sender, sender: Sender, source: Source, kept: Sequence[Path]) -> Doubt:
     """Describe two sources that differ in a word, or in an optional part. `kept` leads to the parts that both have."""
     first, second = (_quoted(one.source) if one.source else "no source" for one in (earlier, sender))

@@ -9,7 +9,7 @@ from typing import Any, Final
 from tidegate.event import Event, origin_and_position
 from tidegate.mappings import LATEST_MS, TopicMappings
 from tidegate.sensors.advisor import Advisor, Position, put
-from tidegate.sensors.doubts import Doubt, about_joined_ids, about_joined_words
+from tidegate.sensors.doubts import Doubt, about_joined_ids, about_joined_to_id, about_joined_words
 from tidegate.sensors.joined import Group, Joined, group_of
 from tidegate.sensors.sender import Sender, Sensor, path_of, runs_of
 from tidegate.values import PayloadValues, Value
@@ -28,7 +28,8 @@ class Memory:
     """What a reader saves, so that it continues with the same doubts after a restart."""
 
     histories: list[tuple[Group, dict[str, Any]]] = field(default_factory=list)
-    """What version 0.5.0 has joined, as it stored that."""
+    only_sources: list[tuple[tuple[str, str], Sender | None]] = field(default_factory=list)
+    """What version 0.5.0 has joined, as it stored that. It gave a payload without an id to its topic's only source."""
     doubts: list[tuple[tuple[str, str, str], tuple[Doubt, int]]] = field(default_factory=list)
 
 
@@ -48,6 +49,7 @@ class Sensors:
         self.advisor = Advisor()
         self._mappings: TopicMappings | None = None
         self._joined: dict[Group, tuple[Joined, dict[str, Any]]] = {}
+        self._only_sources: dict[tuple[str, str], Sender] = {}
         self._doubts: dict[tuple[str, str, str], tuple[Doubt, int]] = {}
         """By edge, topic and kind, each with the receive time of its last cause."""
         self._cached: dict[object, Sensor] = {}
@@ -89,6 +91,10 @@ class Sensors:
 
     def add(self, key: object, sender: Sender, time_ms: int) -> Sensor:
         """Return a sender's sensor, and cache it. A reader may have applied settings of its own to the sender."""
+        if not sender.source and (only := self._only_sources.get(sender[:2])) and only.parts[0] == sender.parts[0]:
+            mapping = self._mappings.find(sender.topic) if self._mappings else None
+            if not (mapping and (mapping.source or mapping.has_device_in_payload)):
+                sender = sender._replace(source=only.source_id, source_id=only.source_id, is_address=only.is_address)
         sensor = self.sensor_of(sender, time_ms)
         if len(sender.topic) + len(sender.device) + len(sender.source) <= _CACHED_CHARS_MAX:
             put(self._cached, key, sensor, self.advisor.size_max)
@@ -100,6 +106,8 @@ class Sensors:
             self._report(sensor.sender, doubt, at[0])
         if found.lag_ms and (problem := self._clocks.note(event, found)):
             self._report(sensor.sender, Doubt("clock", problem.detail), at[0])
+        if self._only_sources and sensor.sender.source and not found.source:
+            self._report(sensor.sender, about_joined_to_id(sensor.sender, sensor.sender.source), at[0])
         if self._joined and (joined := self._joined.get(group_of(declared := sensor.sender.under(self._mappings)))):
             if first := joined[0].device_of(declared):
                 self._report(declared, about_joined_ids(declared, first), at[0])
@@ -140,11 +148,13 @@ class Sensors:
     def memory(self) -> Memory:
         """Return what `recall` takes."""
         doubts = [one for one in self._doubts.items() if one[0][2] in _SAVED_KINDS]
-        return Memory([(group, stored) for group, (_, stored) in self._joined.items()], doubts)
+        histories = [(group, stored) for group, (_, stored) in self._joined.items()]
+        return Memory(histories, [*self._only_sources.items()], doubts)
 
     def recall(self, memory: Memory, senders: Iterable[Sender]) -> None:
         """Add what is not known yet. `senders` are those of the reader's own series, the newest last."""
         self._joined |= {group: (joined, one) for group, one in memory.histories if (joined := Joined.read(one))}
+        self._only_sources |= {key: one for key, one in memory.only_sources if one}
         self._doubts = dict(memory.doubts) | self._doubts
         self.revise()
         self.advisor.recall([self.sensor_of(one) for one in senders if not self.advisor.knows(*one[:2])])

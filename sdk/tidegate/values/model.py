@@ -59,12 +59,12 @@ class Value(NamedTuple):
 
     @property
     def word(self) -> str | None:
-        """The value as a state: what the device sent, as a text. None if that is null, or its quality is not good."""
+        """The value as a state: what the device sent, as a text. None if that is null or empty, or is not good."""
         raw = self.raw
         if raw is None or self.quality != "good":
             return None
         if isinstance(raw, str):
-            return raw.strip()[:WORD_CHARS_MAX]
+            return raw.strip()[:WORD_CHARS_MAX] or None
         return str(raw).lower() if isinstance(raw, bool) or self.number is None else repr(float(raw)).removesuffix(".0")
 
 

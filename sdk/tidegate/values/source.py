@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 from tidegate.mappings import HARDWARE_ADDRESS
 from tidegate.values.identity import (
@@ -31,6 +31,8 @@ _LOOSE_DEVICES: Final = frozenset({"device", "dev", "devicename", "devname", "th
 _CIRCUMSTANCES: Final = frozenset({"gateway", "gw", "receiver", "cell", "wifi", "network", "ap", "scene", "effect"})
 """Their ids keep returning, although the sensor stays the same."""
 _DIGIT: Final = re.compile("[0-9]")
+
+Role = Literal["id", "place", "sensor", "unknown"]
 
 _sources: Final[dict[tuple[Layout, object], tuple[Source, str]]] = {}
 
@@ -96,12 +98,23 @@ def enveloped_source(members: dict[str, Any]) -> Source:
     return _source_of(parts, inner, layout, keys[0], are_ids=bool(layout.values))
 
 
-def may_name_sensor(path: tuple[str, ...]) -> bool:
-    """Whether the last of these keys is that of an id, and the others lead to no list and no receiver or network."""
-    layout, outer = LAYOUTS[path[-1:]], [spelling_of(key) for key in path[:-1]]
-    is_id = bool(layout.devices or layout.names or layout.sensors) and path[-1].lower() != "n"
-    stems = {*outer, *layout.guessed.values()}
-    return is_id and stems.isdisjoint(_CIRCUMSTANCES) and not any(key.isdecimal() or is_gateways(key) for key in outer)
+def naming_role(path: tuple[str, ...]) -> Role | None:
+    """Return how the field at a path may name a sensor, if neither the source nor the payload's `doubt` covers it.
+
+    The fields of a list's elements, of a receiver and of a network name none.
+    """
+    key, layout, outer = path[-1], LAYOUTS[path[-1:]], [spelling_of(key) for key in path[:-1]]
+    if not _CIRCUMSTANCES.isdisjoint({*outer, *layout.guessed.values(), spelling_of(key)}) or key.lower() == "n":
+        return None
+    if any(one.isdecimal() or is_gateways(one) for one in (*outer, key)):
+        return None
+    if layout.sensors and not key.lower().endswith(("id", "name")) and not outer:
+        return "sensor"
+    if layout.devices or layout.names or layout.sensors:
+        return "id" if outer else None
+    if layout.places:
+        return "place" if outer and not layout.weak_places and spelling_of(key) not in _KINDS_OF_MESSAGE else None
+    return "unknown" if layout.unknown_in({key: None}) else None
 
 
 def declared_part(key: object, raw: object) -> str:

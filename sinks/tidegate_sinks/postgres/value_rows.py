@@ -69,7 +69,18 @@ class Known(NamedTuple):
 class Sent:
     """One sender's values in one stream."""
 
-    __slots__ = ("fields", "identity", "is_declared", "is_stored", "origin", "sender", "sensor", "source")
+    __slots__ = (
+        "declared_source",
+        "doubts",
+        "fields",
+        "identity",
+        "is_declared",
+        "is_stored",
+        "origin",
+        "sender",
+        "sensor",
+        "source",
+    )
 
     def __init__(self, event: Event, sensor: Sensor, sender: Sender, source: Source) -> None:
         self.sensor = sensor
@@ -81,8 +92,12 @@ class Sent:
         self.origin: Origin = sender.edge, event.stream, sender.device, sensor.sender.topic
         self.is_stored = isinstance(event, StoredEvent)
         """Only its series can then tell whether a stream has declared the device."""
-        own = sender.device if self.is_stored else ""
-        self.identity = hash((sender.edge, event.stream, self.origin[3], sender.is_own, sender.parts, own))
+        mapping = event.mappings.find(self.origin[3]) if event.mappings else None
+        self.declared_source = mapping.source if mapping else ()
+        settings = sender.is_own, self.declared_source, sender.device if self.is_stored else ""
+        self.identity = hash((sender.edge, event.stream, self.origin[3], sender.parts, settings))
+        """The same for all senders whose values go into the same series. A declaration ends what 0.5.0 has joined."""
+        self.doubts: tuple[Doubt, ...] = ()
         self.fields: dict[str, Series] = {}
 
     def declare(self) -> None:
@@ -227,7 +242,9 @@ class ValueEncoder:
             if number is None and quality == "good" and word is None:
                 if metric is not None and isinstance(raw, str):
                     word = raw[:TEXT_CHARS_MAX]
-                elif _is_word(raw) and (name in fields or hash((sent.identity, name)) not in self._only_words):
+                elif (_is_word(raw) or value.kind == "state") and (
+                    name in fields or hash((sent.identity, name)) not in self._only_words
+                ):
                     quality, unit, is_stray = "uncertain", None, True
                 else:
                     continue
@@ -264,7 +281,7 @@ class ValueEncoder:
         if not self._separates_sources:
             sender = sender._replace(source="", source_id="")
         sent = Sent(event, sensor, sender, read.source_fields)
-        sent = self._by_event[key] = self._by_sender.setdefault((sent.origin, sender, sent.is_stored), sent)
+        sent = self._by_event[key] = self._by_sender.setdefault((sent.origin, sender, sent.identity), sent)
         return sent
 
     def _with_unit(self, first: Series, unit: str | None, event: Event) -> Series:

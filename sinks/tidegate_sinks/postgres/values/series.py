@@ -27,6 +27,7 @@ from typing import Any, Final
 from tidegate.mappings import NO_PLACE
 from tidegate.sensors import Doubt
 from tidegate.sensors.advisor import Advisor
+from tidegate.sensors.doubts import about_joined_to_id
 from tidegate.sensors.sender import WITHOUT_SOURCE
 from tidegate_sinks.postgres.database import Connection, fetch
 from tidegate_sinks.postgres.rows import as_lists, storable_text
@@ -34,7 +35,7 @@ from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.value_rows import ANY_UNIT, Known, Origin, Sent, Series, received_ms
 from tidegate_sinks.postgres.values.hosts import Host, find_hosts
-from tidegate_sinks.postgres.values.problems import MIXED, SHARED, Findings, mapping_of, quoted
+from tidegate_sinks.postgres.values.problems import MIXED, SHARED, Findings, quoted
 from tidegate_sinks.postgres.values.series_limits import SeriesLimits
 
 _REMEMBERED_MAX: Final = 500_000
@@ -148,12 +149,14 @@ class _Wanted:
         """Whether a row's source allows it to hold the values. Tables 2 stored none, so their series take the first."""
         if row.source == self.source or row.is_shared:
             return row.source == self.source
-        return row.may_be_mixed if self.source else row.id == self.series.plain_id
+        if self.source:
+            return row.may_be_mixed
+        return row.id == self.series.plain_id and not self.series.sent.declared_source
 
     def best_row(self) -> _Row | None:
         """The row that may hold the values."""
         rows = [row for row in self.rows if self.fits(row)]
-        if not rows and NO_PLACE in _declared_source(self.series):  # all sources are one sensor
+        if not rows and NO_PLACE in self.series.sent.declared_source:  # all sources are one sensor
             rows = [row for row in self.rows if row.field == self.name]
         if not self.takes_any_unit:
             rows = [row for row in rows if row.unit == self.unit or (row.unit is None and row.is_unit_open)]
@@ -201,9 +204,8 @@ class SeriesCatalog:
                     one.rename(known.device, known.source)
                 if known.is_declared and one.sent.is_stored and not one.sent.is_declared:
                     one.sent.declare()
-                for doubt in known.doubts:
-                    assert one.event is not None
-                    findings.add(one.event, doubt.kind, doubt.detail, [received_ms(one.event)], needs_attention=True)
+                if known.doubts:
+                    one.sent.doubts = known.doubts
         if time.monotonic() - self._only_words_s > _ONLY_WORDS_S or len(self.only_words) > _REMEMBERED_MAX:
             self.only_words, self._only_words_s = set(), time.monotonic()
         return {key: known.id for key, known in found.items()}
@@ -232,7 +234,10 @@ class SeriesCatalog:
             self.only_words.add(hash((one.series.sent.identity, one.series.name)))
         for one, row in rows.items():
             series = one.series
-            host = series.origin[2], series.source, doubts.get(series.sent, ())
+            advice = doubts.get(series.sent, ())
+            if row.source and not (one.source or series.sent.declared_source):
+                advice = (*advice, about_joined_to_id(series.sent.sender, row.source))
+            host = series.origin[2], series.source, advice
             known = Known(row.id, hash(row.columns()), *host, is_declared=row.is_declared)
             found[series.key] = self.known[series.key] = known
             self.only_words.discard(hash((series.sent.identity, series.name)))
@@ -345,7 +350,7 @@ class SeriesCatalog:
         of_fields: defaultdict[tuple[Origin, str], set[str]] = defaultdict(set)
         for one in wanted:
             sources[one.origin].setdefault(one.source, one.series)
-            if not any(map(one.fits, one.rows)) and NO_PLACE not in _declared_source(one.series):
+            if not any(map(one.fits, one.rows)) and NO_PLACE not in one.series.sent.declared_source:
                 of_fields[one.origin, one.name] |= {one.source, *(row.source for row in one.rows)}
         contested = {origin for (origin, _), some in of_fields.items() if len(some) > 1}
         rows = await fetch(connection, self._schema.statement(_READ_SOURCES), *as_lists(sources))
@@ -354,7 +359,7 @@ class SeriesCatalog:
             first, is_shared, may_be_mixed = stored.get(origin, ("", False, False))
             names = [name for name in dict.fromkeys([first, *by_source]) if name]
             # A declared source does not continue a series without one, which is likely to mix several.
-            is_declared = any(source and _declared_source(one) for source, one in by_source.items())
+            is_declared = any(source and one.sent.declared_source for source, one in by_source.items())
             if not (is_shared or len(names) > 1 or is_declared or origin in contested):
                 continue
             shared.add(origin)
@@ -367,11 +372,6 @@ class SeriesCatalog:
 
 def _topic_of(series: Series) -> tuple[str, str]:
     return series.origin[0], series.origin[3]
-
-
-def _declared_source(series: Series) -> tuple[str, ...]:
-    mapping = mapping_of(series.event) if series.event else None
-    return mapping.source if mapping else ()
 
 
 def _prefix(source: str) -> str:

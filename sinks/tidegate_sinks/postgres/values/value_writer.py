@@ -223,7 +223,7 @@ class ValueWriter:
         for event, problems, is_mapped in encoder.remarkable:
             findings.add_payload(event, problems, is_mapped=is_mapped)
         for sent, event, read, at in sorted(encoder.readings, key=itemgetter(3)):
-            for doubt in self._advisor.note(sent.sensor, event, read, at):
+            for doubt in (*self._advisor.note(sent.sensor, event, read, at), *sent.doubts):  # the last of a kind counts
                 findings.add(event, doubt.kind, doubt.detail, [at[0]], needs_attention=doubt.needs_attention)
         await remember_mappings(connection, self._schema, [one[0] for one in encoder.remarkable if one[2]])
         await findings.store(connection, self._schema, self._settings, may_repeat=may_repeat)
