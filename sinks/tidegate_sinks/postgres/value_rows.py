@@ -6,12 +6,14 @@ import hashlib
 import math
 import struct
 from collections.abc import Container, Iterable, Mapping, Sequence
+from operator import itemgetter
 from typing import Final, NamedTuple
 
 from tidegate import Event
 from tidegate.event import origin_and_position
 from tidegate.mapping_fields import ALWAYS_MS, Meaning
 from tidegate.sensors import Doubt
+from tidegate.sensors.advisor import Advisor
 from tidegate.sensors.sender import Sender, Sensor, runs_of
 from tidegate.values import PayloadValues, Problem, Value, read_values
 from tidegate.values.clocks import Clocks
@@ -72,7 +74,6 @@ class Sent:
     __slots__ = (
         "declared_source",
         "doubts",
-        "fields",
         "identity",
         "is_declared",
         "is_stored",
@@ -98,7 +99,7 @@ class Sent:
         self.identity = hash((sender.edge, event.stream, self.origin[3], sender.parts, settings))
         """The same for all senders whose values go into the same series. A declaration ends what 0.5.0 has joined."""
         self.doubts: tuple[Doubt, ...] = ()
-        self.fields: dict[str, Series] = {}
+        """The advice on what an earlier version has joined."""
 
     def declare(self) -> None:
         """Take from its series that the device is more than a client id."""
@@ -187,7 +188,13 @@ class ValueEncoder:
     """
 
     def __init__(
-        self, known: Mapping[int, Known], only_words: Container[int], clocks: Clocks, *, tables_version: int
+        self,
+        known: Mapping[int, Known],
+        only_words: Container[int],
+        clocks: Clocks,
+        advisor: Advisor,
+        *,
+        tables_version: int,
     ) -> None:
         self.events: list[Event] = []
         self.series: list[Series] = []
@@ -196,12 +203,14 @@ class ValueEncoder:
         """A row with the time and id of each Sparkplug B event."""
         self.remarkable: list[tuple[Event, tuple[Problem, ...], bool]] = []
         """The events with problems or a mapping, each with its problems and whether it is mapped."""
-        self.readings: list[tuple[Sent, Event, PayloadValues, tuple[int, int]]] = []
-        """What the advisor needs of each event."""
+        self.advice: list[tuple[Event, Doubt]] = []
+        self._unadvised: list[tuple[Sent, Event, PayloadValues, tuple[int, int]]] = []
+        """The advisor gets these events only after it has seen the series of their topics."""
         self.count = 0
-        self._known, self._only_words, self._clocks = known, only_words, clocks
-        self._by_event: dict[tuple[object, ...], Sent] = {}
-        self._by_sender: dict[tuple[object, ...], Sent] = {}
+        self._known, self._only_words, self._clocks, self._advisor = known, only_words, clocks, advisor
+        self._by_event: dict[tuple[object, ...], tuple[Sent, dict[str, Series], bool]] = {}
+        """A sender, its series by name, and whether the advisor can take its events at once."""
+        self._by_sender: dict[tuple[object, ...], tuple[Sent, dict[str, Series], bool]] = {}
         self._separates_sources, self._has_kinds = tables_version > 2, tables_version > 5
 
     def add(self, events: Iterable[Event], count_min: int) -> bool:
@@ -216,10 +225,13 @@ class ValueEncoder:
             runs = runs_of(event, read.values) if read.is_mapped else ((None, ALWAYS_MS, read.values),)
             for device, since_ms, values in runs:
                 key = origin, read.source_fields[0], device, since_ms, id(event.mappings)
-                sent = self._by_event.get(key) or self._add_sender(key, event, read, device, since_ms)
-                self.readings.append((sent, event, read, (receive_ms, sequence or 0)))
+                sent, fields, is_known = self._by_event.get(key) or self._add_sender(key, event, read, device, since_ms)
+                if not is_known:
+                    self._unadvised.append((sent, event, read, (receive_ms, sequence or 0)))
+                elif doubts := self._advisor.note(sent.sensor, event, read, (receive_ms, sequence or 0)):
+                    self.advice += [(event, one) for one in doubts]
                 stamp = _key(event, sent.origin[0], receive_ms, sequence), receive_ms, receive_field
-                self._add_values(sent, event, values, stamp, is_mapped=read.is_mapped)
+                self._add_values(sent, fields, event, values, stamp, is_mapped=read.is_mapped)
             if sent.origin[3].startswith("spBv1.0/"):
                 self.sparkplug_keys.append(b"\0\2" + time_field(event.event_time_ms) + text_field(event.id))
             clock = self._clocks.note(event, read) if read.lag_ms else None
@@ -229,10 +241,25 @@ class ValueEncoder:
                 return True
         return False
 
+    def all_advice(self) -> list[tuple[Event, Doubt]]:
+        """Return the doubts, once the series are admitted. Of a topic's doubts of one kind, the last counts."""
+        for sent, event, read, at in sorted(self._unadvised, key=itemgetter(3)):
+            self.advice += [(event, one) for one in self._advisor.note(sent.sensor, event, read, at)]
+        self._unadvised.clear()
+        joined = {one.sent: one.event for one in self.series if one.sent.doubts}
+        return self.advice + [(event, one) for sent, event in joined.items() if event for one in sent.doubts]
+
     def _add_values(  # noqa: PLR0912 # hot loop
-        self, sent: Sent, event: Event, values: Sequence[Value], stamp: tuple[int, int, bytes], *, is_mapped: bool
+        self,
+        sent: Sent,
+        fields: dict[str, Series],
+        event: Event,
+        values: Sequence[Value],
+        stamp: tuple[int, int, bytes],
+        *,
+        is_mapped: bool,
     ) -> None:
-        (event_id, receive_ms, receive_field), fields = stamp, sent.fields
+        event_id, receive_ms, receive_field = stamp
         good_end = receive_field + NULL + NULL
         for value in values:
             name, number, time_ms, quality, raw, unit, metric = value
@@ -274,15 +301,17 @@ class ValueEncoder:
 
     def _add_sender(
         self, key: tuple[object, ...], event: Event, read: PayloadValues, device: str | None, since_ms: int
-    ) -> Sent:
+    ) -> tuple[Sent, dict[str, Series], bool]:
         """Several keys may lead to one sender, such as two probes that a mapping gives one name."""
         sensor = Sensor.of(Sender.of(event, read, device), event.mappings, since_ms)
         sender = sensor.sender.under(event.mappings, since_ms)
         if not self._separates_sources:
             sender = sender._replace(source="", source_id="")
         sent = Sent(event, sensor, sender, read.source_fields)
-        sent = self._by_event[key] = self._by_sender.setdefault((sent.origin, sender, sent.identity), sent)
-        return sent
+        fields: dict[str, Series] = {}
+        entry = sent, fields, not sent.is_stored and self._advisor.knows(sender.edge, sent.origin[3])
+        entry = self._by_event[key] = self._by_sender.setdefault((sent.origin, sender, sent.identity), entry)
+        return entry
 
     def _with_unit(self, first: Series, unit: str | None, event: Event) -> Series:
         others = first.other_units = first.other_units or {}

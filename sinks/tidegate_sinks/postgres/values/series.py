@@ -294,9 +294,9 @@ class SeriesCatalog:
         ]
         if not wanted:
             return {}
-        await self._load_rows(connection, wanted)
-        shared = await self._share(connection, wanted, findings) if self._schema.version > 2 else set()
         await self._load_rows(connection, wanted + words)
+        shared = await self._share(connection, wanted, findings) if self._schema.version > 2 else set()
+        await self._load_rows(connection, [one for one in wanted + words if one.origin in shared])
         # An earlier value may close the unit of a row that a later one counted on, so any of them may need a new row.
         unsettled = [one.series for one in wanted if (row := one.best_row()) is None or one.changes(row)]
         taken = {row[0] for row in await self._select(connection, _BY_ID, [one.plain_id for one in unsettled])}

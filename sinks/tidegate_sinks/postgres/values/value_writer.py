@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain
-from operator import itemgetter
 from typing import Final, NamedTuple
 
 from psycopg.sql import Composed
@@ -23,7 +22,7 @@ from tidegate_sinks.postgres.database import Connection, fetch
 from tidegate_sinks.postgres.rows import COPY_HEADER, COPY_TRAILER, as_arrays, unnest_of
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.schema import VERSION, Schema
-from tidegate_sinks.postgres.value_rows import SENT_COLUMNS, VALUE_COLUMNS, Known, Series, ValueEncoder
+from tidegate_sinks.postgres.value_rows import SENT_COLUMNS, VALUE_COLUMNS, Known, Series, ValueEncoder, received_ms
 from tidegate_sinks.postgres.values.earlier_values import read_otherwise, remember_mappings
 from tidegate_sinks.postgres.values.kinds import store_kinds
 from tidegate_sinks.postgres.values.problems import Findings
@@ -106,6 +105,7 @@ class ValueWriter:
                 had_duplicates |= len(again) < len(encoder.events)
                 await self._store_times(connection, encoder)
                 admitted = await self._admit(connection, self._encoded(again))
+                admitted.encoder.advice[:0] = encoder.advice
             series = self._merged(admitted)
             await store_kinds(connection, self._schema, series, is_remap=False)
             had_duplicates |= await self._store_rows(connection, series, expects_duplicates=expects_duplicates)
@@ -139,7 +139,9 @@ class ValueWriter:
         return self._statement(template.replace("COLUMNS", ", ".join(columns)).replace("GIVEN", unnest_of(columns)))
 
     def _encoder(self, known: Mapping[int, Known]) -> ValueEncoder:
-        return ValueEncoder(known, self._catalog.only_words, self._clocks, tables_version=self._schema.version)
+        return ValueEncoder(
+            known, self._catalog.only_words, self._clocks, self._advisor, tables_version=self._schema.version
+        )
 
     def _encoded(self, events: Iterable[Event]) -> ValueEncoder:
         encoder, remaining = self._encoder({}), iter(events)
@@ -222,9 +224,8 @@ class ValueWriter:
             return
         for event, problems, is_mapped in encoder.remarkable:
             findings.add_payload(event, problems, is_mapped=is_mapped)
-        for sent, event, read, at in sorted(encoder.readings, key=itemgetter(3)):
-            for doubt in (*self._advisor.note(sent.sensor, event, read, at), *sent.doubts):  # the last of a kind counts
-                findings.add(event, doubt.kind, doubt.detail, [at[0]], needs_attention=doubt.needs_attention)
+        for event, doubt in encoder.all_advice():
+            findings.add(event, doubt.kind, doubt.detail, [received_ms(event)], needs_attention=doubt.needs_attention)
         await remember_mappings(connection, self._schema, [one[0] for one in encoder.remarkable if one[2]])
         await findings.store(connection, self._schema, self._settings, may_repeat=may_repeat)
 
