@@ -41,6 +41,8 @@ class SiteSeries:
         self._count = 0
         self._clients: dict[tuple[str, str], Counter[str]] = {}
         """By topic and source: how many series each device has."""
+        self._with_sources: set[str] = set()
+        """The topics that have had a series with a source."""
         self._source_ids: dict[str, str | None] = {}
         """By topic: the id in its payloads, or None once there have been two."""
         self.unclaimed: dict[str, list[Series]] = {}
@@ -82,7 +84,9 @@ class SiteSeries:
             self.unclaimed.setdefault(series.topic, []).append(series)
         elif (sensor := series.sensor) is not None:
             self._clients.setdefault((sensor.topic, sensor.parts[1]), Counter())[sensor.parts[0]] += 1
-            if (sender := series.sender).source_id:
+            if (sender := series.sender).source:
+                self._with_sources.add(sender.topic)
+            if sender.source_id:
                 self._source_ids[sender.topic] = None if self.has_neighbours(sender) else sender.source_id
 
     def remove(self, series: Series) -> None:
@@ -108,7 +112,8 @@ class SiteSeries:
         return [one for one in self if self.key_of(one) != one.key]
 
     def keep_topics(self, topics: Container[str]) -> None:
-        """Forget the ids of all other topics."""
+        """Forget the sources of all other topics."""
+        self._with_sources = {topic for topic in self._with_sources if topic in topics}
         self._source_ids = {topic: one for topic, one in self._source_ids.items() if topic in topics}
 
     def claim(self, sender: Sender) -> list[Series]:
@@ -142,7 +147,8 @@ class SiteSeries:
             set(sensor.sender.source.split(",")) - {""},
         )
         is_source_whole = mapping and mapping.source and (parts or NO_PLACE in mapping.source)
-        if not is_source_whole or (own is None and sender.topic not in self.unclaimed):
+        may_have_others = sender.topic in self.unclaimed or (not parts and sender.topic in self._with_sources)
+        if not is_source_whole or (own is None and not may_have_others):
             return [own] if own else []
         return [
             one
@@ -150,7 +156,7 @@ class SiteSeries:
             if one is own
             or (
                 (one.topic, one.name, one.is_declared) == (sender.topic, name, False)
-                and (one.device or one.client) in ("", sensor.sender.device)
+                and (one.device or one.client) in ("", sensor.sender.device, sensor.parts[0])
                 and parts <= set(re.split("[,=]", f"{one.source},{one.doubt}"))
             )
         ]

@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
 
 from tidegate_admin.notices import Notice
-from tidegate_admin.units import parse_time
+from tidegate_admin.units import number_of, parse_time
 from tidegate_cli.mapping_options import ALWAYS, entry_option, flag_of, name_option, options_of
 from tidegate_wire.errors import ConfigError
 
@@ -119,7 +119,7 @@ def _regrouped_lines(regrouped: list[Regrouped], typed: Callable[[str], str]) ->
 
 def _counted(topics: list[Regrouped]) -> list[str]:
     lines = [
-        f"  {topic} had {before:,} sensor{'s' * (before != 1)} in the recent events, and now has {after:,}"
+        f"  {topic} had {number_of(before, 'sensors')} in the recent events, and now has {after:,}"
         for topic, before, after in topics[:_TOPICS_MAX]
     ]
     return lines + ([f"  and {len(topics) - _TOPICS_MAX:,} more"] if len(topics) > _TOPICS_MAX else [])

@@ -364,6 +364,15 @@ def test_a_rule_for_one_source_follows_its_name_to_the_replacement():
     assert rig.alarms() == [(0, 10, 40)]
 
 
+@pytest.mark.parametrize("first", [{"mac": "a4c1385d107e"}, {"sensor": "floor"}])
+def test_no_source_gathers_the_alarms_also_with_a_payload_that_had_no_series(first):
+    rig = Rig(WARM)
+    for minute in (0, 11):
+        rig.send(minute, first | {"celsius": -5})
+    rig.send(15, -20, mappings=mappings_of(source="$none"))
+    assert (rig.alarms(), rig.engine.series_count) == ([(0, 10, 15)], 1)
+
+
 @pytest.mark.parametrize("source", ["id", "$none"])
 def test_a_declared_source_gathers_the_alarms_of_its_former_ones(source):
     rig = Rig(WARM)

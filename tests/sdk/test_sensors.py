@@ -160,6 +160,12 @@ def test_only_a_mapping_with_a_new_setting_is_kept_from_0_5_0():
     assert [version_of(TopicMapping.parse({"topic": "t", **one})) for one in settings] == [2, 3, 3, 3, 3]
 
 
+def test_a_counter_beyond_its_wrap_is_a_problem_and_keeps_its_number():
+    site = EventFactory(fields=[{"name": "n", "kind": "counter", "wraps_at": 1000, "scale": 10, "error_codes": 9999}])
+    read = [read_values(site.send(n=n)) for n in (999, 9999, 1001)]
+    assert [(one.values[0].number, len(one.problems)) for one in read] == [(9990, 0), (None, 0), (10010, 1)]
+
+
 def test_a_frame_knows_states_and_counters():
     site = EventFactory(fields=[{"name": "mode", "kind": "state"}, {"name": "n", "kind": "counter", "wraps_at": 1000}])
     messages = [(3, 800), ("ON", 900), ("TRIPPED", 0), (True, 100)]

@@ -55,7 +55,7 @@ def finish(found: Reader, mapping: TopicMapping, document: Any) -> None:
     if isinstance(document, Message) and found.values and missing_device(mapping, Place((document,), ())):
         found.report("mapping", f"The mapping for {mapping.topic} finds no device. Sparkplug B has it at $topic[3:].")
     if mapping.fields:
-        apply_meanings(found.event, found, mapping)
+        apply_meanings(found, mapping)
 
 
 def _declared_source(found: Reader, mapping: TopicMapping, document: Any) -> str:

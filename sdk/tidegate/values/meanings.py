@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from tidegate.event import Event
 from tidegate.mapping_fields import Meaning, Place
 from tidegate.mappings import TopicMapping
-from tidegate.values.model import DeviceValue, PayloadValues, Value
+from tidegate.values.collector import Collector, quoted
+from tidegate.values.model import DeviceValue, Value
 from tidegate.values.scalars import NUMBER_END, NUMBER_TINY, number_and_unit_of, number_of
 
 Raw = str | int | float | bool | None
@@ -24,16 +24,21 @@ class InvalidValue(DeclaredValue):
     reason: str = ""
 
 
-def apply_meanings(event: Event, found: PayloadValues, mapping: TopicMapping) -> None:
+def apply_meanings(found: Collector, mapping: TopicMapping) -> None:
     """Convert the values of the declared fields. `raw` stays what the device sent."""
-    meanings, site, source = mapping.meanings, event.edge, found.source_fields
+    event, meanings, source = found.event, mapping.meanings, found.source_fields
+    site = event.edge
     for index, value in enumerate(found.values):
         sensor = None
         if meanings.has_sensors:
             device = value.device or event.device
             sensor = mapping.sensor_name(site, event.topic, device, source.spellings, value.time_ms)
         if meaning := meanings.find(value.name, tuple.__new__(Place, (source[:2], site, sensor, value.time_ms))):
-            found.values[index] = _declared(value, meaning)
+            found.values[index] = declared = _declared(value, meaning)
+            is_counted = meaning.kind == "counter" and declared.number is not None
+            if is_counted and meaning.wraps_at is not None and (value.number or 0) > meaning.wraps_at:
+                detail = f"The counter {quoted(value.name)} has passed its wraps_at of {meaning.wraps_at}"
+                found.report("mapping", f"{detail}, so its rollovers are not recognised.")
 
 
 def reading_of(raw: Raw, number: float | None) -> Raw:
