@@ -49,7 +49,8 @@ async def test_events_that_are_too_heavy_are_stored_without_values_and_hold_up_n
             await target.write(batch)
         await target.write(batch)
     assert (row_count(dsn), row_count(dsn, "readings_values"), target.counts.duplicates) == (5, 124, 0)
-    assert query(dsn, "SELECT count, needs_attention FROM readings_problems WHERE kind = 'limit'") == [(2, True)]
+    problems = query(dsn, "SELECT kind, count FROM readings_problems WHERE needs_attention ORDER BY 1")
+    assert problems == [("client_ids", 2), ("limit", 2)]  # three client ids follow one another
 
 
 async def test_a_locked_table_of_values_is_waited_for_and_costs_no_value(dsn):

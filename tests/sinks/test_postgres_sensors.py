@@ -96,7 +96,7 @@ async def test_what_0_5_0_has_joined_stays_joined_until_a_mapping_settles_it(dsn
     assert {name: one for name, one in series(dsn).items() if "ids" in name} == {
         f"ids ESP-{c}a7 c": [c] for c in range(4)
     }
-    assert "ids" not in await attention()
+    assert await attention() == ["optional", "words"]
     async with opened(dsn) as target:
         await write_each(target, [site.send(topic="words", c=4, sensor="air"), site.send(topic="optional", c=4)])
         assert all("has joined" in one.detail for one in await notices(dsn))
