@@ -30,8 +30,10 @@ def table_of(*bounds, kind="partitioned"):
 TABLE = table_of(-math.inf, 68, 70, 72, 74, math.inf)
 
 
-def plan(today, table=TABLE, observers=NOBODY, *, version=5, days=30, is_locked=False):
-    return plan_expiry(table, observers, version=version, retention_days=days, now_s=today * DAY_S, is_locked=is_locked)
+def plan(today, table=TABLE, observers=NOBODY, *, can_drop=True, days=30, is_locked=False):
+    return plan_expiry(
+        table, observers, can_drop=can_drop, retention_days=days, now_s=today * DAY_S, is_locked=is_locked
+    )
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -72,7 +74,7 @@ def test_a_drop_takes_no_row_whose_delete_would_be_seen(observer):
 
 
 def test_tables_from_before_partitions_only_have_rows_deleted():
-    assert plan(101.5, version=4) == ExpiryPlan([], None, 71.5 * DAY_S, 71.5 * DAY_S)
+    assert plan(101.5, can_drop=False) == ExpiryPlan([], None, 71.5 * DAY_S, 71.5 * DAY_S)
 
 
 @pytest.mark.parametrize(("days", "waited_days"), [(30, 0.25), (1, 0.125)])

@@ -52,7 +52,7 @@ async def reload(settings: PostgresSettings, *, accepts_loss: bool) -> Counts | 
     target, lease = PostgresTarget(settings), Lease(settings, "reload")
 
     async def can_count(_: Connection, schema: Schema) -> bool:
-        return schema.version > 2
+        return schema.has.repairs
 
     async def read_counts(connection: Connection, _: Schema) -> Counts:
         async with transaction(connection):

@@ -28,7 +28,7 @@ from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.stored_event import STORED_COLUMNS, StoredEvent
 from tidegate_sinks.postgres.tables.definitions import TRIGGER, TRIGGER_NAME, VIEWS
 from tidegate_sinks.postgres.tables.marker import Marker
-from tidegate_sinks.postgres.tables.schema import SET_REPLICA_IDENTITIES, VERSION, Schema
+from tidegate_sinks.postgres.tables.schema import SET_REPLICA_IDENTITIES, Schema
 from tidegate_sinks.postgres.turns import turn
 from tidegate_sinks.postgres.values.earlier_values import DELETE_OLD_MAPPINGS
 from tidegate_sinks.postgres.values.hosts import DELETE_UNUSED_HISTORIES
@@ -145,8 +145,9 @@ class Upkeep:
         for name in retention_days_of(self._settings):
             await self._attempt(partial(self._partitioner.maintain, relation=name), f"partition_{name}")
         await self._retention.apply(self._attempt, self._schema)
+        has = self._schema.has
         for name, compaction in self._compactions.items():
-            if (summarizes or name in self._expiring) and self._schema.version > (5 if name == "marks" else 2):
+            if (summarizes or name in self._expiring) and (has.kinds if name == "marks" else has.spans):
                 await self._attempt(compaction.compact, f"compact_{name}")
         return True
 
@@ -176,12 +177,12 @@ class Upkeep:
     async def _upgrade(self, connection: Connection) -> None:
         """Try again to upgrade earlier tables, which may have been in use when the sink started."""
         schema = self._schema
-        if schema.version == VERSION or isinstance(schema.upgrade_error, errors.InsufficientPrivilege):
+        if schema.is_latest or isinstance(schema.upgrade_error, errors.InsufficientPrivilege):
             return
         async with turn(connection, self._schema):
             await schema.create(connection)
             await schema.is_current(connection)
-        if schema.version == VERSION:
+        if schema.is_latest:
             _log.info("sink_tables_upgraded")
         elif self._logged_reasons.get("tables") != schema.upgrade_advice:
             self._logged_reasons["tables"] = schema.upgrade_advice
@@ -235,13 +236,13 @@ class Upkeep:
         return self._events_read - earlier
 
     async def _summarize_if_quiet(self, connection: Connection) -> None:
-        is_quiet = self._schema.version > 2 and await self._follow_gaps(connection) < _QUIET_EVENTS
+        is_quiet = self._schema.has.spans and await self._follow_gaps(connection) < _QUIET_EVENTS
         if is_quiet and (began_s := time.monotonic()) >= self._summaries_due_s:
             await self._store_spans(connection)
             self._summaries_due_s = began_s + 10 * (time.monotonic() - began_s)
 
     async def _summarize(self, connection: Connection) -> None:
-        if self._schema.version > 2:
+        if self._schema.has.spans:
             self._copied_gaps = None
             await self._follow_gaps(connection)
             await self._store_spans(connection)
@@ -293,10 +294,10 @@ class Upkeep:
     # --- problems
 
     async def _review_problems(self, connection: Connection) -> None:
-        if self._schema.version < 3:
+        if not self._schema.has.problems:
             return
         async with turn(connection, self._schema):
             await expire_problems(connection, self._schema, self._settings)
             await connection.execute(self._statement(DELETE_OLD_MAPPINGS))
-            if self._schema.version > 3:
+            if self._schema.has.senders:
                 await connection.execute(self._statement(DELETE_UNUSED_HISTORIES))

@@ -20,6 +20,7 @@ from tidegate.values.clocks import Clocks
 from tidegate.values.model import Source
 from tidegate_sinks.postgres.rows import NULL, POSTGRES_EPOCH_US, encoded, text_field, time_field
 from tidegate_sinks.postgres.stored_event import StoredEvent
+from tidegate_sinks.postgres.tables.features import Features
 from tidegate_sinks.values import SEQUENCE_MAX, TIME_MS_MAX, TIME_MS_MIN
 
 VALUE_COLUMNS: Final = {
@@ -193,8 +194,7 @@ class ValueEncoder:
         only_words: Container[int],
         clocks: Clocks,
         advisor: Advisor,
-        *,
-        tables_version: int,
+        has: Features,
     ) -> None:
         self.events: list[Event] = []
         self.series: list[Series] = []
@@ -211,7 +211,7 @@ class ValueEncoder:
         self._by_event: dict[tuple[object, ...], tuple[Sent, dict[str, Series], bool]] = {}
         """A sender, its series by name, and whether the advisor can take its events at once."""
         self._by_sender: dict[tuple[object, ...], tuple[Sent, dict[str, Series], bool]] = {}
-        self._separates_sources, self._has_kinds = tables_version > 2, tables_version > 5
+        self._separates_sources, self._has_kinds = has.sources, has.kinds
 
     def add(self, events: Iterable[Event], count_min: int) -> bool:
         """Take events from an iterator until there are `count_min` more values. Return False if it ended before."""

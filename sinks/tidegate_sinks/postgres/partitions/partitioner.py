@@ -82,7 +82,7 @@ class Partitioner:
     async def prepare_for(self, connection: Connection, events: Sequence[Event]) -> None:
         """Give the days of a batch their partitions. A day counts if its events were received within a month of it."""
         new_days = {event.event_time_ms // _DAY_MS for event in events} - self._prepared_days
-        if not new_days or self._schema.version < 5 or time.monotonic() < self._retry_s:
+        if not new_days or not self._schema.has.partitions or time.monotonic() < self._retry_s:
             return
         days = {one.event_time_ms // _DAY_MS for one in events if received_ms(one) - one.event_time_ms < 31 * _DAY_MS}
         try:
@@ -103,7 +103,7 @@ class Partitioner:
 
     async def maintain(self, connection: Connection, relation: str) -> None:
         """Convert the table. If it gets rows, cut tomorrow's partition now, because a dump may prevent it then."""
-        if self._schema.version < 5:
+        if not self._schema.has.partitions:
             return
         table = await self._convert(connection, relation, await self._read(connection, relation))
         statement = self._schema.statement

@@ -150,7 +150,7 @@ async def _note_finished(connection: Connection, schema: Schema, selection: Sele
 
 async def _check_tables(connection: Connection, schema: Schema) -> None:
     async with transaction(connection):
-        if not await schema.is_current(connection) or schema.version < 4:
+        if not await schema.is_current(connection) or not schema.has.senders:
             raise RefusedError(
                 f"the tables of {schema.table} are missing, are those of an earlier version, or may not be written",
                 hint="check --table, and start this version's sink first, which upgrades them or logs why it can't",

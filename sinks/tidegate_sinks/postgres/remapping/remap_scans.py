@@ -118,7 +118,7 @@ class Scans:
     def __init__(self, connection: Connection, schema: Schema, selection: Selection) -> None:
         self._connection = connection
         self._statement = schema.statement
-        self._hour_scans = (_NEXT_HOURS, _NEXT_MARKED_HOURS) if schema.version > 5 else (_NEXT_HOURS,)
+        self._hour_scans = (_NEXT_HOURS, _NEXT_MARKED_HOURS) if schema.has.kinds else (_NEXT_HOURS,)
         self._selection = selection
 
     async def _fetch(self, template: str, *parameters: object) -> list[tuple[Any, ...]]:

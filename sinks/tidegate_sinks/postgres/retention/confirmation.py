@@ -44,7 +44,7 @@ async def store_answers(settings: PostgresSettings, kinds: list[str], *, is_conf
     """
     async with _transaction(settings) as (connection, schema):
         await schema.is_current(connection)
-        if schema.version < 3 and is_confirmed:
+        if not schema.has.repairs and is_confirmed:
             raise RefusedError("the tables are too old to take a confirmation", hint=schema.upgrade_advice)
         ((now_s,),) = await fetch(connection, schema.statement("SELECT date_part('epoch', now())"))
         for kind, days in guard.wanted_days(settings).items():

@@ -72,7 +72,7 @@ class Retention:
             if any(self._wanted_days.values()):
                 self._clock, self._clock_read_s = await read_clock(connection, schema), time.monotonic()
         for kind in guard.KINDS:
-            earlier = records.standings.get((kind, self._sink)) if schema.version > 2 else self._standings.get(kind)
+            earlier = records.standings.get((kind, self._sink)) if schema.has.repairs else self._standings.get(kind)
             async with transaction(connection):
                 standing = await self._reviewed(connection, schema, kind, earlier, answer := records.answers.get(kind))
                 is_start = kind not in self._standings

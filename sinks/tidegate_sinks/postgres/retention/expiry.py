@@ -94,7 +94,7 @@ class Expiry:
         return plan_expiry(
             table,
             Observers(*observers),
-            version=schema.version,
+            can_drop=schema.has.partitions,
             retention_days=retention_days,
             now_s=now_s,
             is_locked=self._is_locked,

@@ -49,12 +49,11 @@ class ExpiryPlan(NamedTuple):
 
 
 def plan_expiry(
-    table: Table, observers: Observers, *, version: int, retention_days: float, now_s: float, is_locked: bool
+    table: Table, observers: Observers, *, can_drop: bool, retention_days: float, now_s: float, is_locked: bool
 ) -> ExpiryPlan:
-    """Plan a round on tables of that `version`. With `is_locked`, the last drop has not got its lock."""
+    """Plan a round. Earlier tables can't drop a partition. With `is_locked`, the last drop has not got its lock."""
     cutoff_s = now_s - retention_days * DAY_S
     cutoff_day = cutoff_s / DAY_S
-    can_drop = version >= 5  # earlier tables lack the SQL function for it
     drops_rows = can_drop and not any(observers)
     waited_day = cutoff_day - (min(_LOCKED_DAYS_MAX, retention_days / 8) if is_locked else 0)
     return ExpiryPlan(

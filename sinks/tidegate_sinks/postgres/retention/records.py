@@ -36,7 +36,7 @@ class Records:
 async def read_records(connection: Connection, schema: Schema) -> Records:
     """Return the records. One that can't be read counts as missing."""
     records = Records()
-    for (text,) in await fetch(connection, schema.statement(_READ)) if schema.version > 2 else ():
+    for (text,) in await fetch(connection, schema.statement(_READ)) if schema.has.repairs else ():
         with suppress(ValueError, KeyError, TypeError):
             record = json.loads(text.removeprefix(_WORD))
             kind, sink = record["key"]
@@ -58,7 +58,7 @@ async def store_answer(connection: Connection, schema: Schema, kind: str, answer
 
 
 async def _store(connection: Connection, schema: Schema, key: list[str | None], values: dict[str, Any]) -> None:
-    if schema.version > 2:
+    if schema.has.repairs:
         await connection.execute(schema.statement(_LOCK))
         await connection.execute(schema.statement(_DELETE), [_text({"key": key}).removesuffix("}")])
         await connection.execute(schema.statement(_INSERT), [_text({"key": key, **values})])

@@ -80,7 +80,7 @@ async def referring_keys(connection: Connection, schema: Schema, relation: str) 
 
 async def is_held(connection: Connection, schema: Schema, relation: str) -> bool:
     """Whether some values are not stored yet, a reload or remap is running, or a delete would hide a lost table."""
-    template = f"{IS_BEHIND} UNION ALL {_IS_REPAIRING}" if schema.version > 2 else IS_BEHIND
+    template = f"{IS_BEHIND} UNION ALL {_IS_REPAIRING}" if schema.has.repairs else IS_BEHIND
     if await fetch(connection, schema.statement(template)):
         return True
     return relation == "events" and await Marker(schema).is_lost(connection)
@@ -92,7 +92,7 @@ async def delete_rows(connection: Connection, schema: Schema, relation: str, cut
         await _delete(connection, schema, "events", _DELETE_EVENTS, cutoff_s, end_s)
         await _delete(connection, schema, "times", _DELETE_TIMES, cutoff_s, end_s)
         return
-    template = _DELETE_SUMMARIZED_VALUES if schema.version > 2 else _DELETE_VALUES
+    template = _DELETE_SUMMARIZED_VALUES if schema.has.spans else _DELETE_VALUES
     async for page in series_pages(connection, schema):
         await _delete(connection, schema, "values", template, cutoff_s, end_s, page)
 
@@ -101,7 +101,7 @@ async def delete_summaries(connection: Connection, schema: Schema, plan: Summary
     """Delete the expired summaries, and the series and gaps of which nothing else is left."""
     async for page in series_pages(connection, schema):
         await _delete(connection, schema, "hours", _DELETE_HOURS, plan.cutoff_s, math.inf, page)
-        if schema.version > 2:
+        if schema.has.spans:
             await _delete(connection, schema, "spans", _DELETE_SPANS, plan.cutoff_s, math.inf, page)
         if plan.deletes_series:
             async with turn(connection, schema):  # if a sink is writing, the next round does it

@@ -27,11 +27,11 @@ from tidegate_sinks.postgres.tables.definitions import (
     TRIGGER,
     VIEWS,
 )
+from tidegate_sinks.postgres.tables.features import VERSION, Features, features_of, lack_of
 from tidegate_sinks.postgres.tables.kind_definitions import ADD_MARK_TRIGGERS, KIND_TABLES, KIND_VIEWS
 from tidegate_sinks.postgres.tables.rights import INHERITANCES, KEEP_RIGHTS, KEEP_RIGHTS_BODY, REMEMBER_RELATIONS
 from tidegate_sinks.postgres.tables.summary_definitions import SUMMARY_UPGRADE, SUMMARY_VIEWS
 
-VERSION: Final = 6
 SET_REPLICA_IDENTITIES: Final = "\nDO {set_replica_identities}"
 _MAKE_HYPERTABLE: Final = "\nDO {make_events_hypertable}"
 _MAKE_VALUES_HYPERTABLE: Final = "\nDO {make_values_hypertable}"
@@ -60,13 +60,6 @@ _READS_TABLE: Final = """
 """
 # Queries queue behind a waiting ALTER. Giving up within `deadlock_timeout` also keeps them from being cancelled.
 _WAIT_BRIEFLY: Final = "SELECT current_setting('lock_timeout'), set_config('lock_timeout', '500ms', true)"
-_LACKS: Final = {
-    1: "they get no values or gaps",
-    2: "problems and sources are not recorded",
-    3: "client ids that count as one device get separate series",
-    4: "they get no partitions",
-    5: "they have no views of states and counters",
-}
 _RUN_THE_SCRIPT: Final = "Have their owner run the SQL that `tidegate sink postgres schema --writer ROLE` prints."
 
 
@@ -75,8 +68,9 @@ class Schema:
 
     def __init__(self, table: str) -> None:
         self.table = table
-        self.version = VERSION
-        """The version of the tables that the role could write to, when `is_current` last checked."""
+        self._version = VERSION
+        self.has: Features = features_of(VERSION)
+        """What the tables had that the role could write to, when `is_current` last checked."""
         self.upgrade_error: psycopg.Error | None = None
         """Why `create` last left earlier tables as they were."""
         self.missing_right: str | None = None
@@ -196,7 +190,7 @@ class Schema:
         return None
 
     async def is_current(self, connection: Connection) -> bool:
-        """Whether the tables for values and gaps exist, and the role may write to them. It also updates `version`."""
+        """Whether the tables for values and gaps exist, and the role may write to them. It also updates `has`."""
         needed = ("complete", *ADDED_TABLES)
         statement = self.statement(f"{_HAS_COLUMNS}, {_UNUSABLE}")
         names, privileges = list(map(self.quoted, needed)), [PRIVILEGES[relation] for relation in needed]
@@ -205,21 +199,27 @@ class Schema:
         )
         older = set(unusable) - set(map(self.quoted, KIND_TABLES))
         if not has_gaps or any(self.quoted(relation) in unusable for relation in ("complete", *TABLES_2)):
-            self.version = 1
+            self._version = 1
         elif not has_sources or older - {self.quoted("histories")}:
-            self.version = 2
+            self._version = 2
         elif not has_senders or older:
-            self.version = 3
+            self._version = 3
         elif not has_functions:
-            self.version = 4
+            self._version = 4
         else:
-            self.version = 5 if unusable else VERSION
-        return self.version > 1
+            self._version = 5 if unusable else VERSION
+        self.has = features_of(self._version)
+        return self.has.values
+
+    @property
+    def is_latest(self) -> bool:
+        """Whether the tables lacked nothing when `is_current` last checked."""
+        return self._version == VERSION
 
     @property
     def upgrade_advice(self) -> str:
         """What earlier tables lack, and what to do about it, in whole sentences."""
-        lack = _LACKS[min(self.version, VERSION - 1)]
+        lack = lack_of(self._version)
         if self.missing_right:
             return f"The sink's tables do not grant its role {self.missing_right}, so {lack}. {_RUN_THE_SCRIPT}"
         start, error = f"The sink's tables are not upgraded, so {lack}.", self.upgrade_error

@@ -25,7 +25,7 @@ from tidegate_sinks.postgres.partitions.catalog import advice_on_publications
 from tidegate_sinks.postgres.rows import as_lists, storable_text
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.definitions import NEEDS_ATTENTION
-from tidegate_sinks.postgres.tables.schema import VERSION, Schema
+from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.value_rows import digest, received_ms
 
 SERIES: Final = "series"
@@ -155,7 +155,7 @@ async def record_problem(
     connection: Connection, schema: Schema, settings: PostgresSettings, event: Event, problem: Problem
 ) -> None:
     """Record a problem that is not in the event's payload. Earlier tables have no place for it."""
-    if schema.version > 2:
+    if schema.has.problems:
         findings = Findings()
         findings.add(event, problem.kind, problem.detail, [received_ms(event)], needs_attention=problem.needs_attention)
         await findings.store(connection, schema, settings, may_repeat=True)
@@ -164,13 +164,13 @@ async def record_problem(
 async def current_notices(connection: Connection, schema: Schema) -> list[SinkNotice]:
     """Return the problems that need attention now, the most important first."""
     await schema.is_current(connection)
-    if schema.version < 3:
+    if not schema.has.problems:
         return [SinkNotice(UPGRADE, "", "", schema.upgrade_advice)]
     rows = [
         (UNFINISHED, "", "", f"A remap of {what} did not finish, so their values are read in two different ways.")
         for (what,) in await fetch(connection, schema.statement(READ_UNFINISHED))
     ]
-    rows += [(UPGRADE, "", "", schema.upgrade_advice)] if schema.version < VERSION else []
+    rows += [] if schema.is_latest else [(UPGRADE, "", "", schema.upgrade_advice)]
     rows += [(REPLICATION, "", "", advice) for advice in await advice_on_publications(connection, schema)]
     return [SinkNotice(*row) for row in (*rows, *await fetch(connection, schema.statement(_READ_NOTICES)))]
 

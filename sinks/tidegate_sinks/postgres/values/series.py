@@ -246,7 +246,7 @@ class SeriesCatalog:
         self, connection: Connection, some: Sequence[Series], hosts: dict[Sent, Host]
     ) -> tuple[list[_Wanted], dict[Sent, tuple[Doubt, ...]]]:
         """Give the series the names of their sensors. Also return the advice on each sender that 0.5.0 has joined."""
-        if self._schema.version > 3:
+        if self._schema.has.senders:
             new = [one for one in some if one.sent not in hosts]
             hosts = hosts | await find_hosts(connection, self._schema, new, self._advisor)
         for one in some:
@@ -261,7 +261,8 @@ class SeriesCatalog:
     @property
     def _version(self) -> int:
         """The version of the tables that last changed the table of series."""
-        return min(max(self._schema.version, 2), 4)
+        has = self._schema.has
+        return 4 if has.senders else 3 if has.sources else 2
 
     async def _select(self, connection: Connection, template: str, *parameters: object) -> list[tuple[Any, ...]]:
         statement = self._schema.statement(template.replace("COLUMNS", _COLUMNS[self._version]))
@@ -295,13 +296,13 @@ class SeriesCatalog:
         if not wanted:
             return {}
         await self._load_rows(connection, wanted + words)
-        shared = await self._share(connection, wanted, findings) if self._schema.version > 2 else set()
+        shared = await self._share(connection, wanted, findings) if self._schema.has.sources else set()
         await self._load_rows(connection, [one for one in wanted + words if one.origin in shared])
         # An earlier value may close the unit of a row that a later one counted on, so any of them may need a new row.
         unsettled = [one.series for one in wanted if (row := one.best_row()) is None or one.changes(row)]
         taken = {row[0] for row in await self._select(connection, _BY_ID, [one.plain_id for one in unsettled])}
         room = await self._limits.room(connection, unsettled)
-        if self._schema.version > 2:
+        if self._schema.has.sources:
             await self._report_positions(connection, wanted, findings)
         found, changed = {}, {}
         for one in sorted(wanted, key=lambda one: one.takes_any_unit):

@@ -138,7 +138,7 @@ class SeriesLimits:
         return Room(quotas, self._logged)
 
     async def _count_by_topic(self, connection: Connection, owner: _Owner, quota: _Quota, topics: list[str]) -> None:
-        template = _COUNT_BY_TOPIC.replace("IS_EARLIER", "may_be_mixed" if self._schema.version > 2 else "true")
+        template = _COUNT_BY_TOPIC.replace("IS_EARLIER", "may_be_mixed" if self._schema.has.sources else "true")
         rows = await fetch(connection, self._schema.statement(template), *owner, topics)
         quota.by_topic.update({topic: count for topic, count, _ in rows})
         quota.added_reserve = min(quota.reserve, sum(earlier for _, count, earlier in rows if count >= quota.large))

@@ -107,7 +107,7 @@ async def add_points(connection: Connection, schema: Schema, all_series: Sequenc
         for series, hour in await fetch(connection, schema.statement(_ADD_IF_LATER), *_hour_arrays(hours)):
             del hours[series, hour]
         compared = await fetch(connection, schema.statement(_COMPARE_HOURS), *_hour_arrays(hours)) if hours else []
-        if compared and schema.version > 2:  # a replay may bring back the values that a span lacks
+        if compared and schema.has.spans:  # a replay may bring back the values that a span lacks
             await connection.execute(schema.statement(_RESTORE_SPANS), _hour_arrays(hours))
         for series, hour, last_received_ms, surplus in compared:
             points = hours[series, hour]
@@ -119,7 +119,7 @@ async def add_points(connection: Connection, schema: Schema, all_series: Sequenc
 
 async def mark_parallel(connection: Connection, schema: Schema, all_series: Sequence[Series]) -> None:
     """Note the series that measure beside another unit of their field, so that neither ends the other's values."""
-    if schema.version > 2 and (parallel := set(_parallel_series(all_series))):
+    if schema.has.spans and (parallel := set(_parallel_series(all_series))):
         await connection.execute(schema.statement(_MARK_PARALLEL), [list(parallel)])
 
 
@@ -127,7 +127,7 @@ async def rebuild(
     connection: Connection, schema: Schema, series_ids: Sequence[int], first_hour: datetime, last_hour: datetime
 ) -> None:
     """Compute the hours from `first_hour` to `last_hour` again, from the table of values."""
-    for template in (*([_CLEAR_SPANS] if schema.version > 2 else []), _CLEAR_HOURS, _REBUILD_HOURS):
+    for template in (*([_CLEAR_SPANS] if schema.has.spans else []), _CLEAR_HOURS, _REBUILD_HOURS):
         await connection.execute(schema.statement(template), [list(series_ids), first_hour, last_hour])
 
 
@@ -150,15 +150,15 @@ async def rebuild_hours(connection: Connection, schema: Schema, hours: Iterable[
 
 async def delete_empty_series(connection: Connection, schema: Schema, series_ids: list[int]) -> None:
     """Delete those of the series that have neither values nor summaries."""
-    template = _DELETE_SERIES + (_HAS_NO_MARKS if schema.version > 5 else "")
+    template = _DELETE_SERIES + (_HAS_NO_MARKS if schema.has.kinds else "")
     deleted = await fetch(connection, schema.statement(f"{template} RETURNING id"), series_ids)
     await forget(connection, schema, [row[0] for row in deleted])
 
 
 async def forget(connection: Connection, schema: Schema, series_ids: Sequence[int]) -> None:
     """Delete the summaries of series that are deleted."""
-    tables = ("{hours}", "{spans}", "{changes}") if schema.version > 2 else ("{hours}",)
-    for table in (*tables, "{kinds}") if schema.version > 5 else tables:
+    tables = ("{hours}", "{spans}", "{changes}") if schema.has.spans else ("{hours}",)
+    for table in (*tables, "{kinds}") if schema.has.kinds else tables:
         statement = schema.statement(f"DELETE FROM {table} WHERE series = ANY($1::bigint[])")
         await connection.execute(statement, [list(series_ids)])
 

@@ -21,7 +21,7 @@ from tidegate.values.clocks import Clocks
 from tidegate_sinks.postgres.database import Connection, fetch
 from tidegate_sinks.postgres.rows import COPY_HEADER, COPY_TRAILER, as_arrays, unnest_of
 from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_sinks.postgres.tables.schema import VERSION, Schema
+from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.value_rows import SENT_COLUMNS, VALUE_COLUMNS, Known, Series, ValueEncoder, received_ms
 from tidegate_sinks.postgres.values.earlier_values import read_otherwise, remember_mappings
 from tidegate_sinks.postgres.values.kinds import store_kinds
@@ -128,20 +128,18 @@ class ValueWriter:
         await admitted.findings.store(connection, self._schema, self._settings, may_repeat=True)
 
     async def _notice_upgrade(self, connection: Connection) -> None:
-        if self._schema.version < VERSION:
+        if not self._schema.is_latest:
             await self._schema.is_current(connection)
 
     @property
     def _columns(self) -> Mapping[str, str]:
-        return SENT_COLUMNS if self._schema.version > 3 else VALUE_COLUMNS
+        return SENT_COLUMNS if self._schema.has.senders else VALUE_COLUMNS
 
     def _with_columns(self, template: str, columns: Mapping[str, str]) -> Composed:
         return self._statement(template.replace("COLUMNS", ", ".join(columns)).replace("GIVEN", unnest_of(columns)))
 
     def _encoder(self, known: Mapping[int, Known]) -> ValueEncoder:
-        return ValueEncoder(
-            known, self._catalog.only_words, self._clocks, self._advisor, tables_version=self._schema.version
-        )
+        return ValueEncoder(known, self._catalog.only_words, self._clocks, self._advisor, self._schema.has)
 
     def _encoded(self, events: Iterable[Event]) -> ValueEncoder:
         encoder, remaining = self._encoder({}), iter(events)
@@ -171,7 +169,7 @@ class ValueWriter:
         """One series for each id, with the rows that are not written yet, in `_columns`."""
         merged: dict[int, Series] = {}
         for one in _with_ids(admitted):
-            one.rows = one.rows_with_sender() if one.rows and self._schema.version > 3 else list(one.rows)
+            one.rows = one.rows_with_sender() if one.rows and self._schema.has.senders else list(one.rows)
             if (first := merged.setdefault(one.id, one)) is not one:
                 first.rows += one.rows
                 first.points += one.points
@@ -220,7 +218,7 @@ class ValueWriter:
         """Store what the events have shown beside their values."""
         encoder, findings = admitted.encoder, admitted.findings
         await self._store_times(connection, encoder)
-        if self._schema.version < 3:
+        if not self._schema.has.problems:
             return
         for event, problems, is_mapped in encoder.remarkable:
             findings.add_payload(event, problems, is_mapped=is_mapped)

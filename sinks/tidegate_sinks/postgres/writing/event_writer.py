@@ -87,8 +87,6 @@ class EventWriter:
     """Writes events for one connection."""
 
     def __init__(self, schema: Schema, settings: PostgresSettings, limit: BatchLimit) -> None:
-        self.has_values = True
-        """Otherwise the tables are those of the first version, and get only the events."""
         self.expects_duplicates = False
         """Otherwise the faster COPY is used, and a duplicate raises `UniqueViolation`."""
         self._schema = schema
@@ -111,7 +109,7 @@ class EventWriter:
 
     async def expect_replay(self, connection: Connection) -> None:
         """Check the next events for stored values, until a batch has only events that are newer than the tables."""
-        if self.has_values and (newest := await fetch(connection, self._schema.statement(_READ_NEWEST))):
+        if self._schema.has.values and (newest := await fetch(connection, self._schema.statement(_READ_NEWEST))):
             self.expects_duplicates, self._replayed_up_to_ms = True, newest[0][0]
 
     async def insert(
@@ -119,7 +117,7 @@ class EventWriter:
     ) -> int:
         """Insert the events and values that the tables lack, and return the number of new events."""
         reads_back = forbids_copy = had_values = False
-        if self.has_values and events:
+        if self._schema.has.values and events:
             ((reads_back, forbids_copy, *_),) = await fetch(connection, self._schema.statement(_BEGIN_WRITING))
         can_copy = not (self.expects_duplicates or reads_back or forbids_copy)  # COPY can't skip duplicates
         inserted, remaining, stored = 0, iter(events), list(events) if can_copy else []
@@ -131,7 +129,7 @@ class EventWriter:
                 count, held = await self._insert_new(connection, rest, with_json=with_json, reads_back=reads_back)
                 inserted += count
                 stored += held
-        if self.has_values and stored:
+        if self._schema.has.values and stored:
             had_values = await self._write_values(
                 connection, stored, expects_duplicates=not can_copy, is_retry=is_retry
             )
@@ -178,7 +176,7 @@ class EventWriter:
             held, new_ids = as_stored(held, found), {row[0] for row in found} - old_ids
         else:
             new_ids = {row[0] for row in await fetch(connection, statement(_INSERT_NEW), *arrays)}
-        if self.has_values and new_ids:  # a replay has brought an event that was set aside before
+        if self._schema.has.values and new_ids:  # a replay has brought an event that was set aside before
             await connection.execute(statement(_FORGET_REJECTED), [list(new_ids)])
         for is_replay in (True, False):
             encoder = RowEncoder(with_json=False)
@@ -191,7 +189,7 @@ class EventWriter:
         rows = RowEncoder(with_json=with_json).encode([event])
         await insert_anywhere(connection, self._schema, _INSERT, rows)
         await connection.execute(self._schema.statement(UPDATE_LAST), as_arrays(rows))
-        if self.has_values:
+        if self._schema.has.values:
             await self._write_values(connection, [event], expects_duplicates=True)
 
     async def blame_values(self, connection: Connection, event: Event) -> None:

@@ -49,14 +49,14 @@ async def advance_offsets(
 async def rewind_offset(connection: Connection, schema: Schema, source: Source, partition: int, offset: int) -> None:
     """Lower a stored offset, and delete the evidence from there on."""
     await connection.execute(schema.statement(_REWIND), [*source, partition, offset])
-    if schema.version > 1:
+    if schema.has.values:
         await connection.execute(schema.statement(FORGET_SEEN), [source_key(source, partition), offset])
 
 
 async def read_reloaded_offset(connection: Connection, schema: Schema, source: Source, partition: int) -> int:
     """Return the offset up to which the table had a partition before a reload, or 0."""
     key = source_key(source, partition)
-    rows = await fetch(connection, schema.statement(_READ_RELOADED), key) if schema.version > 1 else []
+    rows = await fetch(connection, schema.statement(_READ_RELOADED), key) if schema.has.values else []
     return int(rows[0][0]) if rows else 0
 
 
@@ -65,7 +65,7 @@ async def read_checkpoint(
 ) -> Checkpoint:
     """Return a stored offset with its evidence."""
     key = source_key(source, partition)
-    rows = await fetch(connection, schema.statement(_READ_SEEN), key, offset) if schema.version > 1 else []
+    rows = await fetch(connection, schema.statement(_READ_SEEN), key, offset) if schema.has.values else []
     fingerprints = [
         Fingerprint.of(at, event_id(edge, source.stream, sequence, receive_ms))
         for at, edge, sequence, receive_ms in rows

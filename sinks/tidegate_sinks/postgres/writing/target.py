@@ -47,7 +47,7 @@ from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.stored_event import STORED_COLUMNS, StoredEvent
 from tidegate_sinks.postgres.tables.locks import SERIES_LOCK
 from tidegate_sinks.postgres.tables.marker import Marker, TableLostError
-from tidegate_sinks.postgres.tables.schema import VERSION, Schema
+from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.upkeep import RESTART_SCAN
 from tidegate_sinks.postgres.values.problems import current_notices
 from tidegate_sinks.postgres.writing.batch_limit import BatchLimit
@@ -131,12 +131,12 @@ class PostgresTarget:
         """Prepare everything in a transaction that is rolled back."""
         async with self._database.connection() as connection, transaction(connection, rolls_back=True):
             created = await self._prepare(connection)
-            if self._writer.has_values and await self._marker.is_lost(connection):
+            if self._schema.has.values and await self._marker.is_lost(connection):
                 raise TableLostError(self._schema.table)
             state = "the sink will create its tables" if created else "the tables exist"
-            state = state if self._writer.has_values else f"gets no values or gaps: {_UPGRADE_HINT}"
+            state = state if self._schema.has.values else f"gets no values or gaps: {_UPGRADE_HINT}"
             state += (
-                f". {self._schema.upgrade_advice}" if self._writer.has_values and self._schema.version < VERSION else ""
+                f". {self._schema.upgrade_advice}" if self._schema.has.values and not self._schema.is_latest else ""
             )
             return f"PostgreSQL {connection.info.server_version // 10_000} accepts the login, and {state}"
 
@@ -145,7 +145,7 @@ class PostgresTarget:
         async with self._database.connection() as connection:
             await self._prepare_once(connection)
             await self._check_table(connection)
-        if self._writer.has_values:
+        if self._schema.has.values:
             with suppress(TidegateError):  # the upkeep tries again, and logs the reason
                 async with self._database.connection() as connection:
                     await self.retention.review(connection, self._schema)
@@ -165,13 +165,13 @@ class PostgresTarget:
             self._prepared = connection
             if created:
                 _log.info("sink_tables_created", tables=list(map(self._schema.quoted, created)))
-            if not self._writer.has_values:
+            if not self._schema.has.values:
                 _log.warning("sink_tables_not_upgraded", reason="only raw events are stored", hint=_UPGRADE_HINT)
 
     async def _check_table(self, connection: Connection) -> None:
         """Raise `TableLostError` if the table has lost its rows. Nothing is called complete after that."""
         async with transaction(connection):
-            if is_lost := self._writer.has_values and await self._marker.is_lost(connection):
+            if is_lost := self._schema.has.values and await self._marker.is_lost(connection):
                 await withdraw_times(connection, self._schema)
         if is_lost:
             raise TableLostError(self._schema.table)
@@ -180,8 +180,7 @@ class PostgresTarget:
         """Create what is missing. Then run the statements without rows, which reveals a missing privilege now."""
         created = await self._schema.create(connection, is_partitioned=bool(self._settings.partition_tables))
         statement, no_rows = self._schema.statement, as_arrays(())
-        self._writer.has_values = await self._schema.is_current(connection)
-        if self._writer.has_values:
+        if await self._schema.is_current(connection):
             await self._marker.initialize(connection, is_table_new="events" in created)
             if {"series", "values", "times"} & set(created):
                 await connection.execute(statement(RESTART_SCAN))
@@ -271,7 +270,7 @@ class PostgresTarget:
             self._limit.timed_out(batch.events, time.monotonic())
             if len(batch.events) > 1:
                 _log.warning("sink_batch_split", events=len(batch.events), reason=str(error))
-            elif self._writer.has_values and self._limit.suspects(batch.events):
+            elif self._schema.has.values and self._limit.suspects(batch.events):
                 async with self._database.connection() as connection:
                     await self._writer.blame_values(connection, batch.events[0])
             else:
@@ -283,7 +282,7 @@ class PostgresTarget:
         """Notice a failover, a reload, an emptied table or an upgrade, also in a partition that has no new events."""
         async with transaction(connection):
             rows = await fetch(connection, self._schema.statement(READ_OFFSETS))
-            if not self._writer.has_values and await self._schema.is_current(connection):
+            if not self._schema.has.values and await self._schema.is_current(connection):
                 self._prepared = None
         await self._prepare_once(connection)
         stored = {StreamPartition(row[0], row[3]): row[4] for row in rows if row[:3] == batch.sources.get(row[0])}
@@ -369,7 +368,7 @@ class PostgresTarget:
             self._check_offsets(before)
             offsets: Mapping[tuple[str, int], int] = dict((self._offsets | before).items())
             events = [event for event in batch.events if event.offset >= offsets[event.stream, event.partition]]
-            if self._writer.has_values:
+            if self._schema.has.values:
                 if await self._marker.is_lost(connection):
                     raise TableLostError(self._schema.table)
                 await store_gaps(connection, self._schema, batch, before)
@@ -380,7 +379,7 @@ class PostgresTarget:
                 inserted = (await connection.execute(self._schema.statement(_INSERT_REJECTED), parameters)).rowcount
             stored = await advance_offsets(connection, self._schema, batch.sources, batch.next_offsets)
             written, rejected = (inserted, 0) if rejection is None else (0, inserted)
-            if events and self._schema.version > 2:
+            if events and self._schema.has.repairs:
                 numbers = [written, len(events) - inserted, rejected]
                 await connection.execute(self._schema.statement(COUNT_FOR_RELOAD), numbers)
         self._offsets |= stored
@@ -395,7 +394,7 @@ class PostgresTarget:
         """Create what is missing, and run one of the functions of the module `repair`."""
         async with self._database.connection() as connection:
             await self._prepare_once(connection)
-            if not self._writer.has_values:
+            if not self._schema.has.values:
                 raise RefusedError("the tables are those of an earlier version", hint=_UPGRADE_HINT)
             result = await action(connection, self._schema)
         self._writer.expects_duplicates = True
