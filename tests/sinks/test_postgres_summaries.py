@@ -271,7 +271,7 @@ async def test_hours_of_tables_2_are_filled_where_their_values_exist_and_its_sin
             INSERT INTO readings_hours AS old
             SELECT 1, date_trunc('hour', event_time, 'UTC'), count(*), min(value), max(value), now(), now(), sum(value)
             FROM new WHERE value IS NOT NULL GROUP BY 2
-            ON CONFLICT (series, hour) DO UPDATE SET count = old.count + excluded.count"""
+            ON CONFLICT (series, hour) DO UPDATE SET count = old.count + excluded.count, last_received = now()"""
         query(dsn, statement)
 
     query(dsn, Path(__file__).with_name("tables_of_0_3_0.sql").read_text())

@@ -6,6 +6,7 @@ from typing import Final
 
 from tidegate_sinks.postgres.database import Connection, fetch, transaction
 from tidegate_sinks.postgres.losses.completeness import withdraw_times
+from tidegate_sinks.postgres.tables.hourly import LOCK_HOURS, store_summaries
 from tidegate_sinks.postgres.tables.locks import UPKEEP_LOCK
 from tidegate_sinks.postgres.tables.marker import CHOOSE_ANOTHER, Marker
 from tidegate_sinks.postgres.tables.schema import Schema
@@ -31,16 +32,9 @@ _REMEMBER_OFFSETS: Final = """
         FROM {offsets}, concat_ws('/', stream, cluster_id, stream_id, partition) AS key
     ), '{{}}')
 """
-_REBUILD_HOURS: Final = """
-    INSERT INTO {hours} AS old (series, hour, count, minimum, maximum, sum, first_received, last_received)
-    SELECT series, date_trunc('hour', event_time, 'UTC'), count(*), min(value), max(value), sum(value::text::numeric),
-        min(coalesce(receive_time, event_time)), max(coalesce(receive_time, event_time))
-    FROM {values} WHERE series = $1::bigint AND value IS NOT NULL GROUP BY 1, 2 ORDER BY 1, 2
-    ON CONFLICT (series, hour) DO UPDATE SET (count, minimum, maximum, sum, first_received, last_received) = (
-        excluded.count, excluded.minimum, excluded.maximum, excluded.sum,
-        excluded.first_received, excluded.last_received
-    ) WHERE excluded.count > old.count
-"""
+_REBUILD_HOURS: Final = store_summaries(
+    "SELECT DISTINCT series, date_trunc('hour', event_time, 'UTC') AS hour FROM {values} WHERE series = $1::bigint"
+)
 
 
 Offsets = dict[tuple[Source, int], int]
@@ -58,6 +52,7 @@ async def rewind(connection: Connection, schema: Schema) -> None:
     async for page in series_pages(connection, schema):  # in case the summaries were emptied, and the values were not
         for series in page:
             async with transaction(connection):
+                await connection.execute(schema.statement(f"SELECT {LOCK_HOURS}"))
                 await connection.execute(schema.statement(_REBUILD_HOURS), [series])
     async with transaction(connection):
         await connection.execute(schema.statement(f"SELECT pg_advisory_xact_lock({UPKEEP_LOCK})"))

@@ -33,7 +33,7 @@ from tidegate_sinks.postgres.turns import turn
 from tidegate_sinks.postgres.values.earlier_values import DELETE_OLD_MAPPINGS
 from tidegate_sinks.postgres.values.hosts import DELETE_UNUSED_HISTORIES
 from tidegate_sinks.postgres.values.problems import expire_problems
-from tidegate_sinks.postgres.values.spans import READ_ACTIVITY, catch_up, copy_gaps
+from tidegate_sinks.postgres.values.spans import READ_ACTIVITY, close_hours, copy_gaps
 from tidegate_sinks.postgres.values.value_writer import ValueWriter
 
 INTERVAL_S: Final = 2.0
@@ -238,20 +238,17 @@ class Upkeep:
     async def _summarize_if_quiet(self, connection: Connection) -> None:
         is_quiet = self._schema.has.spans and await self._follow_gaps(connection) < _QUIET_EVENTS
         if is_quiet and (began_s := time.monotonic()) >= self._summaries_due_s:
-            await self._store_spans(connection)
+            await self._close_hours(connection)
             self._summaries_due_s = began_s + 10 * (time.monotonic() - began_s)
 
     async def _summarize(self, connection: Connection) -> None:
         if self._schema.has.spans:
             self._copied_gaps = None
             await self._follow_gaps(connection)
-            await self._store_spans(connection)
+            await self._close_hours(connection)
 
-    async def _store_spans(self, connection: Connection) -> None:
-        while True:
-            async with turn(connection, self._schema):
-                if not await catch_up(connection, self._schema):
-                    return
+    async def _close_hours(self, connection: Connection) -> None:
+        async for _ in close_hours(connection, self._schema):
             await self._follow_gaps(connection)
 
     async def _refresh_mappings(self) -> None:

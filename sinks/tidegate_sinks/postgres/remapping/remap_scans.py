@@ -15,6 +15,7 @@ from tidegate_sinks.postgres.database import Connection, fetch, transaction
 from tidegate_sinks.postgres.remapping.remap_index import Content, EventEntry, RemapIndex, ValueKey
 from tidegate_sinks.postgres.rows import NULL, EncodedArray, as_arrays, text_field
 from tidegate_sinks.postgres.stored_event import STORED_COLUMNS, StoredEvent, in_ms
+from tidegate_sinks.postgres.tables.hourly import summary_of
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.value_rows import digest, event_key
 from tidegate_wire.mqtt.errors import MalformedPacketError
@@ -60,7 +61,8 @@ _NEXT_HOURS: Final = f"""
             WHERE series = s AND event_time >= hour AND event_time < hour + interval '1 hour'
         )
     FROM {_GIVEN_POSITIONS},
-    LATERAL (SELECT * FROM {{hours}} WHERE series = s AND hour > t ORDER BY hour LIMIT $4::integer) AS h
+    LATERAL (SELECT hour FROM {{hours}} WHERE series = s AND hour > t ORDER BY hour LIMIT $4::integer) AS stored,
+    LATERAL ({summary_of("given.s", "stored.hour")}) AS summary
 """
 # The summary of an hour counts no words. Its marks show whether it has lost some.
 _NEXT_MARKED_HOURS: Final = f"""

@@ -23,6 +23,8 @@ from tidegate_sinks.postgres.retention.records import read_records, store_standi
 from tidegate_sinks.postgres.retention.rows import delete_summaries, is_held, referring_keys
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_sinks.postgres.turns import turn
+from tidegate_sinks.postgres.values.spans import STORE_FUTURE_SUMMARIES
 
 Step: TypeAlias = Callable[[Connection], Awaitable[None]]
 Attempt: TypeAlias = Callable[[Step, str], Awaitable[bool | None]]
@@ -123,6 +125,9 @@ class Retention:
         return await oldest_expired_s(connection, schema, kind, cutoff_s)
 
     async def _begin(self, connection: Connection, schema: Schema, kind: str) -> None:
+        if kind == "values" and schema.has.closing:
+            async with turn(connection, schema):
+                await connection.execute(schema.statement(STORE_FUTURE_SUMMARIES))
         async with transaction(connection, is_long=True):
             self._oldest_s[kind] = await self._oldest_overdue_s(connection, schema, kind)
         if self._oldest_s[kind] is not None and (standing := self._standings[kind]).overdue_since_s is None:

@@ -6,6 +6,7 @@ from typing import Final
 
 from tidegate.sensors.sender import WITHOUT_SOURCE
 from tidegate_sinks.postgres.tables.conversion_functions import CONVERSION_FUNCTIONS
+from tidegate_sinks.postgres.tables.hourly import HOUR_FUNCTIONS
 from tidegate_sinks.postgres.tables.kind_definitions import KIND_FUNCTIONS, KIND_TABLES, KIND_VIEWS
 from tidegate_sinks.postgres.tables.partition_functions import IS_NOT_DUE, IS_NOT_SUMMARIZED, PARTITION_FUNCTIONS
 from tidegate_sinks.postgres.tables.summary_definitions import (
@@ -264,7 +265,7 @@ CREATE TRIGGER tidegate_queue_values AFTER INSERT ON {events} FOR EACH ROW
 WHEN (current_setting('tidegate.writes_values', true) IS DISTINCT FROM 'on') EXECUTE FUNCTION {queue}()"""
 """Queues the events that a sink of an earlier version or a user inserts, so that the sink adds their values."""
 
-FUNCTIONS: Final = PARTITION_FUNCTIONS | CONVERSION_FUNCTIONS | KIND_FUNCTIONS
+FUNCTIONS: Final = PARTITION_FUNCTIONS | CONVERSION_FUNCTIONS | KIND_FUNCTIONS | HOUR_FUNCTIONS
 ADD_FUNCTIONS: Final = [
     "\nSELECT set_config('search_path', current_setting('search_path') || ', pg_temp', true)",
     *(

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-VERSION: Final = 6
+VERSION: Final = 7
 
 
 class Features(NamedTuple):
@@ -30,6 +30,8 @@ class Features(NamedTuple):
     """The functions that add and drop partitions."""
     kinds: bool
     """States and counters."""
+    closing: bool
+    """Views that compute the hours which have changed, so that a writer only lists them."""
 
 
 _FIRST_VERSIONS: Final = {
@@ -38,6 +40,7 @@ _FIRST_VERSIONS: Final = {
     "senders": 4,
     "partitions": 5,
     "kinds": 6,
+    "closing": 7,
 }
 _LACKS: Final = {
     1: "they get no values or gaps",
@@ -45,6 +48,7 @@ _LACKS: Final = {
     3: "client ids that count as one device get separate series",
     4: "they get no partitions",
     5: "they have no views of states and counters",
+    6: "writing is slower, and history can't be compact",
 }
 
 

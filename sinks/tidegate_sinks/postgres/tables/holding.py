@@ -126,13 +126,14 @@ def spans_of(sensor: str, hour: str) -> str:
 
     If some of the hour's values were deleted, the area is null. The first and last points are then merged with those
     of the stored span. If that does not account for the deleted values either, no value is carried out of the hour.
+    The hour has had the values that its stored summary has counted, and those that were received after them.
     """
     start_ms, end, point = ms(hour), f"{hour} + interval '1 hour'", point_of("held")
     # Two shortcuts: most hours are past and have no gap, and only the ends of a run of good values need a point.
     is_plain = f"(SELECT {end} <= now() AND ({next_break(sensor, start_ms)} < {ms(end)}) IS NOT TRUE)"
     return f"""
     SELECT series,
-        CASE WHEN is_known THEN greatest(h.count, new.count, 0) ELSE 0 END AS count,
+        CASE WHEN is_known THEN greatest(had, new.count, 0) ELSE 0 END AS count,
         greatest(new.others, old.others, 0) AS others,
         CASE WHEN is_whole THEN new.start_ms WHEN is_known THEN least(new.start_ms, old.start_ms)
             ELSE {start_ms} END AS start_ms,
@@ -146,6 +147,7 @@ def spans_of(sensor: str, hour: str) -> str:
         CASE WHEN is_whole THEN coalesce(new.covered_ms, 0) END AS covered_ms
     FROM unnest({sensor}.ids) AS series LEFT JOIN (
         SELECT series, count(value) AS count, count(*) - count(value) AS others, min(time_ms) AS start_ms,
+            count(value) FILTER (WHERE is_uncounted) AS uncounted,
             min({point}) FILTER (WHERE value IS NOT NULL AND starts_run) AS first_good,
             max({point}) FILTER (WHERE value IS NOT NULL AND ends_run) AS last_good,
             max({point}) FILTER (WHERE ends_run) AS last_point,
@@ -160,7 +162,9 @@ def spans_of(sensor: str, hour: str) -> str:
                     lead(run) OVER in_order IS DISTINCT FROM run OR run IS NULL AS ends_run
                 FROM unnest({sensor}.ids) AS wanted, LATERAL (
                     SELECT series, event_time, receive_time, id, value, {ms("event_time")} AS time_ms,
-                        CASE WHEN value IS NOT NULL THEN series END AS run
+                        CASE WHEN value IS NOT NULL THEN series END AS run, receive_time > (
+                            SELECT last_received FROM {{hours}} AS h WHERE (h.series, h.hour) = (wanted, {hour})
+                        ) AS is_uncounted
                     FROM {{values}} WHERE series = wanted AND event_time >= {hour} AND event_time < {end}
                     AND NOT EXISTS (
                         SELECT FROM {{hours}} AS h
@@ -177,8 +181,9 @@ def spans_of(sensor: str, hour: str) -> str:
     LEFT JOIN LATERAL (
         SELECT {SPAN_COLUMNS} FROM {{spans}} AS s WHERE (s.series, s.hour) = (series.series, {hour}) LIMIT 1
     ) AS old ON true,
+    LATERAL (SELECT coalesce(h.count, 0) + coalesce(new.uncounted, 0) AS had) AS counted,
     LATERAL (
-        SELECT coalesce(new.count, 0) >= coalesce(h.count, 0) AND coalesce(new.others, 0) >= coalesce(old.others, 0),
-            coalesce(new.count, 0) + coalesce(old.count, 0) >= coalesce(h.count, 0)
+        SELECT coalesce(new.count, 0) >= had AND coalesce(new.others, 0) >= coalesce(old.others, 0),
+            coalesce(new.count, 0) + coalesce(old.count, 0) >= had
     ) AS checked (is_whole, is_known)
     WHERE coalesce(new.count, h.count, old.count) IS NOT NULL"""

@@ -68,17 +68,7 @@ _END: Final = "period.to_time"
 _LENGTHS: Final = {"hour": "interval '1 hour'", "day": "interval '24 hours'"}
 _LABELS: Final = {"hour": f"{_START} AS hour", "day": f"({_START} AT TIME ZONE 'UTC')::date AS day"}
 
-_ALL_DUES: Final = """ARRAY(
-            WITH RECURSIVE dues (due) AS (
-                SELECT min(due) FROM {changes}
-                UNION ALL SELECT (SELECT min(due) FROM {changes} WHERE due > dues.due) FROM dues WHERE due IS NOT NULL
-            ) SELECT due FROM dues
-        )"""
-"""The key of the changes starts with `due`, so this lets a query look up those of one series."""
-
-
-def _changed(dues: str) -> str:
-    return f"ARRAY(SELECT DISTINCT due FROM {{changes}} WHERE due = ANY({dues}) AND series = ANY(sensor.ids))"
+_CHANGED: Final = "SELECT DISTINCT due FROM {changes} WHERE series = ANY(sensor.ids)"
 
 
 def _declares(series: str, kind: str) -> str:
@@ -135,8 +125,8 @@ def _hours_in(table: str) -> str:
 
 
 def _points_of(start: str, end: str, *, of_counter: bool) -> str:
-    dues = f"ARRAY(SELECT generate_series({start}, {end} - interval '1 hour', '1 hour')) || '-infinity'::timestamptz"
-    return points(start, end, _changed(dues), neighbours(start, end, of_counter=of_counter))
+    changed = f"ARRAY({_CHANGED} AND due >= {start} AND due < {end} UNION {_CHANGED} AND due = '-infinity')"
+    return points(start, end, changed, neighbours(start, end, of_counter=of_counter))
 
 
 _NAMES: Final = f"s.edge, s.device, {data_topic('s')} AS topic, s.field"
@@ -159,7 +149,7 @@ CREATE OR REPLACE VIEW {{{view}}} AS
 SELECT {_LABELS[period]}, {_NAMES}, increase, total.unit, {", ".join(counts)},
     {_is_final(is_complete, *near)}, {_MORE_NAMES}
 FROM {_sensors("counter")},
-{_periods(period, _hours_in("{hours}"))},
+{_periods(period, _hours_in("{hours}") + f" UNION {_CHANGED}")},
 {_rows("total", columns, query)}"""
 
 
@@ -169,7 +159,7 @@ _STATE_HOURS: Final = f"""
     FROM (
         SELECT hour, lead(hour) OVER (ORDER BY hour) AS next_hour FROM ({_hours_in("{hours}")}
         UNION {_hours_in("{spans}")}
-        UNION SELECT unnest({_changed(_ALL_DUES)})
+        UNION {_CHANGED}
         ) AS known WHERE {is_plausible_time("hour")}
     ) AS known"""
 
@@ -190,7 +180,7 @@ FROM {_sensors("state")},
 
 
 _EVER: Final = "timestamptz '1970-01-01 00:00Z'", "timestamptz '2101-01-01 00:00Z'"
-_ALL_PERIODS: Final = periods(holds(points(*_EVER, _changed(_ALL_DUES), []), *_EVER))
+_ALL_PERIODS: Final = periods(holds(points(*_EVER, f"ARRAY({_CHANGED})", []), *_EVER))
 _IS_STATE: Final = f"""(
     SELECT kind = 'state' FROM {{kinds}} WHERE series = s.id AND since_ms <= {ms("newest.event_time")}
     ORDER BY since_ms DESC LIMIT 1

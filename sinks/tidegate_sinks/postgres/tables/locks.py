@@ -7,3 +7,5 @@ from typing import Final
 UPKEEP_LOCK: Final = "hashtext('tidegate sink: upkeep'), hashtext({events_name})"
 SERIES_LOCK: Final = "hashtext('tidegate sink: series'), hashtext({events_name})"
 """Writers share this lock, so that no series is deleted while it gets a value, and no partition is replaced."""
+HOURS_LOCK: Final = "hashtext('tidegate sink: hours'), hashtext({events_name})"
+"""Writers of past hours share this lock, so that no hour is closed or packed while it gets a value."""

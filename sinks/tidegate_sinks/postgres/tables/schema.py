@@ -28,6 +28,7 @@ from tidegate_sinks.postgres.tables.definitions import (
     VIEWS,
 )
 from tidegate_sinks.postgres.tables.features import VERSION, Features, features_of, lack_of
+from tidegate_sinks.postgres.tables.hourly import ADD_CLOSING_TRIGGER
 from tidegate_sinks.postgres.tables.kind_definitions import ADD_MARK_TRIGGERS, KIND_TABLES, KIND_VIEWS
 from tidegate_sinks.postgres.tables.rights import INHERITANCES, KEEP_RIGHTS, KEEP_RIGHTS_BODY, REMEMBER_RELATIONS
 from tidegate_sinks.postgres.tables.summary_definitions import SUMMARY_UPGRADE, SUMMARY_VIEWS
@@ -35,6 +36,7 @@ from tidegate_sinks.postgres.tables.summary_definitions import SUMMARY_UPGRADE, 
 SET_REPLICA_IDENTITIES: Final = "\nDO {set_replica_identities}"
 _MAKE_HYPERTABLE: Final = "\nDO {make_events_hypertable}"
 _MAKE_VALUES_HYPERTABLE: Final = "\nDO {make_values_hypertable}"
+_UPGRADE: Final = (*SUMMARY_UPGRADE, ADD_SENDERS, *ADD_FUNCTIONS, ADD_MARK_TRIGGERS, ADD_CLOSING_TRIGGER)
 _RELATIONS: Final = EVENT_TABLES | ADDED_TABLES | VIEWS
 _READ_BY_USERS: Final = ("events", "last", "rejected", "complete", "series", "values", *VIEWS)
 
@@ -43,7 +45,8 @@ _HAS_COLUMNS: Final = """
         EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass({series_name}) AND attname = 'may_be_mixed'),
         EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass({series_name}) AND attname = 'plain_field')
         AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass({values_name}) AND attname = 'sent_by'),
-        to_regproc({convert_name}) IS NOT NULL
+        to_regproc({convert_name}) IS NOT NULL,
+        EXISTS (SELECT FROM pg_trigger WHERE tgrelid = to_regclass({changes_name}) AND tgname = 'tidegate_close_hours')
 """
 _NEEDED: Final = """
     unnest($1::text[], $2::text[]) AS needed (name, privileges), unnest(string_to_array(privileges, ', ')) privilege,
@@ -110,7 +113,7 @@ class Schema:
     def script(self, *, writer: str | None, readers: Iterable[str], deletes_events: bool) -> str:
         """The SQL that creates or upgrades everything, and grants the privileges. It may run more than once."""
         templates = [*EVENT_TABLES.values(), *ADDED_TABLES.values(), _MAKE_HYPERTABLE, ADD_HAS_GAPS, ADD_COLUMNS]
-        templates += [*SUMMARY_UPGRADE, ADD_SENDERS, *ADD_FUNCTIONS, ADD_MARK_TRIGGERS]
+        templates += _UPGRADE
         templates += [*VIEWS.values(), TRIGGER, SET_REPLICA_IDENTITIES]
         lines = ["BEGIN;", "SET LOCAL lock_timeout = '5s';", self.keeping_rights(templates).as_string() + ";\n"]
         grants = {reader: dict.fromkeys(_READ_BY_USERS, "SELECT") for reader in readers}
@@ -165,11 +168,11 @@ class Schema:
         raise error
 
     async def _additions(self, connection: Connection, missing: list[str]) -> list[str]:
-        ((has_gaps, _, has_senders, has_functions),) = await fetch(connection, self.statement(_HAS_COLUMNS))
+        ((has_gaps, _, *has_additions),) = await fetch(connection, self.statement(_HAS_COLUMNS))
         tables = [ADDED_TABLES[relation] for relation in missing if relation in ADDED_TABLES]
         views, columns = set(missing), [] if has_gaps else [ADD_HAS_GAPS]
-        if tables or not has_senders or not has_functions:
-            columns += [ADD_COLUMNS, *SUMMARY_UPGRADE, ADD_SENDERS, *ADD_FUNCTIONS, ADD_MARK_TRIGGERS]
+        if tables or not all(has_additions):
+            columns += [ADD_COLUMNS, *_UPGRADE]
             views |= {*SUMMARY_VIEWS, *KIND_VIEWS, "problems"}
             # The view of tables 1 reads the events. `Upkeep` replaces it when their values are complete.
             if await fetch(connection, self.statement(_READS_TABLE), self.quoted("fields"), self.quoted("values")):
@@ -194,7 +197,7 @@ class Schema:
         needed = ("complete", *ADDED_TABLES)
         statement = self.statement(f"{_HAS_COLUMNS}, {_UNUSABLE}")
         names, privileges = list(map(self.quoted, needed)), [PRIVILEGES[relation] for relation in needed]
-        ((has_gaps, has_sources, has_senders, has_functions, unusable, self.missing_right),) = await fetch(
+        ((has_gaps, has_sources, has_senders, has_functions, has_closing, unusable, self.missing_right),) = await fetch(
             connection, statement, names, privileges
         )
         older = set(unusable) - set(map(self.quoted, KIND_TABLES))
@@ -207,7 +210,7 @@ class Schema:
         elif not has_functions:
             self._version = 4
         else:
-            self._version = 5 if unusable else VERSION
+            self._version = 5 if unusable else VERSION if has_closing else 6
         self.has = features_of(self._version)
         return self.has.values
 

@@ -1,7 +1,8 @@
 """The SQL that defines the tables and views of the summaries. `Schema.statement` fills in the names.
 
-The module `holding` explains sensors, points and spans. Writers store no span. Triggers list the hours that a writer of
-any version changes, and the view computes the spans of those hours from their values, until `spans` stores them.
+The module `hourly` explains summaries, and `holding` explains sensors, points and spans. Writers store neither
+summaries nor spans. They list the hours that they change, and triggers do that for a sink of an earlier version. The
+view computes those hours from their values, until the module `closing` stores them.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from tidegate_sinks.postgres.tables.holding import (
     spans_of,
     without_jit,
 )
+from tidegate_sinks.postgres.tables.hourly import SUMMARY_COLUMNS, summary_of
 
 SUMMARY_TABLES: Final = {
     # A sum of floats could overflow, which is an error in PostgreSQL.
@@ -42,8 +44,8 @@ CREATE TABLE IF NOT EXISTS {spans} (
     area double precision, covered_ms double precision,
     PRIMARY KEY (series, hour)
 )""",
-    # The hours whose spans are missing or out of date. `due` is the hour, or -infinity for a range of hours.
-    # Each transaction adds rows of its own, so no writer waits, and no change is lost while a span is being stored.
+    # The hours whose summaries and spans are out of date. `due` is the hour, or -infinity for a range of spans.
+    # Two transactions may list the same hour, so neither waits for the other.
     "changes": """
 CREATE TABLE IF NOT EXISTS {changes} (
     due timestamptz, series bigint, first_hour timestamptz, last_hour timestamptz NOT NULL,
@@ -194,6 +196,23 @@ _HELD_UNTIL: Final = f"""
         ) AS later
     ) AS next"""
 
+_NAMES: Final = "edge, device, topic, field, stream, unit, source, plain_field, is_parallel"
+_NO_SUMMARY: Final = "0::bigint, 0::float8, 0::float8, now(), now(), 0::numeric"
+
+
+def _hours_of(condition: str) -> str:
+    """A query for the stored and the listed hours. Each branch joins the series itself, so that it can use its key."""
+    return f"""
+    SELECT hour, {_NAMES}, count, minimum, maximum, sum
+    FROM {{series}} AS s JOIN {{hours}} AS h ON h.series = s.id
+    WHERE {condition} AND NOT EXISTS (SELECT FROM {{changes}} WHERE series = s.id AND due = h.hour)
+    UNION ALL
+    SELECT due, {_NAMES}, count, minimum, maximum, sum
+    FROM {{series}} AS s, LATERAL (SELECT DISTINCT due FROM {{changes}} WHERE series = s.id) AS c,
+        LATERAL ({without_jit(summary_of("s.id", "c.due"), _NO_SUMMARY, "c.due")}
+    ) AS h ({SUMMARY_COLUMNS}) WHERE {condition}"""
+
+
 SUMMARY_VIEWS: Final = {
     # A Sparkplug metric has one series for births and one for data, which the second SELECT adds up.
     # The CASE keeps a mean that is too small for a float from failing the whole query.
@@ -208,14 +227,12 @@ SELECT hour, edge, device, topic, field, count,
         AND {IS_UP_TO_DATE}
         AND set_aside.edge IS NULL AS final,
     stream, unit, first_value, last_value, time_weighted_mean, covered_s, held_until, source, plain_field
-FROM (
-    SELECT hour, edge, device, topic, field, stream, unit, source, plain_field, is_parallel,
-        count, minimum, maximum, sum
-    FROM {{series}} AS s JOIN {{hours}} AS h ON h.series = s.id WHERE topic NOT LIKE 'spBv1.0/%'
+FROM ({_hours_of("topic NOT LIKE 'spBv1.0/%'")}
     UNION ALL
     SELECT hour, edge, device, {data_topic("s")}, field, stream,
         unit, source, plain_field, bool_or(is_parallel), sum(count)::bigint, min(minimum), max(maximum), sum(sum)
-    FROM {{series}} AS s JOIN {{hours}} AS h ON h.series = s.id WHERE topic LIKE 'spBv1.0/%'
+    FROM ({_hours_of("topic LIKE 'spBv1.0/%'")}
+    ) AS s
     GROUP BY 1, 2, 3, 4, 5, 6, 7, 8, 9
 ) AS n
 LEFT JOIN LATERAL ({_WEIGHTED}
@@ -261,7 +278,7 @@ BEGIN
     END IF;
     RETURN NULL;
 END""",
-    # The index has no name, because PostgreSQL then finds one that is free and short enough.
+    # The indexes have no names, because PostgreSQL then finds some that are free and short enough.
     "index_sensors": f"""
 BEGIN
     IF NOT EXISTS (
@@ -269,6 +286,12 @@ BEGIN
         AND pg_get_indexdef(indexrelid) LIKE '%spBv1.0/%'
     ) THEN
         CREATE INDEX ON {{series}} USING hash (({sensor_of("series").replace("series.", "")}));
+    END IF;
+    IF NOT EXISTS (
+        SELECT FROM pg_index WHERE indrelid = {{changes_name}}::regclass
+        AND pg_get_indexdef(indexrelid) LIKE '%(series, due)'
+    ) THEN
+        CREATE INDEX ON {{changes}} (series, due);
     END IF;
 END""",
 }
@@ -282,6 +305,7 @@ SUMMARY_UPGRADE: Final = [
     # All these rows change each hour. If a page has room for their next versions, no index entry is written.
     "\nALTER TABLE {complete} SET (fillfactor = 45);\nALTER TABLE {progress} SET (fillfactor = 45)",
     # The function runs with its owner's rights, so the role of an earlier sink needs none on the new table.
+    # A summary that a trigger stores is no change: its hour has just been closed.
     """
 SELECT set_config('search_path', current_setting('search_path') || ', pg_temp', true);
 CREATE OR REPLACE FUNCTION {changes}() RETURNS trigger
@@ -291,10 +315,10 @@ CREATE TRIGGER tidegate_note_change AFTER INSERT ON {values} FOR EACH ROW
 WHEN (new.value IS NULL) EXECUTE FUNCTION {changes}();
 DROP TRIGGER IF EXISTS tidegate_note_inserts ON {hours};
 CREATE TRIGGER tidegate_note_inserts AFTER INSERT ON {hours}
-REFERENCING NEW TABLE AS changed EXECUTE FUNCTION {changes}();
+REFERENCING NEW TABLE AS changed WHEN (pg_trigger_depth() = 0) EXECUTE FUNCTION {changes}();
 DROP TRIGGER IF EXISTS tidegate_note_updates ON {hours};
 CREATE TRIGGER tidegate_note_updates AFTER UPDATE ON {hours}
-REFERENCING NEW TABLE AS changed EXECUTE FUNCTION {changes}()""",
+REFERENCING NEW TABLE AS changed WHEN (pg_trigger_depth() = 0) EXECUTE FUNCTION {changes}()""",
     """
 INSERT INTO {changes} SELECT '-infinity', id, '-infinity', 'infinity' FROM {series}
 WHERE NOT EXISTS (SELECT FROM {spans}) ON CONFLICT DO NOTHING""",

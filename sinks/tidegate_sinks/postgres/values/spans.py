@@ -1,13 +1,15 @@
-"""Stores the spans of the hours that have ended, so that queries are fast and the figures outlast the values.
+"""Closes the changed hours that have ended, so that queries are fast and the figures outlast the values.
 
-The module `holding` explains spans. The caller holds the upkeep's lock, so only one connection stores spans or breaks.
+Closing an hour stores its summary, its span and its marks. The modules `hourly`, `holding` and `marks` explain them.
+Each transaction holds the upkeep's lock, so only one connection stores spans or breaks.
 """
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
 from typing import Final
 
-from tidegate_sinks.postgres.database import Connection
+from tidegate_sinks.postgres.database import Connection, fetch
 from tidegate_sinks.postgres.tables.definitions import VIEWS
 from tidegate_sinks.postgres.tables.holding import (
     ANY_EDGE,
@@ -19,9 +21,11 @@ from tidegate_sinks.postgres.tables.holding import (
     spans_of,
 )
 from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_sinks.postgres.turns import turn
+from tidegate_sinks.postgres.values.changes import GIVEN_HOURS, hour_arrays
 
 PAGE_HOURS: Final = 1_000
-_PAGE_VALUES: Final = 200_000
+_PAGE_VALUES: Final = 50_000
 _PAGE_RANGES: Final = 10
 
 WHERE_WHOLE: Final = "'2101-01-01 00:00Z'"
@@ -122,30 +126,43 @@ _SPLIT_RANGES: Final = f"""
     ) AS hours ON CONFLICT DO NOTHING
 """
 _HAS_RANGES: Final = "SELECT FROM {changes} WHERE due = '-infinity' LIMIT 1"
-# An hour is due when every transaction has ended that began within it.
-_DUE: Final = "due > '-infinity' AND due <= now() - interval '66 minutes'"
-_HAS_DUE: Final = f"SELECT FROM {{changes}} WHERE {_DUE} LIMIT 1"
-# One statement has one snapshot, so it removes exactly the changes whose values it reads.
-_STORE_SPANS: Final = f"""
-    WITH page AS (
-        SELECT due, series, sum(count) OVER (ORDER BY due, series) - count AS earlier_values
-        FROM (SELECT DISTINCT due, series FROM {{changes}} WHERE {_DUE} ORDER BY 1, 2 LIMIT $1::integer) AS c,
-            coalesce((SELECT count FROM {{hours}} AS h WHERE (h.series, h.hour) = (c.series, c.due)), 0) AS count
-    ), taken AS (
-        DELETE FROM {{changes}} WHERE due BETWEEN (SELECT min(due) FROM page) AND (SELECT max(due) FROM page)
-        AND (due, series) IN (SELECT due, series FROM page WHERE earlier_values < {_PAGE_VALUES}) RETURNING due, series
-    ), stored AS (
-        INSERT INTO {{spans}} (hour, series, {SPAN_COLUMNS})
-        SELECT DISTINCT ON (due, span.series) due, span.* FROM (
-            SELECT DISTINCT due, edge, stream, {sibling_ids("s")} AS ids
-            FROM (SELECT DISTINCT * FROM taken) AS t,
-                LATERAL (SELECT * FROM {{series}} WHERE id = t.series LIMIT 1) AS s
-        ) AS sensor, LATERAL ({spans_of("sensor", "sensor.due")} OFFSET 0) AS span
-        ON CONFLICT (series, hour) DO UPDATE
-        SET ({SPAN_COLUMNS}) = ({", ".join(f"excluded.{name}" for name in SPAN_COLUMNS.split(", "))})
-    )
-    SELECT FROM page HAVING count(*) = $1 OR max(earlier_values) >= {_PAGE_VALUES}
+LAST_DUE: Final = "now() - interval '66 minutes'"
+"""An hour is due when every transaction has ended that began within it."""
+# The recursion counts the values of one hour after the other, so it reads no more of them than fit into the page.
+_NEXT_PAGE: Final = f"""
+    WITH RECURSIVE page (series, due, number, total) AS (
+        SELECT $1::bigint, coalesce(to_timestamp($2::bigint * 3600), '-infinity'), 0, 0::bigint
+        UNION ALL
+        SELECT next.series, next.due, number + 1, total + (
+            SELECT count(*) FROM {{values}}
+            WHERE series = next.series AND event_time >= next.due AND event_time < next.due + interval '1 hour'
+        ) FROM page, LATERAL (
+            SELECT series, due FROM {{changes}} WHERE (due, series) > (page.due, page.series) AND due <= {LAST_DUE}
+            ORDER BY due, series LIMIT 1
+        ) AS next WHERE number < $3::integer AND total < {_PAGE_VALUES}
+    ) SELECT series, (extract(epoch FROM due) / 3600)::bigint FROM page WHERE number > 0 ORDER BY number
 """
+_AFTER_RANGES: Final = 2**63 - 1, None
+_UNLIST: Final = f"""
+    DELETE FROM {{changes}} WHERE ctid = ANY(ARRAY(
+        SELECT c.ctid FROM {GIVEN_HOURS},
+            LATERAL (SELECT ctid FROM {{changes}} WHERE due = given.hour AND series = given.series OFFSET 0) AS c
+    ))
+"""
+_STORE_SPANS: Final = f"""
+    INSERT INTO {{spans}} (hour, series, {SPAN_COLUMNS})
+    SELECT DISTINCT ON (due, span.series) due, span.* FROM (
+        SELECT DISTINCT hour AS due, edge, stream, {sibling_ids("s")} AS ids
+        FROM {GIVEN_HOURS}, LATERAL (SELECT * FROM {{series}} WHERE id = given.series LIMIT 1) AS s
+    ) AS sensor, LATERAL ({spans_of("sensor", "sensor.due")} OFFSET 0) AS span
+    ON CONFLICT (series, hour) DO UPDATE
+    SET ({SPAN_COLUMNS}) = ({", ".join(f"excluded.{name}" for name in SPAN_COLUMNS.split(", "))})
+"""
+STORE_FUTURE_SUMMARIES: Final = """
+    WITH listed AS (DELETE FROM {changes} WHERE due > now() + interval '23 hours' RETURNING due, series)
+    INSERT INTO {changes} SELECT DISTINCT due, series, due, due FROM listed ON CONFLICT DO NOTHING
+"""
+"""Retention deletes values from the far future before their hours end. Those stay listed, as they have no span yet."""
 
 
 async def copy_gaps(connection: Connection, schema: Schema) -> None:
@@ -153,14 +170,24 @@ async def copy_gaps(connection: Connection, schema: Schema) -> None:
     await connection.execute(schema.statement(_COPY_GAPS))
 
 
-async def catch_up(connection: Connection, schema: Schema) -> bool:
-    """Store a bounded number of spans, and return whether more are due. Call `copy_gaps` first."""
+async def close_hours(connection: Connection, schema: Schema) -> AsyncIterator[None]:
+    """Pass once over the hours that are due, outside any transaction. Call `copy_gaps` first, and at each yield.
 
-    async def count(template: str, *parameters: object) -> int:
-        return (await connection.execute(schema.statement(template), parameters)).rowcount
-
-    if await count(_HAS_DUE) and await count(_STORE_SPANS, PAGE_HOURS):
-        return True
-    if has_ranges := bool(await count(_HAS_RANGES)):
-        await count(_SPLIT_RANGES)
-    return has_ranges
+    An hour that a writer changes again waits for the next pass. Otherwise a backlog would close it after every batch.
+    """
+    statement, has_ranges = schema.statement, True
+    while has_ranges:
+        position: tuple[int, int | None] = _AFTER_RANGES
+        async with turn(connection, schema):
+            if has_ranges := bool(await fetch(connection, statement(_HAS_RANGES))):
+                await connection.execute(statement(_SPLIT_RANGES))
+        while True:
+            async with turn(connection, schema):
+                if not (page := await fetch(connection, statement(_NEXT_PAGE), *position, PAGE_HOURS)):
+                    break
+                await connection.execute("SET LOCAL lock_timeout = '30s'")  # only writers of past hours queue after it
+                # A change after the first statement stays listed, even if the second one has seen its values.
+                for template in (_UNLIST, _STORE_SPANS):
+                    await connection.execute(statement(template), hour_arrays(page))
+            position = page[-1]
+            yield

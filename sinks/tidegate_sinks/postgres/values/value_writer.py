@@ -1,7 +1,7 @@
-"""Writes the values of events, with their series, summaries and problems, inside the caller's transaction.
+"""Writes the values of events, with their series and problems, inside the caller's transaction.
 
-Writing an event again changes nothing. The primary key keeps a value out that the table has, and only a value that was
-inserted is added to its hour. An event that was read differently before keeps the values that it has.
+Writing an event again changes nothing. The primary key keeps a value out that the table has, and only the hour of a
+value that was inserted is listed as changed. An event that was read differently before keeps the values that it has.
 
 Rows are locked in the order of their keys, so that several sinks don't deadlock.
 """
@@ -23,21 +23,26 @@ from tidegate_sinks.postgres.rows import COPY_HEADER, COPY_TRAILER, as_arrays, u
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.value_rows import SENT_COLUMNS, VALUE_COLUMNS, Known, Series, ValueEncoder, received_ms
+from tidegate_sinks.postgres.values.changes import COUNT_RETRIED, HOUR_NUMBER, Hours, list_hours, open_hours
 from tidegate_sinks.postgres.values.earlier_values import read_otherwise, remember_mappings
 from tidegate_sinks.postgres.values.kinds import store_kinds
 from tidegate_sinks.postgres.values.problems import Findings
 from tidegate_sinks.postgres.values.series import SeriesCatalog
-from tidegate_sinks.postgres.values.summaries import add_points
+from tidegate_sinks.postgres.values.summaries import mark_parallel
 
 _CHUNK_VALUES: Final = 1_500
 """Rows are sent in chunks, so that the server inserts one chunk while the sink encodes the next."""
 _STATEMENT_VALUES: Final = 150_000
 
 _COPY: Final = "COPY {values} (COLUMNS) FROM STDIN (FORMAT binary)"
-_INSERT_NEW: Final = """
-    INSERT INTO {values} (COLUMNS) SELECT * FROM GIVEN
-    ON CONFLICT (series, event_time, id) DO NOTHING RETURNING series, id
-"""
+_INSERTED: Final = """
+    WITH inserted AS (
+        INSERT INTO {values} (COLUMNS) SELECT * FROM GIVEN_ROWS
+        ON CONFLICT (series, event_time, id) DO NOTHING RETURNING series, event_time, receive_time, value
+    )"""
+_COUNT_BY_HOUR: Final = f"SELECT series, {HOUR_NUMBER}, count(*) FROM inserted GROUP BY 1, 2"
+_INSERT_NEW: Final = f"{_INSERTED} {_COUNT_BY_HOUR}"
+_INSERT_RETRIED: Final = f"{_INSERTED}, counted AS ({COUNT_RETRIED}) {_COUNT_BY_HOUR}"
 _KEY_COLUMNS: Final = {"event_time": "timestamptz", "id": "text"}
 # A device can publish any JSON under a Sparkplug topic, so the cast is guarded. A row's time may have microseconds.
 _INSERT_TIMES: Final = f"""
@@ -108,8 +113,11 @@ class ValueWriter:
                 admitted.encoder.advice[:0] = encoder.advice
             series = self._merged(admitted)
             await store_kinds(connection, self._schema, series, is_remap=False)
-            had_duplicates |= await self._store_rows(connection, series, expects_duplicates=expects_duplicates)
-            await add_points(connection, self._schema, series, is_retry=is_retry)
+            await mark_parallel(connection, self._schema, series)
+            if expects_duplicates:
+                had_duplicates |= await self._insert_new(connection, series, is_retry=is_retry)
+            else:
+                await self._copy_rest(connection, series)
             await self._store_remarks(connection, admitted, may_repeat=expects_duplicates)
         return had_duplicates
 
@@ -136,7 +144,9 @@ class ValueWriter:
         return SENT_COLUMNS if self._schema.has.senders else VALUE_COLUMNS
 
     def _with_columns(self, template: str, columns: Mapping[str, str]) -> Composed:
-        return self._statement(template.replace("COLUMNS", ", ".join(columns)).replace("GIVEN", unnest_of(columns)))
+        return self._statement(
+            template.replace("COLUMNS", ", ".join(columns)).replace("GIVEN_ROWS", unnest_of(columns))
+        )
 
     def _encoder(self, known: Mapping[int, Known]) -> ValueEncoder:
         return ValueEncoder(known, self._catalog.only_words, self._clocks, self._advisor, self._schema.has)
@@ -172,18 +182,17 @@ class ValueWriter:
             one.rows = one.rows_with_sender() if one.rows and self._schema.has.senders else list(one.rows)
             if (first := merged.setdefault(one.id, one)) is not one:
                 first.rows += one.rows
+                first.hours |= one.hours
                 first.points += one.points
                 first.meanings |= {key: max(ms, first.meanings.get(key, ms)) for key, ms in one.meanings.items()}
         return list(merged.values())
 
-    async def _store_rows(self, connection: Connection, series: Sequence[Series], *, expects_duplicates: bool) -> bool:
-        rows = [row for one in series for row in one.rows]
-        if rows and expects_duplicates:
-            return await self._insert_new(connection, series, rows)
-        if rows:
+    async def _copy_rest(self, connection: Connection, series: Sequence[Series]) -> None:
+        if rows := [row for one in series for row in one.rows]:
             async with connection.cursor().copy(self._with_columns(_COPY, self._columns)) as copy:
                 await copy.write(b"".join([COPY_HEADER, *rows, COPY_TRAILER]))
-        return False
+        await open_hours(connection, self._schema, hours := _hours_of(series))
+        await list_hours(connection, self._schema, hours)
 
     async def _copy_while_encoding(
         self, connection: Connection, encoder: ValueEncoder, events: Iterator[Event]
@@ -198,17 +207,15 @@ class ValueWriter:
                 await asyncio.sleep(0)
             await copy.write(COPY_TRAILER)
 
-    async def _insert_new(self, connection: Connection, series: Sequence[Series], rows: Sequence[bytes]) -> bool:
-        """Insert the rows that the table lacks, and keep only their points. Return whether it had any."""
-        inserted = await fetch(
-            connection, self._with_columns(_INSERT_NEW, self._columns), *as_arrays(rows, self._columns)
-        )
-        if len(inserted) == len(rows):
+    async def _insert_new(self, connection: Connection, series: Sequence[Series], *, is_retry: bool) -> bool:
+        """Insert the rows that the table lacks. Return whether it had any."""
+        if not (rows := [row for one in series for row in one.rows]):
             return False
-        new = set(inserted)
-        for one in series:
-            one.points = list({point[0]: point for point in one.points if (one.id, point[0]) in new}.values())
-        return True
+        await open_hours(connection, self._schema, _hours_of(series))
+        statement = self._with_columns(_INSERT_RETRIED if is_retry else _INSERT_NEW, self._columns)
+        inserted = await fetch(connection, statement, *as_arrays(rows, self._columns))
+        await list_hours(connection, self._schema, [row[:2] for row in inserted])
+        return sum(row[2] for row in inserted) < len(rows)
 
     async def _store_times(self, connection: Connection, encoder: ValueEncoder) -> None:
         if keys := encoder.sparkplug_keys:
@@ -226,6 +233,10 @@ class ValueWriter:
             findings.add(event, doubt.kind, doubt.detail, [received_ms(event)], needs_attention=doubt.needs_attention)
         await remember_mappings(connection, self._schema, [one[0] for one in encoder.remarkable if one[2]])
         await findings.store(connection, self._schema, self._settings, may_repeat=may_repeat)
+
+
+def _hours_of(series: Iterable[Series]) -> Hours:
+    return [(one.id, hour) for one in series for hour in one.hours]
 
 
 def _with_ids(admitted: _Admitted) -> Iterator[Series]:

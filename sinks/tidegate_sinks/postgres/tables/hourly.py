@@ -1,0 +1,90 @@
+"""The SQL that decides what the summary of one series and hour is, and that stores it. It does no I/O.
+
+Writers store no summary. They list the hours that they change in the table of changes, and the view computes a listed
+hour from its values. Removing an hour from that list stores its summary, by a trigger. So the list is the only record
+of what is out of date, also when a sink of an earlier version works on it.
+
+A summary outlasts its values. If some of those that it has counted are gone, it is not computed again. It only takes
+the values that were received after its last one. So a replay, which brings deleted values back, counts nothing twice.
+
+Each function takes SQL expressions, and returns a template for `Schema.statement`.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tidegate_sinks.postgres.tables.locks import HOURS_LOCK
+
+SUMMARY_COLUMNS: Final = "count, minimum, maximum, first_received, last_received, sum"
+RECEIVED: Final = "coalesce(receive_time, event_time)"
+TOTALS: Final = f"""count(*) AS count, min(value) AS minimum, max(value) AS maximum,
+            min({RECEIVED}) AS first_received, max({RECEIVED}) AS last_received, sum(value::text::numeric) AS sum"""
+"""The `SUMMARY_COLUMNS` of some good values. The sum is exact, so it does not depend on their order."""
+
+
+def added(old: str, new: str) -> str:
+    """The `SUMMARY_COLUMNS` of two summaries together. The columns of either may be null."""
+    return f"""coalesce({old}.count, 0) + {new}.count AS count,
+        least({old}.minimum, {new}.minimum) AS minimum, greatest({old}.maximum, {new}.maximum) AS maximum,
+        least({old}.first_received, {new}.first_received) AS first_received,
+        greatest({old}.last_received, {new}.last_received) AS last_received,
+        coalesce({old}.sum + {new}.sum, {old}.sum, {new}.sum) AS sum"""
+
+
+def summary_of(series: str, hour: str) -> str:
+    """A query for the `SUMMARY_COLUMNS` of an hour. It has no row if the hour has never had a good value."""
+    good = f"""{{values}} AS v
+            WHERE v.series = {series} AND event_time >= {hour} AND event_time < {hour} + interval '1 hour'
+            AND value IS NOT NULL"""
+    # Earlier sinks gave a value without a receive time its event's time, which may differ from its own.
+    return f"""
+    SELECT {added("kept", "fresh")}
+    FROM (SELECT) AS one LEFT JOIN LATERAL (
+        SELECT * FROM {{hours}} AS h WHERE (h.series, h.hour) = ({series}, {hour}) AND (
+            SELECT count(*) >= h.count AND (
+                bool_or(receive_time IS NULL) OR min(receive_time) <= h.first_received
+                AND max(receive_time) = h.last_received
+            ) FROM {good} AND {RECEIVED} <= h.last_received
+        ) IS NOT TRUE OFFSET 0
+    ) AS kept ON true, LATERAL (
+        SELECT {TOTALS}
+        FROM {good} AND ({RECEIVED} <= kept.last_received) IS NOT TRUE
+    ) AS fresh WHERE coalesce(kept.count, 0) + fresh.count > 0"""
+
+
+def store_summaries(hours: str) -> str:
+    """A statement that stores the summaries of a query's distinct `series` and `hour`. It needs `LOCK_HOURS`."""
+    old, new = (", ".join(f"{row}.{name}" for name in SUMMARY_COLUMNS.split(", ")) for row in ("was", "excluded"))
+    return f"""
+    INSERT INTO {{hours}} AS was (series, hour, {SUMMARY_COLUMNS})
+    SELECT changed.series, changed.hour, summary.* FROM ({hours}) AS changed,
+        LATERAL ({summary_of("changed.series", "changed.hour")}) AS summary ORDER BY 1, 2
+    ON CONFLICT (series, hour) DO UPDATE SET ({SUMMARY_COLUMNS}) = ({new}) WHERE ({old}) <> ({new})"""
+
+
+LOCK_HOURS: Final = f"pg_advisory_xact_lock({HOURS_LOCK})"
+
+_REMOVED: Final = "SELECT DISTINCT series, due AS hour FROM removed WHERE due > '-infinity'"
+# A writer that finds an hour listed adds no row. So the lock waits for such writers, and the INSERT sees their values.
+_CLOSE: Final = f"""
+BEGIN
+    IF TG_RELID <> {{changes_name}}::regclass THEN
+        RAISE insufficient_privilege USING MESSAGE = 'only the changes of a sink may store its summaries';
+    ELSIF EXISTS ({_REMOVED}) THEN
+        PERFORM {LOCK_HOURS};{store_summaries(_REMOVED)};
+    END IF;
+    RETURN NULL;
+END"""
+HOUR_FUNCTIONS: Final = {
+    "closing": (
+        """() RETURNS trigger
+SECURITY DEFINER SET search_path FROM CURRENT
+SET enable_seqscan = off SET jit = off SET extra_float_digits = 1""",
+        _CLOSE,
+    )
+}
+ADD_CLOSING_TRIGGER: Final = """
+DROP TRIGGER IF EXISTS tidegate_close_hours ON {changes};
+CREATE TRIGGER tidegate_close_hours AFTER DELETE ON {changes}
+REFERENCING OLD TABLE AS removed EXECUTE FUNCTION {closing}()"""

@@ -1,0 +1,69 @@
+"""Lists the hours that a writer changes, inside its transaction. The module `hourly` explains that list."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Collection, Sequence
+from typing import Final, TypeAlias
+
+from psycopg.postgres import types
+
+from tidegate_sinks.postgres.database import Connection
+from tidegate_sinks.postgres.rows import EncodedArray
+from tidegate_sinks.postgres.tables.hourly import LOCK_HOURS, RECEIVED, SUMMARY_COLUMNS, TOTALS, added, store_summaries
+from tidegate_sinks.postgres.tables.locks import HOURS_LOCK
+from tidegate_sinks.postgres.tables.schema import Schema
+
+Hours: TypeAlias = Collection[tuple[int, int]]
+"""Distinct pairs of a series' id and an hour, which counts from 1970."""
+
+HOUR_NUMBER: Final = "floor(extract(epoch FROM event_time) / 3600)::bigint"
+GIVEN_HOURS: Final = """(
+        SELECT series, to_timestamp(number * 3600) AS hour FROM unnest($1::bigint[], $2::bigint[]) AS g (series, number)
+    ) AS given"""
+"""The rows that a statement gets from `hour_arrays`."""
+
+# An hour is closed only when every transaction has ended that began within it. So its writers need no lock until then.
+_SHARE_LOCK: Final = f"""
+    SELECT pg_advisory_xact_lock_shared({HOURS_LOCK})
+    WHERE to_timestamp($1::bigint * 3600) <= clock_timestamp() - interval '1 hour'
+"""
+# The sort puts all lookups before the first insert. Otherwise each could read a table that was planned as empty.
+_LIST: Final = f"""
+    INSERT INTO {{changes}} SELECT hour, series, hour, hour FROM {GIVEN_HOURS}
+    WHERE (SELECT true FROM {{changes}} WHERE due = given.hour AND series = given.series LIMIT 1) IS NULL
+    ORDER BY 1, 2 ON CONFLICT DO NOTHING
+"""
+_STORE: Final = store_summaries(f"SELECT * FROM {GIVEN_HOURS}")
+COUNT_RETRIED: Final = f"""
+    UPDATE {{hours}} AS old SET ({SUMMARY_COLUMNS}) = (SELECT {added("old", "new")}) FROM (
+        SELECT series, hour, {TOTALS} FROM inserted JOIN {{hours}} USING (series)
+        WHERE hour = date_trunc('hour', event_time, 'UTC') AND value IS NOT NULL AND {RECEIVED} <= last_received
+        GROUP BY 1, 2
+    ) AS new WHERE (old.series, old.hour) = (new.series, new.hour)
+"""
+"""Adds the `inserted` values of events that were set aside. A stored summary would take them for a replay."""
+
+
+async def open_hours(connection: Connection, schema: Schema, hours: Hours) -> None:
+    """Keep the hours from being closed until the transaction ends."""
+    if not schema.has.closing:
+        await connection.execute(schema.statement(f"SELECT {LOCK_HOURS}"))
+    elif hours:
+        await connection.execute(schema.statement(_SHARE_LOCK), [min(hour for _, hour in hours)])
+
+
+async def list_hours(connection: Connection, schema: Schema, hours: Hours) -> None:
+    """Note that open hours have new values. The views of earlier tables ignore the list, and get the summaries now."""
+    if hours:
+        await connection.execute(schema.statement(_LIST if schema.has.closing else _STORE), hour_arrays(hours))
+
+
+def hour_arrays(hours: Hours) -> Sequence[EncodedArray]:
+    """The parameters for `GIVEN_HOURS`."""
+    return [_bigint_array([pair[column] for pair in hours]) for column in (0, 1)]
+
+
+def _bigint_array(numbers: Sequence[int]) -> EncodedArray:
+    header = struct.pack("!iiIii", 1, 0, types["bigint"].oid, len(numbers), 1)
+    return EncodedArray(header + b"\0\0\0\x08".join([b"", *map(struct.Struct("!q").pack, numbers)]))
