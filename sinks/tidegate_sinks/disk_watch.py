@@ -94,6 +94,11 @@ class DiskWatch:
         disk = await self._check_disk()
         return disk is None or disk.free_bytes - size_bytes > self._floor_bytes(disk) * 3 / 4
 
+    async def has_room_for(self, size_bytes: float) -> bool:
+        """Whether other work may take this much for good, and leave the sink as much again as it keeps free."""
+        disk = await self._check_disk()
+        return disk is None or disk.free_bytes - size_bytes > 2 * self._floor_bytes(disk)
+
     async def wait_for_room(self, events: int, *, gives_up: bool = False) -> None:
         """Return when a batch of this many events leaves enough free.
 

@@ -93,13 +93,16 @@ def schema(
     events_retention: Annotated[
         bool, typer.Option("--events-retention", help="Let the writer delete raw events, for events_retention_days.")
     ] = False,
+    compact_history: Annotated[
+        bool, typer.Option("--compact-history", help="Give the tables the layout for the setting compact_history.")
+    ] = False,
 ) -> None:
     """Print the SQL."""
     from tidegate_sinks.postgres.settings import checked_table  # noqa: PLC0415
     from tidegate_sinks.postgres.tables.schema import Schema  # noqa: PLC0415 # psycopg is optional
 
     try:
-        named = Schema(checked_table(table))
+        named = Schema(checked_table(table), is_packed=compact_history)
     except ValueError as error:
         raise ConfigError(f"--table: {error}") from error
     typer.echo(named.script(writer=writer, readers=readers or (), deletes_events=events_retention))

@@ -9,6 +9,7 @@ from tidegate_sinks.postgres.losses.completeness import withdraw_times
 from tidegate_sinks.postgres.tables.hourly import LOCK_HOURS, store_summaries
 from tidegate_sinks.postgres.tables.locks import UPKEEP_LOCK
 from tidegate_sinks.postgres.tables.marker import CHOOSE_ANOTHER, Marker
+from tidegate_sinks.postgres.tables.packs import if_packed
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.turns import series_pages
 from tidegate_sinks.postgres.upkeep import RESTART_SCAN
@@ -34,6 +35,7 @@ _REMEMBER_OFFSETS: Final = """
 """
 _REBUILD_HOURS: Final = store_summaries(
     "SELECT DISTINCT series, date_trunc('hour', event_time, 'UTC') AS hour FROM {values} WHERE series = $1::bigint"
+    + if_packed(" UNION SELECT series, hour FROM {packed} WHERE series = $1")
 )
 
 

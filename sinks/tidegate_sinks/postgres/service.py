@@ -145,7 +145,7 @@ async def _copy(settings: PostgresSettings, target: PostgresTarget) -> Mapping[s
         reloaded_offset=target.reloaded_offset,
     )
     complete_table = CompleteTable(settings, runner.selection, lambda: runner.sources)
-    upkeep = Upkeep(settings, disk=disk, retention=target.retention)
+    upkeep = Upkeep(settings, disk=disk, retention=target.retention, packing=target.packing)
     async with aclosing(runner.selection), aclosing(complete_table), aclosing(upkeep), aclosing(storage):
         # The tracker has to see the streams' ends before a consumer that stops at them.
         copying = runner.run(before_reading=complete_table.update if settings.until_end else None)
@@ -154,4 +154,6 @@ async def _copy(settings: PostgresSettings, target: PostgresTarget) -> Mapping[s
         await upkeep.run_once()
         await complete_table.update()
         await upkeep.run_once()  # the update has copied gaps, which end the time for which a value holds
+        while settings.compact_history is not None and target.packing.is_unfinished:
+            await upkeep.run_once()
     return runner.sources

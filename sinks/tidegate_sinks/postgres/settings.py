@@ -61,6 +61,12 @@ class PostgresSettings(StoringSinkSettings):
         description="Partition the tables of events and values by time, also existing ones. Unset: tables are plain. "
         "A table that is partitioned stays so.",
     )
+    compact_history: bool | None = Field(
+        default=None,
+        examples=[True],
+        description="Pack the values of each past hour into one row for each series, also in an existing database. "
+        "The table of values becomes a view. false unpacks them again. Unset: the tables keep their layout.",
+    )
     database_dir: Path | None = Field(
         default=None,
         examples=["/var/lib/postgresql"],

@@ -25,7 +25,11 @@ from tidegate_sinks.postgres.tables.schema import Schema
 DEBIAN_CLUSTERS: Final = Path("/etc/postgresql")
 """Every user may read a cluster's settings there, in the folder that its `cluster_name` names."""
 
-_RELATIONS: Final = {"events": ("events", "times"), "values": ("values",), "hourly": ("hours", "spans", "marks")}
+_RELATIONS: Final = {
+    "events": ("events", "times"),
+    "values": ("all_values", "unpacked", "packed"),
+    "hourly": ("hours", "spans", "marks"),
+}
 
 # pg_settings leaves out what the role may not read.
 _LOCATION: Final = """

@@ -32,6 +32,7 @@ from tidegate_sinks.postgres.tables.schema import SET_REPLICA_IDENTITIES, Schema
 from tidegate_sinks.postgres.turns import turn
 from tidegate_sinks.postgres.values.earlier_values import DELETE_OLD_MAPPINGS
 from tidegate_sinks.postgres.values.hosts import DELETE_UNUSED_HISTORIES
+from tidegate_sinks.postgres.values.packing import Packing
 from tidegate_sinks.postgres.values.problems import expire_problems
 from tidegate_sinks.postgres.values.spans import READ_ACTIVITY, close_hours, copy_gaps
 from tidegate_sinks.postgres.values.value_writer import ValueWriter
@@ -39,6 +40,7 @@ from tidegate_sinks.postgres.values.value_writer import ValueWriter
 INTERVAL_S: Final = 2.0
 SLOW_INTERVAL_S: Final = 60.0
 """The least time between two rounds of retention, and between two attempts to change a table that is in use."""
+_SHRINK_INTERVAL_S: Final = 86_400.0
 _MAPPINGS_AGE_S_MAX: Final = 2.0
 _QUIET_EVENTS: Final = 2_000
 """With fewer events in an interval, the database has time to store summaries at once."""
@@ -95,6 +97,7 @@ class Upkeep:
         mappings: Callable[[], Awaitable[TopicMappings]] | None = None,
         disk: DiskWatch | None = None,
         retention: Retention | None = None,
+        packing: Packing | None = None,
     ) -> None:
         """`mappings` returns the gateway's mappings. By default, it reads them from the core."""
         self._read_mappings = mappings or (lambda: read_mappings(",".join(settings.core), settings.login()))
@@ -108,11 +111,16 @@ class Upkeep:
         self._partitioner = Partitioner(self._schema, settings)
         days = retention_days_of(settings)
         self._retention = retention or Retention(settings)
+        self._packing = packing or Packing(settings.compact_history)
+        self._disk = disk or DiskWatch()
         self._expiring = {name for name, limit in days.items() if limit}
-        days |= {"times": days["events"]} | dict.fromkeys(("hours", "spans", "marks"), settings.hourly_retention_days)
+        days |= {"times": days["events"], "packed": days["values"]}
+        days |= dict.fromkeys(("hours", "spans", "marks"), settings.hourly_retention_days)
         self._compactions = {
-            name: Compaction(self._schema, name, disk or DiskWatch(), has_retention=bool(days[name])) for name in days
+            name: Compaction(self._schema, name, self._disk, has_retention=bool(days[name])) for name in days
         }
+        # Packing empties the table of values each hour. Only after a conversion or a backlog is that worth shrinking.
+        self._emptied = Compaction(self._schema, "values", self._disk, has_retention=True, rest_s=_SHRINK_INTERVAL_S)
         self._logged_reasons: dict[str, str] = {}
         self._events_read = -math.inf
         self._copied_gaps: str | None = None
@@ -131,7 +139,7 @@ class Upkeep:
             elif await self.run_once(summarizes=summarizes):
                 ended_s, summarizes = time.monotonic(), True
                 full_round_s = ended_s + min(max(SLOW_INTERVAL_S, 9 * (ended_s - began_s)), 3600)
-                if self._partitioner.unfinished:  # a writer may be waiting for that
+                if self._partitioner.unfinished or self._packing.is_unfinished:  # a writer or the disk may wait for it
                     full_round_s = ended_s + 2 * INTERVAL_S
 
     async def run_once(self, *, summarizes: bool = True) -> bool:
@@ -145,11 +153,18 @@ class Upkeep:
         for name in retention_days_of(self._settings):
             await self._attempt(partial(self._partitioner.maintain, relation=name), f"partition_{name}")
         await self._retention.apply(self._attempt, self._schema)
-        has = self._schema.has
-        for name, compaction in self._compactions.items():
-            if (summarizes or name in self._expiring) and (has.kinds if name == "marks" else has.spans):
+        await self._attempt(partial(self._packing.apply, schema=self._schema, disk=self._disk), "pack")
+        for name, compaction in self._compactions_now().items():
+            if summarizes or name in self._expiring:
                 await self._attempt(compaction.compact, f"compact_{name}")
         return True
+
+    def _compactions_now(self) -> dict[str, Compaction]:
+        """Return those of the tables that exist."""
+        schema = self._schema
+        exists = {"marks": schema.has.kinds, "packed": schema.is_packed, "values": not self._packing.is_unfinished}
+        compactions = self._compactions | ({"values": self._emptied} if schema.is_packed else {})
+        return {name: one for name, one in compactions.items() if schema.has.spans and exists.get(name, True)}
 
     async def aclose(self) -> None:
         """Release the connection."""
@@ -181,8 +196,8 @@ class Upkeep:
             return
         async with turn(connection, self._schema):
             await schema.create(connection)
-            await schema.is_current(connection)
-        if schema.is_latest:
+            is_upgraded = await schema.is_current(connection) and schema.is_latest
+        if is_upgraded:
             _log.info("sink_tables_upgraded")
         elif self._logged_reasons.get("tables") != schema.upgrade_advice:
             self._logged_reasons["tables"] = schema.upgrade_advice

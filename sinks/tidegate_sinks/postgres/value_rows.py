@@ -139,8 +139,8 @@ class Series:
         self.rows: list[bytes] = []
         self.hours: set[int] = set()
         """Those of its values, counted from 1970."""
-        self.points: list[tuple[int, int]] = []
-        """If it has a unit, the time in ms and the id of each number."""
+        self.points: list[tuple[int, int, int]] = []
+        """The time in ms, the id and the receive time in ms of each number."""
         self.meanings: dict[Meaning | None, int] = {}
         """Those of its values that a mapping has read, each with the latest of their times in ms."""
         self.is_only_words = True
@@ -231,7 +231,7 @@ class ValueEncoder:
                     self._unadvised.append((sent, event, read, (receive_ms, sequence or 0)))
                 elif doubts := self._advisor.note(sent.sensor, event, read, (receive_ms, sequence or 0)):
                     self.advice += [(event, one) for one in doubts]
-                stamp = _key(event, sent.origin[0], receive_ms, sequence), receive_field
+                stamp = _key(event, sent.origin[0], receive_ms, sequence), receive_ms, receive_field
                 self._add_values(sent, fields, event, values, stamp, is_mapped=read.is_mapped)
             if sent.origin[3].startswith("spBv1.0/"):
                 self.sparkplug_keys.append(b"\0\2" + time_field(event.event_time_ms) + text_field(event.id))
@@ -256,11 +256,11 @@ class ValueEncoder:
         fields: dict[str, Series],
         event: Event,
         values: Sequence[Value],
-        stamp: tuple[int, bytes],
+        stamp: tuple[int, int, bytes],
         *,
         is_mapped: bool,
     ) -> None:
-        event_id, receive_field = stamp
+        event_id, receive_ms, receive_field = stamp
         good_end = receive_field + NULL + NULL
         for value in values:
             name, number, time_ms, quality, raw, unit, metric = value
@@ -296,8 +296,7 @@ class ValueEncoder:
             else:
                 end = end if self._has_kinds else good_end  # earlier views hide a number that has a text
                 series.rows.append(_start_with_number(7, 8, series.id, 8, time_us, 8, value_id, 8, number) + end)
-                if unit:
-                    series.points.append((time_ms, value_id))
+                series.points.append((time_ms, value_id, receive_ms))
             series.hours.add(time_ms // 3_600_000)
             series.is_only_words &= is_stray
             self.count += 1

@@ -31,6 +31,7 @@ _HEADLINES: Final = {
     "mixed": "has series that may mix sensors",
     "unfinished": "has an unfinished remap",
     "upgrade": "has an unfinished upgrade",
+    "layout": "does not apply compact_history",
     "replication": "has tables that can't be replicated",
     sink_report.MAPPINGS_UNREAD: "does not apply all mappings",
 }
@@ -42,6 +43,7 @@ _NEXT_STEPS: Final = {
     "mixed": "Run {remap} (`tidegate manual data/postgres`).",
     "unfinished": "Run {remap}, with the same --topic and --site as before.",
     "upgrade": "",
+    "layout": "",
     "replication": "",
     sink_report.MAPPINGS_UNREAD: "",
 }

@@ -40,6 +40,7 @@ from tidegate_sinks.postgres.tables.locks import SERIES_LOCK, UPKEEP_LOCK
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.value_rows import SENT_COLUMNS
 from tidegate_sinks.postgres.values import summaries
+from tidegate_sinks.postgres.values.changes import open_hours
 from tidegate_sinks.postgres.values.problems import SERIES, clear_problems, mixed_topics
 from tidegate_sinks.postgres.values.value_writer import ValueWriter
 
@@ -61,11 +62,7 @@ _DELETE_VALUES: Final = """
 _INSERT_VALUES: Final = f"""
     INSERT INTO {{values}} ({", ".join(SENT_COLUMNS)}) SELECT * FROM {unnest_of(SENT_COLUMNS)} ON CONFLICT DO NOTHING
 """
-_FIND_EMPTY: Final = """
-    SELECT id FROM {series} AS s WHERE id = ANY($1::bigint[])
-    AND (SELECT true FROM {values} WHERE series = s.id LIMIT 1) IS NULL
-    AND (SELECT true FROM {hours} WHERE series = s.id LIMIT 1) IS NULL
-"""
+_FIND_EMPTY: Final = f"SELECT id FROM {{series}} AS s WHERE id = ANY($1::bigint[]) AND {summaries.IS_EMPTY}"
 _NAME_SERIES: Final = "SELECT field, topic FROM {series} WHERE id = ANY($1::bigint[]) ORDER BY field, topic"
 _DELETE_SERIES: Final = "DELETE FROM {series} WHERE id = ANY($1::bigint[])"
 _IS_LIMITED: Final = f"""
@@ -256,6 +253,7 @@ class _Round:
         """A transaction that no sink's writing or upkeep overlaps."""
         async with transaction(self._connection, rolls_back=self._lease is None):
             await self._connection.execute(self._schema.statement(_LOCK))
+            await self._schema.notice_layout(self._connection)
             if self._lease is not None:
                 await self._lease.check(self._connection)
             yield
@@ -290,10 +288,11 @@ class _Round:
             wanted = {decode_value(row): row for series in all_series for row in series.rows}
             missing = {key: row for (key, content), row in wanted.items() if stored.get(key) != content}
             wrong = [key for key, content in stored.items() if (key, content) not in wanted]
+            hours = {(series, (time_us + POSTGRES_EPOCH_US) // _HOUR_US) for series, time_us, _ in (*wrong, *missing)}
+            await open_hours(connection, self._schema, hours)
             removed = (await connection.execute(statement(_DELETE_VALUES), value_arrays(wrong))).rowcount
             arrays = as_arrays(list(missing.values()), SENT_COLUMNS)
             added = (await connection.execute(statement(_INSERT_VALUES), arrays)).rowcount
-            hours = {(series, (time_us + POSTGRES_EPOCH_US) // _HOUR_US) for series, time_us, _ in (*wrong, *missing)}
             await summaries.rebuild_hours(
                 self._connection, self._schema, [hour for hour in hours if not index.is_kept(*hour)]
             )

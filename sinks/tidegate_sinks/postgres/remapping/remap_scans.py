@@ -16,6 +16,7 @@ from tidegate_sinks.postgres.remapping.remap_index import Content, EventEntry, R
 from tidegate_sinks.postgres.rows import NULL, EncodedArray, as_arrays, text_field
 from tidegate_sinks.postgres.stored_event import STORED_COLUMNS, StoredEvent, in_ms
 from tidegate_sinks.postgres.tables.hourly import summary_of
+from tidegate_sinks.postgres.tables.packs import VALUE_COLUMNS, if_packed, packs_of, unpacked, values_in_hour, values_of
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.value_rows import digest, event_key
 from tidegate_wire.mqtt.errors import MalformedPacketError
@@ -47,18 +48,27 @@ _NEXT_SERIES: Final = """
     WHERE id > $1::bigint ORDER BY 1 LIMIT $2::integer
 """
 _GIVEN_POSITIONS: Final = "unnest($1::bigint[], $2::timestamptz[], $3::bigint[]) AS given (s, t, i)"
+_IS_NEXT: Final = "event_time >= t AND (event_time, id) > (t, i)"
+# The packs are read in order, and only until the page is full.
+_NEXT_PACKED: Final = f"""
+        UNION ALL (
+            SELECT v.* FROM (SELECT * FROM {packs_of("s", "t")} AS pk ORDER BY hour OFFSET 0) AS next, LATERAL (
+                SELECT * FROM ({unpacked("(SELECT next.*)")}) AS v WHERE {_IS_NEXT} ORDER BY event_time, id
+            ) AS v LIMIT $4
+        ) ORDER BY event_time, id LIMIT $4"""
 _NEXT_VALUES: Final = f"""
     SELECT s, timestamptz_send(event_time), id, {in_ms("receive_time")}, value, bad_quality, text
     FROM {_GIVEN_POSITIONS}, LATERAL (
-        SELECT * FROM {{values}} WHERE series = s AND event_time >= t AND (event_time, id) > (t, i)
-        ORDER BY event_time, id LIMIT $4::integer
+        (
+            SELECT {VALUE_COLUMNS} FROM {{values}} WHERE series = s AND {_IS_NEXT}
+            ORDER BY event_time, id LIMIT $4::integer
+        ){if_packed(_NEXT_PACKED)}
     ) AS v
 """
 _NEXT_HOURS: Final = f"""
     SELECT s, timestamptz_send(hour), 0, (extract(epoch FROM hour) / 3600)::bigint,
         {in_ms("first_received")}, {in_ms("last_received")}, count > (
-            SELECT count(value) FROM {{values}}
-            WHERE series = s AND event_time >= hour AND event_time < hour + interval '1 hour'
+            SELECT count(value) {values_in_hour("given.s", "stored.hour")}
         )
     FROM {_GIVEN_POSITIONS},
     LATERAL (SELECT hour FROM {{hours}} WHERE series = s AND hour > t ORDER BY hour LIMIT $4::integer) AS stored,
@@ -73,8 +83,10 @@ _NEXT_MARKED_HOURS: Final = f"""
     ) AS h, LATERAL (
         SELECT {in_ms("min(coalesce(receive_time, event_time))")} AS first_ms,
             {in_ms("max(coalesce(receive_time, event_time))")} AS last_ms,
-            bool_or((SELECT true FROM {{values}} WHERE (series, event_time, id) = (s, m.event_time, m.id)) IS NULL)
-                AS is_partial
+            bool_or((
+                SELECT true FROM {values_of("s", "h.hour", "h.hour")} AS v
+                WHERE (series, event_time, id) = (s, m.event_time, m.id)
+            ) IS NULL) AS is_partial
         FROM {{marks}} AS m WHERE series = s AND event_time >= hour AND event_time < hour + interval '1 hour'
     ) AS marked
 """
@@ -119,13 +131,14 @@ class Scans:
 
     def __init__(self, connection: Connection, schema: Schema, selection: Selection) -> None:
         self._connection = connection
-        self._statement = schema.statement
+        self._schema = schema
         self._hour_scans = (_NEXT_HOURS, _NEXT_MARKED_HOURS) if schema.has.kinds else (_NEXT_HOURS,)
         self._selection = selection
 
     async def _fetch(self, template: str, *parameters: object) -> list[tuple[Any, ...]]:
         async with transaction(self._connection):
-            return await fetch(self._connection, self._statement(template), *parameters)
+            await self._schema.notice_layout(self._connection)
+            return await fetch(self._connection, self._schema.statement(template), *parameters)
 
     async def events(self) -> AsyncIterator[list[EventEntry]]:
         """Yield the selected events among each few thousand."""

@@ -58,7 +58,11 @@ _log = structlog.get_logger()
 class Compaction:
     """Works for one connection, outside any transaction. It keeps nothing that a crash may not lose."""
 
-    def __init__(self, schema: Schema, relation: str, disk: DiskWatch, *, has_retention: bool) -> None:
+    def __init__(
+        self, schema: Schema, relation: str, disk: DiskWatch, *, has_retention: bool, rest_s: float = 0
+    ) -> None:
+        """A table that was shrunk is left alone for `rest_s`."""
+        self._rest_s = rest_s
         self._disk = disk
         self._schema = schema
         self._relation = relation
@@ -117,6 +121,7 @@ class Compaction:
                 if not await self._move(connection, oid, parent, moved):
                     break
         if files and files.size_bytes < before.size_bytes:
+            self._retry_s[oid] += self._rest_s
             _log.info("sink_table_compacted", table=files.name, freed_bytes=before.size_bytes - files.size_bytes)
 
     async def _move(self, connection: Connection, oid: int, parent: int, pages: range) -> bool:

@@ -11,6 +11,7 @@ from tidegate_sinks.postgres.partitions.catalog import read_table
 from tidegate_sinks.postgres.partitions.layout import Partition
 from tidegate_sinks.postgres.retention.guard import Clock
 from tidegate_sinks.postgres.retention.rows import CUTOFF, EVENT_IS_DUE, FAR_FUTURE, HOUR_IS_DUE
+from tidegate_sinks.postgres.tables.packs import if_packed, unpacked
 from tidegate_sinks.postgres.tables.schema import Schema
 
 COUNT_TIMEOUT_MS: Final = 10_000
@@ -36,6 +37,15 @@ _TABLES: Final = {
     "values": ("{values}", "event_time", EVENT_IS_DUE),
     "hourly": ("{hours}", "hour", HOUR_IS_DUE),
 }
+_OLD_PACKS: Final = f"(SELECT * FROM {{packed}} WHERE series = s.id AND hour < {CUTOFF} ORDER BY hour)"
+_PACKED_VALUES: Final = f"""({unpacked(_OLD_PACKS, "event_time, receive_time")}) AS v
+    WHERE {EVENT_IS_DUE.replace("RANGE", f"event_time < {CUTOFF}")}"""
+_IN_PACKS: Final = {
+    # The packs are read in order, so the first value that is found is in the oldest hour.
+    "TIME": f"SELECT date_trunc('hour', event_time, 'UTC') FROM {_PACKED_VALUES} LIMIT 1",
+    "count(*)": f"SELECT count(*) FROM {_PACKED_VALUES}",
+}
+_PACK_SIZE: Final = "SELECT coalesce(avg(cardinality(offsets)), 0)::float8 FROM (TABLE {packed} LIMIT 1000) AS sample"
 
 
 async def read_clock(connection: Connection, schema: Schema) -> Clock:
@@ -67,16 +77,27 @@ async def count_expired(connection: Connection, schema: Schema, kind: str, cutof
             ((count,),) = await fetch(connection, schema.statement(f"SELECT ({past}) + ({future})"), cutoff_s)
     except errors.QueryCanceled:
         table, column, _ = _TABLES[kind]
-        template = f"EXPLAIN (FORMAT JSON) SELECT FROM {table} WHERE {column} < {CUTOFF}"
-        (((explained,),),) = await fetch(connection, schema.statement(template), cutoff_s)
-        estimate = float(format(explained["Plan"]["Plan Rows"], ".2g"))
+        count = await _estimate(connection, schema, f"{table} WHERE {column} < {CUTOFF}", cutoff_s)
+        if kind == "values" and schema.is_packed:
+            ((size,),) = await fetch(connection, schema.statement(_PACK_SIZE))
+            count += size * await _estimate(connection, schema, f"{{packed}} WHERE hour < {CUTOFF}", cutoff_s)
+        estimate = float(format(count, ".2g"))
         return f"about {estimate:,.0f}"
     return f"{count:,}"
+
+
+async def _estimate(connection: Connection, schema: Schema, rows: str, cutoff_s: float) -> float:
+    (((explained,),),) = await fetch(
+        connection, schema.statement(f"EXPLAIN (FORMAT JSON) SELECT FROM {rows}"), cutoff_s
+    )
+    return float(explained["Plan"]["Plan Rows"])
 
 
 def _gathered(kind: str, times: str, total: str, each: str, order: str = "") -> str:
     """A query over the expired rows in a range of times. Values and summaries are read by series, as their key is."""
     table, column, is_due = _TABLES[kind]
     rows = f"SELECT {each} AS found FROM {table} WHERE {is_due.replace('RANGE', times)}"
-    source = f"({rows} {order})" if kind == "events" else f"{{series}} AS s, LATERAL ({rows} AND series = s.id {order})"
+    packed = if_packed(f" UNION ALL ({_IN_PACKS[each]})") if (kind, times) == ("values", _RANGES[0]) else ""
+    by_series = f"{{series}} AS s, LATERAL (({rows} AND series = s.id {order}){packed})"
+    source = f"({rows} {order})" if kind == "events" else by_series
     return f"SELECT {total} FROM {source} AS expired".replace("TIME", column)

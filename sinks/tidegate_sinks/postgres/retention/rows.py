@@ -9,9 +9,10 @@ from tidegate_sinks.postgres.database import Connection, fetch, transaction
 from tidegate_sinks.postgres.retention.expiry_plan import SummaryPlan
 from tidegate_sinks.postgres.tables.locks import SERIES_LOCK
 from tidegate_sinks.postgres.tables.marker import CHOOSE_ANOTHER, Marker
+from tidegate_sinks.postgres.tables.packs import unpack
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.turns import series_pages, turn
-from tidegate_sinks.postgres.values.spans import IS_SUMMARIZED
+from tidegate_sinks.postgres.values.spans import IS_SUMMARIZED, is_closed
 from tidegate_sinks.postgres.values.summaries import delete_empty_series
 
 IS_BEHIND: Final = "SELECT 1 FROM {state} WHERE scan_time IS NOT NULL OR EXISTS (SELECT FROM {pending})"
@@ -44,6 +45,15 @@ _DELETE_SPANS: Final = _DELETE_BY_SERIES.replace("TABLE", "{spans}").replace(
     "DUE",
     f"RANGE AND hour < {CUTOFF} - interval '25 hours'"  # its last value is carried into the hours that are kept
     " AND NOT EXISTS (SELECT FROM {hours} AS h WHERE (h.series, h.hour) = ({spans}.series, {spans}.hour))",
+)
+# A pack goes as a whole, so its values may stay an hour longer. If it has a late value, the others go as rows.
+_PACK_HAS_ENDED: Final = f"""RANGE AND hour <= {CUTOFF} - interval '1 hour' AND {is_closed("{packed}")}"""
+_DELETE_PACKS: Final = _DELETE_BY_SERIES.replace("TABLE", "{packed}").replace(
+    "DUE", f"{_PACK_HAS_ENDED} AND ({CUTOFF} <= ANY(receive_times)) IS NOT TRUE"
+)
+_UNPACK_MIXED: Final = unpack(
+    f"""SELECT series, hour FROM {{packed}} WHERE series = ANY($3::bigint[]) AND {_PACK_HAS_ENDED}
+    AND {CUTOFF} <= ANY(receive_times) AND ({CUTOFF} - interval '1 hour' > ANY(receive_times)) IS NOT FALSE LIMIT 100"""
 )
 _DELETE_LOSSES: Final = f"DELETE FROM {{losses}} WHERE to_time < {CUTOFF}"
 _TRY_TO_LOCK_SERIES: Final = f"SELECT 1 WHERE pg_try_advisory_xact_lock({SERIES_LOCK})"
@@ -94,7 +104,10 @@ async def delete_rows(connection: Connection, schema: Schema, relation: str, cut
         return
     template = _DELETE_SUMMARIZED_VALUES if schema.has.spans else _DELETE_VALUES
     async for page in series_pages(connection, schema):
-        await _delete(connection, schema, "values", template, cutoff_s, end_s, page)
+        for first in (_DELETE_PACKS, _UNPACK_MIXED) if schema.is_packed else ():
+            await _delete(connection, schema, "packed", first, cutoff_s, math.inf, page)
+        # A row that waited for its partition would be packed again.
+        await _delete(connection, schema, "values", template, cutoff_s, math.inf if schema.is_packed else end_s, page)
 
 
 async def delete_summaries(connection: Connection, schema: Schema, plan: SummaryPlan) -> None:
@@ -114,7 +127,7 @@ async def delete_summaries(connection: Connection, schema: Schema, plan: Summary
 
 async def _delete(connection: Connection, schema: Schema, relation: str, template: str, *parameters: object) -> None:
     """A row that a foreign key refers to is left out, because it would fail the statement for all others."""
-    column = "hour" if relation in {"hours", "spans"} else "event_time"
+    column = "hour" if relation in {"hours", "spans", "packed"} else "event_time"
     async with transaction(connection):
         is_free = "".join(f" AND {key.is_free}" for key in await referring_keys(connection, schema, relation))
     is_free = is_free.replace("{", "{{").replace("}", "}}")

@@ -8,12 +8,16 @@ from tidegate.sensors.sender import WITHOUT_SOURCE
 from tidegate_sinks.postgres.tables.conversion_functions import CONVERSION_FUNCTIONS
 from tidegate_sinks.postgres.tables.hourly import HOUR_FUNCTIONS
 from tidegate_sinks.postgres.tables.kind_definitions import KIND_FUNCTIONS, KIND_TABLES, KIND_VIEWS
+from tidegate_sinks.postgres.tables.layouts import LAYOUT_LITERALS
 from tidegate_sinks.postgres.tables.partition_functions import IS_NOT_DUE, IS_NOT_SUMMARIZED, PARTITION_FUNCTIONS
 from tidegate_sinks.postgres.tables.summary_definitions import (
+    HELD_UNTIL,
     IS_NOT_ONLY_TEXT,
     SUMMARY_LITERALS,
     SUMMARY_TABLES,
     SUMMARY_VIEWS,
+    WITH_SENSORS,
+    series_and_values,
 )
 
 EVENT_COLUMNS: Final = """
@@ -175,6 +179,13 @@ PRIVILEGES: Final = {
 }
 """What the sink's role needs. A retention of events also needs DELETE on them."""
 
+# Tables 2 may hold numbers that overflow `avg`, and times that clients can't represent.
+_FIELDS: Final = """event_time, edge, device, topic, field, CASE WHEN abs(value) < 1e38 THEN value END AS value, stream,
+    CASE WHEN receive_time >= 'epoch' AND receive_time < '2100-01-01 00:00+00' THEN receive_time END AS receive_time,
+    coalesce(bad_quality, CASE WHEN abs(value) >= 1e38 THEN 'bad' ELSE 'good' END) AS quality, unit,
+    source, plain_field, coalesce(sent_by, device) AS sent_by"""
+_IS_FIELD: Final = f"{IS_NOT_ONLY_TEXT} AND event_time >= 'epoch' AND event_time < '2100-01-01 00:00+00'"
+
 VIEWS: Final = {
     "metrics": """
 CREATE OR REPLACE VIEW {metrics} AS
@@ -189,15 +200,17 @@ SELECT time, edge,
     ) AS quality
 FROM {times} JOIN {events} AS e USING (event_time, id),
     jsonb_array_elements(coalesce(metrics, json->'metrics')) AS metric""",
-    # Tables 2 may hold numbers that overflow `avg`, and times that clients can't represent.
     "fields": f"""
 CREATE OR REPLACE VIEW {{fields}} AS
-SELECT event_time, edge, device, topic, field, CASE WHEN abs(value) < 1e38 THEN value END AS value, stream,
-    CASE WHEN receive_time >= 'epoch' AND receive_time < '2100-01-01 00:00+00' THEN receive_time END AS receive_time,
-    coalesce(bad_quality, CASE WHEN abs(value) >= 1e38 THEN 'bad' ELSE 'good' END) AS quality, unit,
-    source, plain_field, coalesce(sent_by, device) AS sent_by
-FROM {{series}} AS s JOIN {{values}} AS v ON v.series = s.id
-WHERE {IS_NOT_ONLY_TEXT} AND event_time >= 'epoch' AND event_time < '2100-01-01 00:00+00'""",
+SELECT {_FIELDS}
+FROM {series_and_values("series, event_time, receive_time, value, bad_quality, text, sent_by")}
+WHERE {_IS_FIELD}""",
+    # A condition on `hour` lets PostgreSQL skip packs.
+    "timeline": f"""
+CREATE OR REPLACE VIEW {{timeline}} AS
+SELECT hour, {_FIELDS}, CASE WHEN abs(value) < 1e38 THEN {HELD_UNTIL} END AS held_until
+FROM {WITH_SENSORS}
+WHERE {_IS_FIELD}""",
     "problems": f"""
 CREATE OR REPLACE VIEW {{problems}} AS
 SELECT edge, device, topic, kind, detail, count, first_time, last_time,
@@ -289,6 +302,7 @@ END"""
 
 LITERALS: Final = {
     **SUMMARY_LITERALS,
+    **LAYOUT_LITERALS,
     "is_value_kept": f"{IS_NOT_DUE} OR {IS_NOT_SUMMARIZED}",
     **{f"{name}_body": body for name, (_, body) in FUNCTIONS.items()},
     # If a superuser runs the script, the functions must not get that role's rights.

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from tidegate_sinks.postgres.tables.packs import values_in_hour
 from tidegate_sinks.postgres.value_rows import GOLDEN_RATIO
 
 HOUR_MS: Final = 3_600_000
@@ -165,7 +166,7 @@ def spans_of(sensor: str, hour: str) -> str:
                         CASE WHEN value IS NOT NULL THEN series END AS run, receive_time > (
                             SELECT last_received FROM {{hours}} AS h WHERE (h.series, h.hour) = (wanted, {hour})
                         ) AS is_uncounted
-                    FROM {{values}} WHERE series = wanted AND event_time >= {hour} AND event_time < {end}
+                    {values_in_hour("wanted", hour)}
                     AND NOT EXISTS (
                         SELECT FROM {{hours}} AS h
                         WHERE (h.series, h.hour) = (wanted, {hour}) AND count > {HOUR_VALUES_MAX}

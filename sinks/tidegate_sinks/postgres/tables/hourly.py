@@ -15,6 +15,7 @@ from __future__ import annotations
 from typing import Final
 
 from tidegate_sinks.postgres.tables.locks import HOURS_LOCK
+from tidegate_sinks.postgres.tables.packs import values_in_hour
 
 SUMMARY_COLUMNS: Final = "count, minimum, maximum, first_received, last_received, sum"
 RECEIVED: Final = "coalesce(receive_time, event_time)"
@@ -34,9 +35,7 @@ def added(old: str, new: str) -> str:
 
 def summary_of(series: str, hour: str) -> str:
     """A query for the `SUMMARY_COLUMNS` of an hour. It has no row if the hour has never had a good value."""
-    good = f"""{{values}} AS v
-            WHERE v.series = {series} AND event_time >= {hour} AND event_time < {hour} + interval '1 hour'
-            AND value IS NOT NULL"""
+    good = f"{values_in_hour(series, hour)} AND value IS NOT NULL"
     # Earlier sinks gave a value without a receive time its event's time, which may differ from its own.
     return f"""
     SELECT {added("kept", "fresh")}
@@ -45,11 +44,11 @@ def summary_of(series: str, hour: str) -> str:
             SELECT count(*) >= h.count AND (
                 bool_or(receive_time IS NULL) OR min(receive_time) <= h.first_received
                 AND max(receive_time) = h.last_received
-            ) FROM {good} AND {RECEIVED} <= h.last_received
+            ) {good} AND {RECEIVED} <= h.last_received
         ) IS NOT TRUE OFFSET 0
     ) AS kept ON true, LATERAL (
         SELECT {TOTALS}
-        FROM {good} AND ({RECEIVED} <= kept.last_received) IS NOT TRUE
+        {good} AND ({RECEIVED} <= kept.last_received) IS NOT TRUE
     ) AS fresh WHERE coalesce(kept.count, 0) + fresh.count > 0"""
 
 

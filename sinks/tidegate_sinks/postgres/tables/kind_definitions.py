@@ -193,7 +193,7 @@ SELECT {_NAMES}, CASE WHEN NOT is_dead THEN {WORD} END AS word,
     CASE WHEN is_dead THEN 'stale' ELSE coalesce(bad_quality, 'good') END AS quality,
     CASE WHEN is_dead THEN death_time ELSE event_time END AS event_time,
     CASE WHEN is_dead THEN death_received ELSE receive_time END AS receive_time, {_MORE_NAMES}
-FROM {{series}} AS s, {newest_of(["{values}", "{marks}"], _IS_STATE)}
+FROM {{series}} AS s, {newest_of(_IS_STATE, "{marks}")}
 WHERE s.id IN (SELECT series FROM {{kinds}} WHERE kind = 'state')""",
     "state_periods": f"""
 CREATE OR REPLACE VIEW {{state_periods}} AS

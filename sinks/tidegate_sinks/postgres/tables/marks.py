@@ -42,13 +42,12 @@ from tidegate_sinks.postgres.tables.holding import (
     rank_of,
     sibling_ids,
 )
+from tidegate_sinks.postgres.tables.packs import VALUE_COLUMNS, values_of
 
-MARK_COLUMNS: Final = "series, event_time, id, receive_time, value, bad_quality, text"
-"""The columns that the tables of marks and of values have in common."""
 WORD: Final = "coalesce(text, value::text)"
 """A number that was stored before its field was declared a state has no text."""
 
-_TABLES: Final = {"{marks}": "follows, false", "{values}": "NULL::bigint, true"}
+_MARKS: Final = "{marks}"
 _IS_NUMBER: Final = is_plausible("value")
 _NUMBER: Final = f"CASE WHEN abs(value) >= {NUMBER_MIN} THEN value ELSE 0 END"
 _IN_ORDER: Final = "ORDER BY event_time, received, rank, id, series"
@@ -60,9 +59,11 @@ def _sorted(direction: str) -> str:
 
 
 def _rows(table: str, condition: str, end: str = "OFFSET 0") -> str:
+    """`table` has the marks or the values of the series `wanted`."""
+    more = "follows, false" if table == _MARKS else "NULL::bigint, true"
     return f"""
             SELECT found.* FROM unnest(sensor.ids) AS wanted, LATERAL (
-                SELECT {MARK_COLUMNS}, {_TABLES[table]} FROM {table} AS p WHERE series = wanted AND {condition} {end}
+                SELECT {VALUE_COLUMNS}, {more} FROM {table} AS p WHERE series = wanted AND {condition} {end}
             ) AS found"""
 
 
@@ -71,8 +72,11 @@ def neighbours(start: str, end: str, *, of_counter: bool) -> list[str]:
     condition, count = (_IS_NUMBER, 2) if of_counter else ("true", 1)
     return [
         _rows(table, f"{times} AND {condition}", f"{_sorted(direction)} LIMIT {limit}")
-        for table in _TABLES
-        for times, direction, limit in ((f"event_time < {start}", "DESC", count), (f"event_time >= {end}", "ASC", 1))
+        for times, direction, limit, values in (
+            (f"event_time < {start}", "DESC", count, values_of("wanted", end=start, nearest="DESC")),
+            (f"event_time >= {end}", "ASC", 1, values_of("wanted", start=end, nearest="ASC")),
+        )
+        for table in (_MARKS, values)
     ]
 
 
@@ -82,14 +86,15 @@ def points(start: str, end: str, changed: str, others: list[str]) -> str:
     `changed` is an array of the hours whose values are read too, in which -infinity stands for the whole period.
     Two readings can be compared if they have the same `basis`.
     """
-    in_hour = f"""event_time >= greatest(due, {start})
-                AND event_time < CASE WHEN due = '-infinity' THEN {end} ELSE due + interval '1 hour' END
+    first, last = f"greatest(due, {start})", f"CASE WHEN due = '-infinity' THEN {end} ELSE due + interval '1 hour' END"
+    values = values_of("wanted", first, last)
+    in_hour = f"""event_time >= {first} AND event_time < {last}
                 AND NOT EXISTS (
                     SELECT FROM {{hours}} AS h WHERE (h.series, h.hour) = (wanted, due) AND count > {HOUR_VALUES_MAX}
                 )"""
     inside = [
-        _rows("{marks}", f"event_time >= {start} AND event_time < {end}"),
-        f"\n            SELECT v.* FROM unnest({changed}) AS due, LATERAL ({_rows('{values}', in_hour)}) AS v",
+        _rows(_MARKS, f"event_time >= {start} AND event_time < {end}"),
+        f"\n            SELECT v.* FROM unnest({changed}) AS due, LATERAL ({_rows(values, in_hour)}) AS v",
     ]
     return f"""
     WITH k AS MATERIALIZED (
@@ -101,10 +106,10 @@ def points(start: str, end: str, changed: str, others: list[str]) -> str:
         ) AS declared
     )
     SELECT p.*, kind, unit, zero, one, low, high, rate_per_ms, basis FROM (
-        SELECT DISTINCT ON (event_time, id, series) {MARK_COLUMNS}, follows,
+        SELECT DISTINCT ON (event_time, id, series) {VALUE_COLUMNS}, follows,
             {ms("event_time")} AS time_ms, coalesce(receive_time, event_time) AS received, {rank_of("p")} AS rank
         FROM ({" UNION ALL ".join([*inside, *others])}
-        ) AS p ({MARK_COLUMNS}, follows, is_value)
+        ) AS p ({VALUE_COLUMNS}, follows, is_value)
         ORDER BY event_time, id, series, follows, is_value DESC
     ) AS p LEFT JOIN k ON k.series = p.series AND time_ms >= since_ms AND (time_ms >= end_ms) IS NOT TRUE"""
 
@@ -135,7 +140,10 @@ def _is_misread(before: str, reading: str, after: str) -> str:
 _IS_EARLIER_TOTAL: Final = f"""event_time <= step.event_time AND {_IS_NUMBER} AND {_NUMBER} <> zero
                 AND (event_time, coalesce(receive_time, event_time), {rank_of("p")}, id)
                     < (step.event_time, step.received, step.rank, step.id)"""
-_EARLIER_TOTALS: Final = [_rows(table, _IS_EARLIER_TOTAL, f"{_sorted('DESC')} LIMIT 1") for table in _TABLES]
+_EARLIER_TOTALS: Final = [
+    _rows(table, _IS_EARLIER_TOTAL, f"{_sorted('DESC')} LIMIT 1")
+    for table in (_MARKS, values_of("wanted", end="step.event_time", nearest="DESC"))
+]
 _IS_TOTAL_BACK: Final = f"""(
             SELECT value > zero AND value <= number FROM ({" UNION ALL ".join(_EARLIER_TOTALS)}
             ) AS p {_sorted("DESC")} LIMIT 1
@@ -247,8 +255,8 @@ def steps(all_points: str, start: str, end: str) -> str:
 # --- states
 
 _FIRST_TIMES: Final = ", ".join(
-    f"(SELECT min(event_time) FROM {table} WHERE series = successor AND event_time >= held.event_time)"
-    for table in _TABLES
+    f"(SELECT min(event_time) FROM {table} AS p WHERE series = successor AND event_time >= held.event_time)"
+    for table in (_MARKS, values_of("successor", start="held.event_time", nearest="ASC"))
 )
 _SUCCEEDED_MS: Final = f"(SELECT {ms(f'min(least({_FIRST_TIMES}))')} FROM unnest(sensor.successors) AS successor)"
 
@@ -293,7 +301,7 @@ _BY_ROLE: Final = f"PARTITION BY is_reading {_IN_ORDER}"
 _HAS_BREAK: Final = f"(SELECT {next_break('sensor', ms('sensor.hour'))} < {ms(_HOUR_END)})"
 # A step is judged by the two readings before its end, and by the one after it.
 _CHOSEN: Final = f"""
-    SELECT {MARK_COLUMNS},
+    SELECT {VALUE_COLUMNS},
         CASE WHEN is_reading AND lag(id) OVER w <> start_id OR {_IS_BRIDGED} THEN lag(id) OVER w END AS follows
     FROM (
         SELECT *, CASE WHEN is_reading THEN
@@ -342,7 +350,7 @@ BEGIN
                 WHERE series = ANY(sensor.ids) AND event_time >= sensor.hour AND event_time < {_HOUR_END}
                 AND (series, event_time, id) NOT IN (SELECT series, event_time, id FROM chosen)
             )
-            INSERT INTO {{marks}} AS m ({MARK_COLUMNS}, follows) SELECT * FROM chosen
+            INSERT INTO {{marks}} AS m ({VALUE_COLUMNS}, follows) SELECT * FROM chosen
             ON CONFLICT (series, event_time, id) DO UPDATE
             SET value = excluded.value, bad_quality = excluded.bad_quality, text = excluded.text,
                 follows = excluded.follows

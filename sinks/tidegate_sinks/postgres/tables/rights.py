@@ -29,7 +29,7 @@ class Inheritance(NamedTuple):
 
 
 INHERITANCES: Final = (
-    *(Inheritance(name, "SELECT", "fields") for name in ("series", *SUMMARY_VIEWS, *KIND_VIEWS)),
+    *(Inheritance(name, "SELECT", "fields") for name in ("series", "timeline", *SUMMARY_VIEWS, *KIND_VIEWS)),
     # Existing values may be older than the oldest event.
     *(Inheritance(name, "SELECT", "events", also_new="values") for name in ("series", "values", *VIEWS)),
     *(Inheritance(name, "SELECT", "events") for name in ("gaps", "problems")),

@@ -30,6 +30,8 @@ from tidegate_sinks.postgres.tables.definitions import (
 from tidegate_sinks.postgres.tables.features import VERSION, Features, features_of, lack_of
 from tidegate_sinks.postgres.tables.hourly import ADD_CLOSING_TRIGGER
 from tidegate_sinks.postgres.tables.kind_definitions import ADD_MARK_TRIGGERS, KIND_TABLES, KIND_VIEWS
+from tidegate_sinks.postgres.tables.layouts import ADD_PACKS, BEGIN_SWITCH, END_SWITCH, IS_PACKED
+from tidegate_sinks.postgres.tables.packs import for_layout
 from tidegate_sinks.postgres.tables.rights import INHERITANCES, KEEP_RIGHTS, KEEP_RIGHTS_BODY, REMEMBER_RELATIONS
 from tidegate_sinks.postgres.tables.summary_definitions import SUMMARY_UPGRADE, SUMMARY_VIEWS
 
@@ -69,7 +71,7 @@ _RUN_THE_SCRIPT: Final = "Have their owner run the SQL that `tidegate sink postg
 class Schema:
     """The relations that belong to one `table` setting."""
 
-    def __init__(self, table: str) -> None:
+    def __init__(self, table: str, *, is_packed: bool = False) -> None:
         self.table = table
         self._version = VERSION
         self.has: Features = features_of(VERSION)
@@ -78,16 +80,25 @@ class Schema:
         """Why `create` last left earlier tables as they were."""
         self.missing_right: str | None = None
         """A right that the role lacked on an existing table when `is_current` last checked, such as `DELETE on x`."""
-        *schema, name = table.split(".")
-        self._schema = schema
+        *self._schema, self._name = table.split(".")
+        self._use_layout(is_packed)
+
+    def _use_layout(self, is_packed: bool) -> None:
+        """`{values}` is always the table that has the values as rows, and `{all_values}` is the released name."""
+        self.is_packed = is_packed
+        """Whether the history was compact when `notice_layout` or `is_current` last checked."""
         self._statements: dict[str, sql.Composed] = {}
         self._names: dict[str, sql.Composable] = {
             "event_columns": sql.SQL(EVENT_COLUMNS),
             "columns": sql.SQL(", ").join(map(sql.Identifier, COLUMNS)),
             "given_rows": sql.SQL(unnest_of(COLUMNS)),
         }
-        for relation in (*_RELATIONS, "queue", *FUNCTIONS):
-            self._names[relation] = sql.Identifier(*schema, name if relation == "events" else f"{name}_{relation}")
+        others = ("queue", "editing", "packed", "unpacked", *FUNCTIONS)
+        suffixes = {relation: f"_{relation}" for relation in (*_RELATIONS, *others)}
+        suffixes |= {"events": "", "all_values": "_values", "values": "_unpacked" if is_packed else "_values"}
+        for relation, suffix in suffixes.items():
+            self._names[relation] = sql.Identifier(*self._schema, self._name + suffix)
+            self._names[f"{relation}_bare"] = sql.Identifier(self._name + suffix)
             self._names[f"{relation}_name"] = sql.Literal(self.quoted(relation))
         self._names["relation_names"] = sql.SQL("ARRAY[{}]").format(_listed(map(self.quoted, _RELATIONS)))
         self._names["inheritances"] = sql.SQL(",").join(
@@ -103,7 +114,7 @@ class Schema:
     def statement(self, template: str) -> sql.Composed:
         """Fill in the quoted names of relations, such as `{events}` or `{last}`, and the lists of columns."""
         if template not in self._statements:
-            self._statements[template] = sql.SQL(template).format(**self._names)
+            self._statements[template] = sql.SQL(for_layout(template, is_packed=self.is_packed)).format(**self._names)
         return self._statements[template]
 
     def quoted(self, relation: str) -> str:
@@ -113,14 +124,14 @@ class Schema:
     def script(self, *, writer: str | None, readers: Iterable[str], deletes_events: bool) -> str:
         """The SQL that creates or upgrades everything, and grants the privileges. It may run more than once."""
         templates = [*EVENT_TABLES.values(), *ADDED_TABLES.values(), _MAKE_HYPERTABLE, ADD_HAS_GAPS, ADD_COLUMNS]
-        templates += _UPGRADE
-        templates += [*VIEWS.values(), TRIGGER, SET_REPLICA_IDENTITIES]
-        lines = ["BEGIN;", "SET LOCAL lock_timeout = '5s';", self.keeping_rights(templates).as_string() + ";\n"]
+        templates += [*_UPGRADE, *self._views_of_layout(), TRIGGER, SET_REPLICA_IDENTITIES]
+        lines = ["BEGIN;", "SET LOCAL lock_timeout = '5s';", self._switching(templates).as_string() + ";\n"]
         grants = {reader: dict.fromkeys(_READ_BY_USERS, "SELECT") for reader in readers}
         if writer is not None:
             deleting = {"events": f"{PRIVILEGES['events']}, DELETE"} if deletes_events else {}
             grants[writer] = grants.get(writer, {}) | PRIVILEGES | deleting
         for role, privileges in grants.items():
+            privileges.update(dict.fromkeys(("all_values", "packed") if self.is_packed else (), privileges["values"]))
             to = f"TO {sql.Identifier(role).as_string()};"
             lines += [f"GRANT USAGE ON SCHEMA {sql.Identifier(name).as_string()} {to}" for name in self._schema]
             lines += [f"GRANT {words} ON {self.quoted(relation)} {to}" for relation, words in privileges.items()]
@@ -142,6 +153,7 @@ class Schema:
                 hint="create one with: createdb --encoding UTF8 --template template0 NAME",
             )
         await connection.execute("SELECT pg_advisory_xact_lock(hashtext('tidegate sink: create tables'))")
+        await self.notice_layout(connection)
         statement = self.statement("SELECT name FROM unnest($1::text[]) AS name WHERE to_regclass(name) IS NULL")
         absent = await fetch(connection, statement, list(map(self.quoted, _RELATIONS)))
         missing = [relation for relation in _RELATIONS if (self.quoted(relation),) in absent]
@@ -154,7 +166,7 @@ class Schema:
         additions += [_MAKE_HYPERTABLE] if "events" in missing or "values" in missing else []
         additions += [_MAKE_VALUES_HYPERTABLE] if "values" in missing and is_partitioned else []
         additions += [TRIGGER, SET_REPLICA_IDENTITIES] if "events" in created else []
-        self.upgrade_error = await self._add(connection, additions) if additions else None
+        self.upgrade_error = await self._add(connection, self.keeping_rights(additions)) if additions else None
         if (error := self.upgrade_error) is None:
             return missing
         if isinstance(error, errors.InsufficientPrivilege) or not {"events", *TABLES_2} & set(missing):
@@ -179,12 +191,35 @@ class Schema:
                 views.add("fields")
         return [*tables, *columns, *(text for view, text in VIEWS.items() if view in views)]
 
-    async def _add(self, connection: Connection, templates: Iterable[str]) -> psycopg.Error | None:
+    async def switch(self, connection: Connection, *, is_packed: bool) -> psycopg.Error | None:
+        """Give current tables another layout, and return the error that prevented that. The caller opens a transaction.
+
+        No value moves, so only tables without a pack can go back.
+        """
+        other = Schema(self.table, is_packed=is_packed)
+        error = await self._add(connection, other._switching([*ADD_FUNCTIONS, *other._views_of_layout()]))
+        await self.notice_layout(connection)
+        return error
+
+    async def notice_layout(self, connection: Connection) -> None:
+        """Follow a switch. None happens while the caller's transaction holds the lock on the series."""
+        ((is_packed,),) = await fetch(connection, self.statement(f"SELECT {IS_PACKED}"))
+        if is_packed != self.is_packed:
+            self._use_layout(is_packed)
+
+    def _views_of_layout(self) -> list[str]:
+        return [*([ADD_PACKS] if self.is_packed else []), *VIEWS.values()]
+
+    def _switching(self, templates: Iterable[str]) -> sql.Composed:
+        parts = [self.statement(BEGIN_SWITCH), self.keeping_rights(templates), self.statement(END_SWITCH)]
+        return sql.SQL(";\n").join(parts)
+
+    async def _add(self, connection: Connection, statements: sql.Composed) -> psycopg.Error | None:
         """Run all statements or none, and return the error that prevented them."""
         try:
             async with connection.transaction():
                 ((lock_timeout, _),) = await fetch(connection, self.statement(_WAIT_BRIEFLY))
-                await connection.execute(self.keeping_rights(templates))
+                await connection.execute(statements)
                 await connection.execute("SELECT set_config('lock_timeout', $1::text, true)", [lock_timeout])
         except psycopg.Error as error:
             if not can_continue(connection):
@@ -194,6 +229,7 @@ class Schema:
 
     async def is_current(self, connection: Connection) -> bool:
         """Whether the tables for values and gaps exist, and the role may write to them. It also updates `has`."""
+        await self.notice_layout(connection)
         needed = ("complete", *ADDED_TABLES)
         statement = self.statement(f"{_HAS_COLUMNS}, {_UNUSABLE}")
         names, privileges = list(map(self.quoted, needed)), [PRIVILEGES[relation] for relation in needed]

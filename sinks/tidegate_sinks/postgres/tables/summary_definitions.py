@@ -7,7 +7,6 @@ view computes those hours from their values, until the module `closing` stores t
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Final
 
 from tidegate_sinks.postgres.tables.holding import (
@@ -27,6 +26,7 @@ from tidegate_sinks.postgres.tables.holding import (
     without_jit,
 )
 from tidegate_sinks.postgres.tables.hourly import SUMMARY_COLUMNS, summary_of
+from tidegate_sinks.postgres.tables.packs import VALUE_COLUMNS, if_packed, packs_of, unpacked, values_of
 
 SUMMARY_TABLES: Final = {
     # A sum of floats could overflow, which is an error in PostgreSQL.
@@ -79,6 +79,7 @@ _IS_STORED: Final = """(
         )
     )"""
 # Values can be deleted before their spans, or never get one. An hour that has neither still ends the value before it.
+# An hour is packed only after it has got its span, so the neighbours need no pack.
 _POINT_BEFORE: Final = f"""
         SELECT max(CASE WHEN id = ANY(sensor.own_ids) THEN point ELSE point[1:3] END)
         FROM unnest(sensor.ids) AS id, LATERAL (SELECT greatest(
@@ -150,20 +151,26 @@ _WEIGHTED: Final = f"""
 _NEWEST: Final = f"""
         SELECT series, event_time, id, receive_time, value, bad_quality, text FROM TABLE AS v
         WHERE series = sibling.id AND event_time = coalesce(
-            (SELECT max(event_time) FROM TABLE WHERE series = sibling.id
+            (SELECT max(event_time) FROM TABLE AS v WHERE series = sibling.id
                 AND event_time BETWEEN 'epoch' AND now() + {_CLOCK_AHEAD_MAX}),
-            (SELECT max(event_time) FROM TABLE WHERE series = sibling.id AND {is_plausible_time("event_time")})
+            (SELECT max(event_time) FROM TABLE AS v WHERE series = sibling.id AND {is_plausible_time("event_time")})
         ) ORDER BY receive_time DESC NULLS LAST, {rank_of("v")} DESC LIMIT 1"""
-_LAST_RECEIVED: Final = "(SELECT receive_time FROM TABLE WHERE series = other.id ORDER BY event_time DESC LIMIT 1)"
+_LAST_RECEIVED: Final = "(SELECT receive_time FROM TABLE AS v WHERE series = other.id ORDER BY event_time DESC LIMIT 1)"
 HAS_SAME_NAME: Final = """(other.edge, other.device, other.field) = (s.edge, s.device, s.field)
     AND other.is_named AND other.topic <> s.topic AND other.topic NOT LIKE 'spBv1.0/%'"""
 """Whether `other` is a series on another topic, which may have taken over the name of the sensor of `s`."""
 
 
-def newest_of(tables: Sequence[str], condition: str) -> str:
-    """A subquery `newest` for the newest value in these tables of the sensor of `s`, if it is in that series."""
-    newest = " UNION ALL ".join(f"({_NEWEST.replace('TABLE', table)})" for table in tables)
-    received = ", ".join(_LAST_RECEIVED.replace("TABLE", table) for table in tables)
+def _newest_values(series: str) -> str:
+    """The values among which a series has its newest one. No pack is read if a row is newer."""
+    newest_row = f"(SELECT max(event_time) FROM {{values}} WHERE series = {series} AND event_time <= now())"
+    return values_of(series, start=f"coalesce({newest_row}, '-infinity')", nearest="DESC")
+
+
+def newest_of(condition: str, *others: str) -> str:
+    """A subquery `newest` for the newest value of the sensor of `s`, if it is in that series. `others` are tables."""
+    newest = " UNION ALL ".join(f"({_NEWEST.replace('TABLE', one)})" for one in (_newest_values("sibling.id"), *others))
+    received = ", ".join(_LAST_RECEIVED.replace("TABLE", one) for one in (_newest_values("other.id"), *others))
     query = f"""
 SELECT event_time, receive_time, value, bad_quality, text, is_dead, death_time, death_received FROM (
     SELECT series, event_time, receive_time, value, bad_quality, text,
@@ -188,14 +195,40 @@ SELECT event_time, receive_time, value, bad_quality, text, is_dead, death_time, 
 ) AS newest (event_time, receive_time, value, bad_quality, text, is_dead, death_time, death_received)"""
 
 
-_HELD_UNTIL: Final = f"""
+_IS_LATER: Final = f"""event_time >= v.event_time
+            AND (event_time > v.event_time OR ({point_of("w")}, w.id) > ({point_of("v")}, v.id))"""
+_LATER_IN_PACKS: Final = f"""
+            UNION ALL SELECT v.next_time WHERE wanted = v.series
+            UNION ALL SELECT event_time FROM ({unpacked(packs_of("wanted", "v.event_time", nearest="ASC"))}) AS w
+            WHERE (wanted <> v.series OR v.next_time IS NULL) AND {_IS_LATER}"""
+_NEXT_VALUE: Final = f"""
     SELECT to_timestamp({held_until("s", ms("v.event_time"), "next_ms")} / 1000) FROM (
-        SELECT {ms("min(later.event_time)")} AS next_ms FROM unnest(sensor.ids) AS wanted, LATERAL (
-            SELECT event_time FROM {{values}} AS w WHERE series = wanted AND event_time >= v.event_time
-            AND (event_time > v.event_time OR ({point_of("w")}, w.id) > ({point_of("v")}, v.id)) ORDER BY 1 LIMIT 1
+        SELECT {ms("min(later.event_time)")} AS next_ms FROM unnest(s.ids) AS wanted, LATERAL (
+            (SELECT event_time FROM {{values}} AS w WHERE series = wanted AND {_IS_LATER} ORDER BY 1 LIMIT 1)
+            {if_packed(_LATER_IN_PACKS)}
         ) AS later
     ) AS next"""
+HELD_UNTIL: Final = f"""(
+    {without_jit(_NEXT_VALUE, "NULL::timestamptz AS held_until", "v.event_time")}
+)"""
+"""The time until which a row of `WITH_SENSORS` holds."""
 
+
+def series_and_values(columns: str, series: str = "{series}") -> str:
+    """A FROM clause with each series `s` and its values `v`. It can have the columns that `unpacked` has."""
+    computed = {"hour": "date_trunc('hour', event_time, 'UTC') AS hour", "next_time": "NULL::timestamptz AS next_time"}
+    rows = f"SELECT {', '.join(computed.get(name, name) for name in columns.split(', '))} FROM {{values}}"
+    both = f"CROSS JOIN LATERAL ({rows} WHERE series = s.id UNION ALL {unpacked(packs_of('s.id'), columns)}) AS v"
+    return f"{series} AS s " + if_packed(both, f"JOIN ({rows}) AS v ON v.series = s.id")
+
+
+WITH_SENSORS: Final = series_and_values(
+    f"{VALUE_COLUMNS}, sent_by, hour, next_time",
+    f"""(
+    SELECT s.*, sensor.* FROM {{series}} AS s,
+        LATERAL (SELECT {sibling_ids("s")} AS ids, {data_topic("s")} AS data_topic OFFSET 0) AS sensor
+)""",
+)
 _NAMES: Final = "edge, device, topic, field, stream, unit, source, plain_field, is_parallel"
 _NO_SUMMARY: Final = "0::bigint, 0::float8, 0::float8, now(), now(), 0::numeric"
 
@@ -252,15 +285,13 @@ SELECT edge, device, {data_topic("s")} AS topic, field,
     CASE WHEN is_dead THEN death_time ELSE event_time END AS event_time,
     CASE WHEN is_dead THEN death_received ELSE receive_time END AS receive_time,
     stream, source, plain_field
-FROM {{series}} AS s, {newest_of(["{values}"], IS_NOT_ONLY_TEXT)}""",
+FROM {{series}} AS s, {newest_of(IS_NOT_ONLY_TEXT)}""",
     "periods": f"""
 CREATE OR REPLACE VIEW {{periods}} AS
-SELECT event_time, (
-    {without_jit(_HELD_UNTIL, "NULL::timestamptz AS held_until", "v.event_time")}
-) AS held_until, edge, device, sensor.topic, field, value, unit, stream, receive_time, source, plain_field
-FROM {{series}} AS s, LATERAL (SELECT {sibling_ids("s")} AS ids, {data_topic("s")} AS topic OFFSET 0) AS sensor,
-    {{values}} AS v
-WHERE v.series = s.id AND {is_plausible("value")} AND {is_plausible_time("event_time")}""",
+SELECT event_time, {HELD_UNTIL} AS held_until,
+    edge, device, data_topic AS topic, field, value, unit, stream, receive_time, source, plain_field
+FROM {WITH_SENSORS}
+WHERE {is_plausible("value")} AND {is_plausible_time("event_time")}""",
 }
 
 # An hour that has not ended is listed by its first value, and stays listed for longer than a transaction can last.

@@ -12,6 +12,7 @@ from tidegate_sinks.postgres.database import Connection
 from tidegate_sinks.postgres.rows import EncodedArray
 from tidegate_sinks.postgres.tables.hourly import LOCK_HOURS, RECEIVED, SUMMARY_COLUMNS, TOTALS, added, store_summaries
 from tidegate_sinks.postgres.tables.locks import HOURS_LOCK
+from tidegate_sinks.postgres.tables.packs import unpack
 from tidegate_sinks.postgres.tables.schema import Schema
 
 Hours: TypeAlias = Collection[tuple[int, int]]
@@ -35,6 +36,7 @@ _LIST: Final = f"""
     ORDER BY 1, 2 ON CONFLICT DO NOTHING
 """
 _STORE: Final = store_summaries(f"SELECT * FROM {GIVEN_HOURS}")
+UNPACK: Final = unpack(f"SELECT * FROM {GIVEN_HOURS}")
 COUNT_RETRIED: Final = f"""
     UPDATE {{hours}} AS old SET ({SUMMARY_COLUMNS}) = (SELECT {added("old", "new")}) FROM (
         SELECT series, hour, {TOTALS} FROM inserted JOIN {{hours}} USING (series)
@@ -46,11 +48,17 @@ COUNT_RETRIED: Final = f"""
 
 
 async def open_hours(connection: Connection, schema: Schema, hours: Hours) -> None:
-    """Keep the hours from being closed until the transaction ends."""
+    """Unpack the hours, and keep them from being closed until the transaction ends.
+
+    Raises:
+        UniqueViolation: a pack has a value that this transaction has already inserted.
+    """
     if not schema.has.closing:
         await connection.execute(schema.statement(f"SELECT {LOCK_HOURS}"))
     elif hours:
         await connection.execute(schema.statement(_SHARE_LOCK), [min(hour for _, hour in hours)])
+        if schema.is_packed:
+            await connection.execute(schema.statement(UNPACK), hour_arrays(hours))
 
 
 async def list_hours(connection: Connection, schema: Schema, hours: Hours) -> None:

@@ -25,6 +25,7 @@ from tidegate.values import read_values
 from tidegate.values.scalars import time_ms_of
 from tidegate_sinks.postgres.database import Connection, fetch
 from tidegate_sinks.postgres.rows import as_arrays, as_lists, storable_text, time_field
+from tidegate_sinks.postgres.tables.packs import values_of
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.value_rows import REPEATS_END, VALUE_COLUMNS, Origin, event_key
 from tidegate_sinks.postgres.values.problems import mapping_key, mapping_of
@@ -47,7 +48,7 @@ _FIND: Final = f"""
             AS given (edge, stream, device, topic, first_time, last_time)
     ), stored AS MATERIALIZED (
         SELECT v.* FROM ranges JOIN {{series}} AS s USING (edge, stream, device, topic), LATERAL (
-            SELECT series, event_time, id FROM {{values}}
+            SELECT series, event_time, id FROM {values_of("s.id", "first_time", "last_time")} AS v
             WHERE series = s.id AND event_time BETWEEN first_time AND last_time OFFSET 0
         ) AS v
         EXCEPT SELECT * FROM unnest($7::bigint[], $8::timestamptz[], $9::bigint[])

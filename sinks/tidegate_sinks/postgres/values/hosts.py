@@ -20,20 +20,22 @@ from tidegate.sensors.joined import Joined, group_of
 from tidegate.sensors.sender import Sender, node_topic
 from tidegate_sinks.postgres.database import Connection, fetch
 from tidegate_sinks.postgres.rows import as_lists, storable_text
+from tidegate_sinks.postgres.tables.packs import values_of
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.value_rows import Sent, Series, digest
 
-_READ_NAMES: Final = """
+_READ_NAMES: Final = f"""
     SELECT edge, topic, device, source, coalesce(max(source_id), source), bool_or(is_declared) FROM (
         SELECT s.*, min(ARRAY[device, source]) OVER of_node <> max(ARRAY[device, source]) OVER of_node AS has_others
-        FROM {series} AS s, LATERAL (SELECT CASE WHEN topic LIKE 'spBv1.0/%/%/%'
+        FROM {{series}} AS s, LATERAL (SELECT CASE WHEN topic LIKE 'spBv1.0/%/%/%'
             THEN 'spBv1.0/' || split_part(topic, '/', 2) || '/+/' || split_part(topic, '/', 4) ELSE topic
         END AS node) AS one
         WHERE edge = ANY($1::text[]) AND (edge, node) IN (SELECT * FROM unnest($1::text[], $2::text[])) AND NOT is_named
         WINDOW of_node AS (PARTITION BY edge, node)
     ) AS s GROUP BY 1, 2, 3, 4
     ORDER BY max(CASE WHEN has_others THEN (
-        SELECT coalesce(receive_time, event_time) FROM {values} WHERE series = s.id ORDER BY event_time DESC LIMIT 1
+        SELECT coalesce(receive_time, event_time) FROM {values_of("s.id", nearest="DESC")} AS v
+        WHERE series = s.id ORDER BY event_time DESC LIMIT 1
     ) END) NULLS FIRST, device, source
 """
 _READ_JOINED: Final = """

@@ -14,6 +14,7 @@ from tidegate.counters import counter_of
 from tidegate.mapping_fields import ALWAYS_MS, Meaning
 from tidegate_sinks.postgres.database import Connection, fetch
 from tidegate_sinks.postgres.tables.holding import sibling_ids
+from tidegate_sinks.postgres.tables.packs import values_of
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.value_rows import Series
 from tidegate_sinks.postgres.values.spans import WHERE_WHOLE
@@ -33,8 +34,8 @@ _RENEW_MARKS: Final = f"""
     INSERT INTO {{changes}} SELECT DISTINCT timestamptz '-infinity', id, hour, timestamptz {WHERE_WHOLE} FROM (
         SELECT unnest({sibling_ids("s")}) AS id FROM {{series}} AS s WHERE id = ANY($1::bigint[])
     ) AS s, LATERAL (
-        SELECT date_trunc('hour', event_time, 'UTC') AS hour FROM {{values}} WHERE series = s.id
-        ORDER BY event_time LIMIT 1
+        SELECT date_trunc('hour', event_time, 'UTC') AS hour FROM {values_of("s.id", nearest="ASC")} AS v
+        WHERE series = s.id ORDER BY event_time LIMIT 1
     ) AS oldest ON CONFLICT DO NOTHING
 """
 

@@ -146,7 +146,7 @@ class SeriesLimits:
 
 def _report(series: Series, detail: str, findings: Findings) -> None:
     assert series.event is not None
-    times_ms = [point[3] for point in series.points] or [received_ms(series.event)]
+    times_ms = [point[2] for point in series.points] or [received_ms(series.event)]
     findings.add(series.event, SERIES, detail, times_ms, needs_attention=True)
 
 

@@ -20,12 +20,13 @@ from tidegate_sinks.postgres.tables.holding import (
     sibling_ids,
     spans_of,
 )
+from tidegate_sinks.postgres.tables.packs import values_in_hour, values_of
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.turns import turn
 from tidegate_sinks.postgres.values.changes import GIVEN_HOURS, hour_arrays
 
 PAGE_HOURS: Final = 1_000
-_PAGE_VALUES: Final = 50_000
+PAGE_VALUES: Final = 50_000
 _PAGE_RANGES: Final = 10
 
 WHERE_WHOLE: Final = "'2101-01-01 00:00Z'"
@@ -42,6 +43,11 @@ IS_SUMMARIZED: Final = """(event_time > now() OR NOT EXISTS (
         AND c.series = {values}.series
     ))"""
 """Whether retention may delete a row of the table of values."""
+
+
+def is_closed(row: str) -> str:
+    """Whether the `series` and `hour` of a row have their summary and their span."""
+    return f"NOT EXISTS (SELECT FROM {{changes}} WHERE series = {row}.series AND due IN ({row}.hour, '-infinity'))"
 
 
 def _merged(periods: str) -> str:
@@ -108,7 +114,8 @@ _SPLIT_RANGES: Final = f"""
         SELECT series, NULL::timestamptz, first_hour, last_hour FROM ranges
         UNION ALL
         SELECT series, next.hour, next.hour + interval '1 hour', last_hour FROM found, LATERAL (
-            SELECT date_trunc('hour', event_time, 'UTC') AS hour FROM {{values}} AS v
+            SELECT date_trunc('hour', event_time, 'UTC') AS hour
+            FROM {values_of("found.series", "found.next_hour", nearest="ASC")} AS v
             WHERE v.series = found.series AND event_time >= next_hour ORDER BY event_time LIMIT 1
         ) AS next WHERE next.hour <= last_hour
     )
@@ -116,7 +123,7 @@ _SPLIT_RANGES: Final = f"""
         SELECT series, hour FROM found WHERE hour IS NOT NULL AND (last_hour <> {WHERE_WHOLE} OR NOT EXISTS (
             SELECT FROM {{spans}} AS s WHERE (s.series, s.hour) = (found.series, found.hour) AND area IS NOT NULL
             AND start_ms < (
-                SELECT {ms("min(event_time)")} FROM {{values}} WHERE series = found.series AND event_time >= found.hour
+                SELECT {ms("min(event_time)")} {values_in_hour("found.series", "found.hour")}
             )
         ))
         UNION SELECT series, hour FROM ranges AS r, LATERAL (
@@ -134,12 +141,11 @@ _NEXT_PAGE: Final = f"""
         SELECT $1::bigint, coalesce(to_timestamp($2::bigint * 3600), '-infinity'), 0, 0::bigint
         UNION ALL
         SELECT next.series, next.due, number + 1, total + (
-            SELECT count(*) FROM {{values}}
-            WHERE series = next.series AND event_time >= next.due AND event_time < next.due + interval '1 hour'
+            SELECT count(*) {values_in_hour("next.series", "next.due")}
         ) FROM page, LATERAL (
             SELECT series, due FROM {{changes}} WHERE (due, series) > (page.due, page.series) AND due <= {LAST_DUE}
             ORDER BY due, series LIMIT 1
-        ) AS next WHERE number < $3::integer AND total < {_PAGE_VALUES}
+        ) AS next WHERE number < $3::integer AND total < {PAGE_VALUES}
     ) SELECT series, (extract(epoch FROM due) / 3600)::bigint FROM page WHERE number > 0 ORDER BY number
 """
 _AFTER_RANGES: Final = 2**63 - 1, None

@@ -10,6 +10,7 @@ from typing import Final
 from tidegate_sinks.postgres.database import Connection, fetch
 from tidegate_sinks.postgres.tables.holding import sibling_ids
 from tidegate_sinks.postgres.tables.hourly import store_summaries
+from tidegate_sinks.postgres.tables.packs import has_no_values
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.value_rows import REPEATS_END, Series
 from tidegate_sinks.postgres.values.changes import GIVEN_HOURS, Hours, hour_arrays, open_hours
@@ -28,11 +29,9 @@ _MARK_PARALLEL: Final = """
     UPDATE {series} SET is_parallel = true
     WHERE id IN (SELECT id FROM {series} WHERE id = ANY($1::bigint[]) AND NOT is_parallel FOR UPDATE SKIP LOCKED)
 """
-_DELETE_SERIES: Final = """
-    DELETE FROM {series} AS s WHERE id = ANY($1::bigint[])
-    AND (SELECT true FROM {values} WHERE series = s.id LIMIT 1) IS NULL
-    AND (SELECT true FROM {hours} WHERE series = s.id LIMIT 1) IS NULL
-"""
+IS_EMPTY: Final = f"{has_no_values('s.id')} AND (SELECT true FROM {{hours}} WHERE series = s.id LIMIT 1) IS NULL"
+"""Whether the series `s` has neither values nor summaries."""
+_DELETE_SERIES: Final = f"DELETE FROM {{series}} AS s WHERE id = ANY($1::bigint[]) AND {IS_EMPTY} "
 _HAS_NO_MARKS: Final = "AND (SELECT true FROM {marks} WHERE series = s.id LIMIT 1) IS NULL"
 
 
@@ -72,7 +71,7 @@ def _parallel_series(all_series: Sequence[Series]) -> Iterator[int]:
             by_name[series.origin, series.source, series.name].append(series)
     for same_name in by_name.values():
         if len(same_name) > 1:
-            points = sorted((*point, series.id) for series in same_name for point in series.points)
+            points = sorted((*point[:2], series.id) for series in same_name for point in series.points)
             for (time_ms, value_id, one), (next_ms, next_id, other) in pairwise(points):
                 if time_ms == next_ms and next_id - value_id < REPEATS_END and one != other:
                     yield from (one, other)

@@ -138,6 +138,8 @@ class ValueWriter:
     async def _notice_upgrade(self, connection: Connection) -> None:
         if not self._schema.is_latest:
             await self._schema.is_current(connection)
+        else:
+            await self._schema.notice_layout(connection)
 
     @property
     def _columns(self) -> Mapping[str, str]:

@@ -49,6 +49,7 @@ from tidegate_sinks.postgres.tables.locks import SERIES_LOCK
 from tidegate_sinks.postgres.tables.marker import Marker, TableLostError
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.upkeep import RESTART_SCAN
+from tidegate_sinks.postgres.values.packing import Packing
 from tidegate_sinks.postgres.values.problems import current_notices
 from tidegate_sinks.postgres.writing.batch_limit import BatchLimit
 from tidegate_sinks.postgres.writing.event_writer import EventWriter
@@ -95,7 +96,8 @@ class PostgresTarget:
         self.partitions: set[StreamPartition] = set()
         """Those that are assigned to this sink."""
         self.retention = Retention(settings)
-        """The upkeep applies it."""
+        self.packing = Packing(settings.compact_history)
+        """The upkeep applies these two."""
         self._settings = settings
         self._database = Database(settings)
         self._schema = Schema(settings.table)
@@ -152,7 +154,7 @@ class PostgresTarget:
 
     def notices(self) -> Sequence[SinkNotice]:
         """See `Target`."""
-        return [*self.retention.notices(), *self._notices]
+        return [*self.retention.notices(), *self.packing.notices(), *self._notices]
 
     async def close(self) -> None:
         """See `Target`."""

@@ -1,0 +1,166 @@
+"""Packs the hours that are closed, or unpacks them all, as `compact_history` says. The module `packs` explains them.
+
+The only record of progress is which values are still rows. So a database that is being converted is no special case,
+and a crash loses nothing. Each pass takes the oldest day of every series, which frees the table's pages in their order.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+import structlog
+from psycopg import errors
+
+from tidegate.sink_report import SinkNotice
+from tidegate_sinks.disk_watch import DiskWatch
+from tidegate_sinks.postgres.database import Connection, fetch, reason_of, transaction
+from tidegate_sinks.postgres.tables.holding import HOUR_VALUES_MAX, point_of
+from tidegate_sinks.postgres.tables.hourly import LOCK_HOURS
+from tidegate_sinks.postgres.tables.packs import pack, unpack
+from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_sinks.postgres.turns import series_pages, turn
+from tidegate_sinks.postgres.values.changes import GIVEN_HOURS, UNPACK, Hours, hour_arrays
+from tidegate_sinks.postgres.values.spans import LAST_DUE, PAGE_VALUES, is_closed
+
+LAYOUT: Final = "layout"
+"""The kind of notice for a setting that can't be applied."""
+ROUND_S: Final = 60.0
+"""After this time no further pass begins, so that the rest of the upkeep has its turn."""
+_PASS_HOURS: Final = 24
+_UNPACKED_BYTES: Final = 200
+"""The most room that a value takes as a row, with its index entry and its write-ahead log."""
+
+# The recursion skips from hour to hour. An hour that has just got a value waits, because the next one would unpack it
+# again. That is the rule for a device whose clock is slow.
+_FIND_CLOSED: Final = f"""
+    SELECT series, (extract(epoch FROM hour) / 3600)::bigint, count FROM unnest($1::bigint[]) AS wanted, LATERAL (
+        WITH RECURSIVE found (series, hour) AS (
+            SELECT wanted, timestamptz 'epoch' - interval '1 hour'
+            UNION ALL SELECT series, next.hour FROM found, LATERAL (
+                SELECT date_trunc('hour', event_time, 'UTC') AS hour FROM {{values}}
+                WHERE series = wanted AND event_time >= found.hour + interval '1 hour' ORDER BY event_time LIMIT 1
+            ) AS next WHERE next.hour <= {LAST_DUE}
+        ) SELECT * FROM found, coalesce(
+            (SELECT count + others FROM {{spans}} WHERE (series, hour) = (wanted, found.hour) AND count + others > 0),
+            (SELECT count(*) FROM {{values}}
+                WHERE series = wanted AND event_time >= found.hour AND event_time < found.hour + interval '1 hour')
+        ) AS count
+        WHERE hour >= 'epoch' AND count <= {HOUR_VALUES_MAX} AND (SELECT {is_closed("found")} AND NOT EXISTS (
+            SELECT FROM {{hours}} WHERE (series, hour) = (wanted, found.hour)
+            AND last_received BETWEEN now() - interval '6 minutes' AND now() + interval '6 minutes'
+        )) LIMIT {_PASS_HOURS}
+    ) AS closed ORDER BY hour, series
+"""
+_BEGIN_PACKING: Final = f"""
+    SET LOCAL lock_timeout = '30s'; SELECT {LOCK_HOURS};
+    SET LOCAL enable_seqscan = off; SET LOCAL enable_hashjoin = off; SET LOCAL enable_mergejoin = off
+"""
+_PACK: Final = pack(f"SELECT * FROM {GIVEN_HOURS} WHERE {is_closed('given')} OFFSET 0", f"{point_of('v')}, id")
+_FIND_PACKS: Final = f"""
+    SELECT series, (extract(epoch FROM hour) / 3600)::bigint, cardinality(offsets) FROM unnest($1::bigint[]) AS wanted,
+        LATERAL (SELECT * FROM {{packed}} WHERE series = wanted ORDER BY hour LIMIT {_PASS_HOURS}) AS packs
+    ORDER BY hour, series
+"""
+_UNPACK_WITHOUT_SERIES: Final = unpack(
+    "SELECT series, hour FROM {packed} WHERE NOT EXISTS (SELECT FROM {series} WHERE id = series) LIMIT 100"
+)
+_RUN_THE_SCRIPT: Final = "Have the tables' owner run the SQL from `tidegate sink postgres schema --writer ROLE{}`."
+
+_log = structlog.get_logger()
+
+
+class Packing:
+    """The layout that one sink wants. Its methods run outside any transaction."""
+
+    def __init__(self, compact_history: bool | None) -> None:
+        self.is_unfinished = False
+        """Whether the last round has left work for the next one."""
+        self._wanted = compact_history
+        self._obstacle = ""
+
+    def notices(self) -> list[SinkNotice]:
+        """Return why the tables don't have the layout that the setting asks for."""
+        return [SinkNotice(LAYOUT, "", "", self._obstacle)] if self._obstacle else []
+
+    async def apply(self, connection: Connection, schema: Schema, disk: DiskWatch) -> None:
+        """Run one round."""
+        self.is_unfinished, obstacle = False, ""
+        if self._wanted and not schema.is_packed:
+            obstacle = await _switch(connection, schema, is_packed=True)
+        if schema.is_packed:
+            end_s, has_more = time.monotonic() + ROUND_S, True
+            try:
+                while has_more and time.monotonic() < end_s:
+                    unpacks = self._wanted is False
+                    has_more = await (_unpack(connection, schema, disk) if unpacks else _pack(connection, schema))
+            except errors.DiskFull:
+                obstacle = "History stays partly compact, because the database's disk has no room for more rows."
+            self.is_unfinished = has_more and not obstacle
+            if self._wanted is False and not has_more:
+                obstacle = await _switch(connection, schema, is_packed=False)
+        if obstacle and obstacle != self._obstacle:
+            _log.warning("sink_layout_not_changed", reason=obstacle)
+        self._obstacle = obstacle
+
+
+async def _switch(connection: Connection, schema: Schema, *, is_packed: bool) -> str:
+    """Return what prevents the switch, in whole sentences, or nothing."""
+    if not schema.is_latest:
+        return f"compact_history is not applied yet. {schema.upgrade_advice}"
+    async with turn(connection, schema):
+        error = await schema.switch(connection, is_packed=is_packed)
+    if error is None:
+        _log.info("sink_layout_changed", compact_history=is_packed)
+        return ""
+    start = f"compact_history = {str(is_packed).lower()} is not applied"
+    if isinstance(error, errors.LockNotAvailable | errors.DeadlockDetected):
+        return f"{start}, because a long query or transaction is using the tables. The sink tries again every minute."
+    if isinstance(error, errors.InsufficientPrivilege):
+        return f"{start}: {reason_of(error)}. {_RUN_THE_SCRIPT.format(' --compact-history' if is_packed else '')}"
+    needs_detail = isinstance(error, errors.DependentObjectsStillExist)
+    reason = " ".join((error.diag.message_detail or "").split())[:300] if needs_detail else reason_of(error)
+    return f"{start}: {reason}. Change that, or remove the setting."
+
+
+async def _pack(connection: Connection, schema: Schema) -> bool:
+    """Run one pass, and return whether it has packed anything."""
+    count = 0
+    async for page in series_pages(connection, schema):
+        async with transaction(connection):
+            found = await fetch(connection, schema.statement(_FIND_CLOSED), page)
+        for hours, _ in _portions(found):
+            async with turn(connection, schema):
+                await connection.execute(schema.statement(_BEGIN_PACKING))
+                arrays = hour_arrays(hours)
+                await connection.execute(schema.statement(UNPACK), arrays)  # a user may have added a row beside a pack
+                count += (await connection.execute(schema.statement(_PACK), arrays)).rowcount
+    return count > 0
+
+
+async def _unpack(connection: Connection, schema: Schema, disk: DiskWatch) -> bool:
+    """Run one pass, and return whether it has unpacked anything. Raises `DiskFull` before the disk is."""
+    count = 0
+    async for page in series_pages(connection, schema):
+        async with transaction(connection):
+            found = await fetch(connection, schema.statement(_FIND_PACKS), page)
+        for hours, values in _portions(found):
+            if not await disk.has_room_for(_UNPACKED_BYTES * values):
+                raise errors.DiskFull
+            async with turn(connection, schema):
+                count += (await connection.execute(schema.statement(UNPACK), hour_arrays(hours))).rowcount
+    if not count:
+        async with turn(connection, schema):
+            count = (await connection.execute(schema.statement(_UNPACK_WITHOUT_SERIES))).rowcount
+    return count > 0
+
+
+def _portions(counted: Sequence[tuple[int, ...]]) -> Iterator[tuple[Hours, int]]:
+    """Divide rows of a series, an hour and a count into the hours of each transaction, with their number of values."""
+    hours, total = list[tuple[int, int]](), 0
+    for number, (series, hour, count) in enumerate(counted, 1):
+        hours.append((series, hour))
+        if (total := total + count) >= PAGE_VALUES or number == len(counted):
+            yield hours, total
+            hours, total = [], 0
