@@ -78,6 +78,20 @@ class Postgres:
 
         wait_until(answers, 90, "PostgreSQL answers")
 
+    def restart(self, *options):
+        """Shut the server down, and start it with these options in place of the former ones."""
+        self._process.send_signal(2)  # SIGINT is a fast shutdown
+        self._process.wait(60)
+        self._process.__exit__(None, None, None)
+        self._options = options
+        self.start()
+
+    def require_extensions(self, *names):
+        """Skip the test if the server lacks one, or fail it with TIDEGATE_REQUIRE_PEERS=1."""
+        available = {name for (name,) in query(self.dsn(), "SELECT name FROM pg_available_extensions")}
+        if lacking := [name for name in names if name not in available]:
+            pytest.skip(f"PostgreSQL's extension {lacking[0]} is not installed (Debian: see .ci/setup)")
+
     @property
     def pid(self):
         return self._process.pid

@@ -9,10 +9,10 @@ from itertools import count
 import pytest
 
 from tests.admin.install.server_files import alerts, folder, new, server  # noqa: F401 # fixtures
+from tests.admin.recovery.sinks import install
 from tests.support.postgres import PASSWORD, Postgres, pgbouncer, query, row_count
 from tests.support.tmpfs import small_disk
 from tidegate_admin.install.server.layout import ServerLayout
-from tidegate_admin.install.sink import install_sink
 from tidegate_admin.recovery.backup.folder import find_backup
 from tidegate_admin.recovery.backup.report import backup_report
 from tidegate_admin.trust.contexts.store import ContextFile
@@ -54,11 +54,6 @@ class Database:
 
     def drop(self):
         query(self.admin, f'DROP DATABASE "{self.name}" WITH (FORCE)')
-
-
-def install(server, dsn, name="sink-postgres", **settings):
-    login = str(server.etc / "kafka/client.properties")
-    install_sink(ServerLayout(server.root).installation(name), {"dsn": dsn, "client_properties": login, **settings})
 
 
 @pytest.fixture

@@ -14,6 +14,7 @@ from typing import Final
 
 from tidegate_admin.install.server.layout import ServerLayout
 from tidegate_admin.recovery.backup.database.dumps import ARCHIVE_NAME, FOLDER_PREFIX, ROLES_NAME, Dump, Record
+from tidegate_admin.recovery.backup.database.extensions import database_settings, preloaded_libraries
 from tidegate_admin.recovery.backup.database.programs import Client
 from tidegate_admin.recovery.backup.database.targets import Target, count_rows, has_events, identity_of, tables_of
 from tidegate_admin.recovery.backup.last import Coverage
@@ -75,6 +76,8 @@ def _dump(targets: Sequence[Target], path: Path, limit_bytes: int) -> Dump:
         time_ms=time_ms,
         major_version=client.major_version,
         extensions=dict(client.rows("SELECT extname, extversion FROM pg_extension")),
+        preloaded=preloaded_libraries(client),
+        database_settings=database_settings(client),
         identity=identity,
         has_events=has_events(client, targets),
         tables=count_rows(client, targets),  # after the dump, so that a deletion just before it is noticed

@@ -12,7 +12,7 @@ import hashlib
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass, fields
+from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
 from typing import Final, Self
 
@@ -44,6 +44,10 @@ class Record:
     major_version: int
     extensions: Mapping[str, str]
     """Their versions, by name."""
+    preloaded: Mapping[str, str] = field(default_factory=dict)
+    """The libraries that the server preloaded, in their order, each with its extension in this database, or ''."""
+    database_settings: Sequence[str] = field(default_factory=list)
+    """The extensions' settings that named this database. Both fields are empty if they are unknown."""
     identity: str
     """It changes when the database or the sinks' tables are created again."""
     has_events: bool
@@ -82,7 +86,7 @@ class Dump:
         with suppress(ValueError, KeyError, TypeError, AttributeError, FileNotFoundError):
             values = json.loads((path / _RECORD_NAME).read_bytes())
             if values.pop("sha256") == digest_of(values):
-                return cls(path, Record(**{field.name: values[field.name] for field in fields(Record)}))
+                return cls(path, Record(**{one.name: values[one.name] for one in fields(Record) if one.name in values}))
         raise IntegrityError(f"{path / _RECORD_NAME} is missing or damaged", hint=_REMEDY)
 
     def complete(self) -> None:

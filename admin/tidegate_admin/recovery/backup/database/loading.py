@@ -6,6 +6,7 @@ import os
 import re
 import shlex
 import tempfile
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -16,6 +17,7 @@ from tidegate_admin.install.preflight import UNCHANGED
 from tidegate_admin.install.server.layout import ServerLayout
 from tidegate_admin.notices import Notice
 from tidegate_admin.recovery.backup.database.dumps import ARCHIVE_NAME, ROLES_NAME, Dump
+from tidegate_admin.recovery.backup.database.extensions import find_needs
 from tidegate_admin.recovery.backup.database.programs import UNLOGGED, Client, find_program, literal, quoted
 from tidegate_admin.recovery.backup.database.targets import Target, has_events, identity_of
 from tidegate_runtime.hints import as_root, by_platform
@@ -34,6 +36,16 @@ _OWN_TABLES: Final = """
     )
     ORDER BY oid LIMIT 1
 """
+_CATALOG_EXTENSIONS: Final = """
+    SELECT name FROM pg_available_extension_versions JOIN pg_available_extensions USING (name)
+    WHERE version = default_version AND schema = 'pg_catalog' AND NOT installed AND requires IS NULL
+"""
+_WORKERS: Final = """
+    SELECT backend_type FROM pg_stat_activity WHERE datname = {name} AND state IS DISTINCT FROM 'active'
+    AND backend_type NOT IN ('client backend', 'autovacuum worker', 'parallel worker', 'walsender')
+"""
+"""The extensions' workers that wait for work. One that is running a job is not expected to start again."""
+_WORKER_RESTART_S: Final = 5.0
 _DATABASE: Final = "(?:ACL - |COMMENT - )?DATABASE "
 _VIEW_DATA: Final = "MATERIALIZED VIEW DATA "
 """These two select entries of a dump's table of contents."""
@@ -66,13 +78,27 @@ def plan_load(layout: ServerLayout, dump: Dump, sinks: Sequence[str], *, replace
     tables = database.rows(_OWN_TABLES) if record.name in _databases(server) else []
     if tables and not replace:
         return _keep_existing(dump, database, targets, tables[0][0])
-    _check_server(server, dump)
+    left_to_do = _check_server(server, dump)
     dump.check()
-    return Load(dump, server, targets, sets_aside=bool(tables))
+    return Load(dump, server, targets, sets_aside=bool(tables), left_to_do=left_to_do)
 
 
 def _databases(server: Client) -> set[str]:
     return {name for (name,) in server.rows("SELECT datname FROM pg_database")}
+
+
+def _workers(server: Client, name: str) -> set[str]:
+    return {kind for (kind,) in server.rows(_WORKERS.format(name=literal(name)))}
+
+
+def _stopped_workers(server: Client, name: str, former: set[str]) -> str:
+    """Describe the workers that did not start again after the database was renamed. That of pg_cron 1.4 never does."""
+    deadline_s = time.monotonic() + _WORKER_RESTART_S
+    while stopped := former and former - _workers(server, name):
+        if time.monotonic() > deadline_s:
+            return f"a background worker of {name} has stopped ({', '.join(sorted(stopped))}), so restart PostgreSQL"
+        time.sleep(0.5)
+    return ""
 
 
 def _keep_existing(dump: Dump, database: Client, targets: Sequence[Target], table: str) -> Notice:
@@ -92,7 +118,8 @@ def _keep_existing(dump: Dump, database: Client, targets: Sequence[Target], tabl
     )
 
 
-def _check_server(server: Client, dump: Dump) -> None:
+def _check_server(server: Client, dump: Dump) -> list[Notice]:
+    """Raise `TidegateError` unless the server can load the dump. Return what is left to do after the load."""
     record = dump.record
     if server.major_version < record.major_version:
         raise RefusedError(
@@ -101,13 +128,21 @@ def _check_server(server: Client, dump: Dump) -> None:
             hint=f"install that version or a later one; {_LATER}",
         )
     find_program("pg_restore", server.major_version)
-    available = server.rows("SELECT name, version FROM pg_available_extension_versions")
-    for name, version in record.extensions.items():  # a dump holds TimescaleDB's own tables, which change with it
-        if not any(one == name and (its_version == version or name != "timescaledb") for one, its_version in available):
-            raise RefusedError(
-                f"the database {record.name} needs the extension {name} {version}, which is missing; {UNCHANGED}",
-                hint=f"install it; {_LATER}",
-            )
+    needs = find_needs(server, record)
+    if needs.missing:
+        extensions, them = ("extensions", "them") if len(needs.missing) > 1 else ("extension", "it")
+        raise RefusedError(
+            f"the database {record.name} needs the {extensions} {', '.join(needs.missing)}, which this machine's "
+            f"PostgreSQL lacks; {UNCHANGED}",
+            hint=f"install {them}{f', {needs.instruction}' if needs.settings else ''}; {_LATER}",
+        )
+    if needs.blocks_load:
+        raise RefusedError(
+            f"the database {record.name} has an extension that can't be created with the present settings of this "
+            f"machine's PostgreSQL; {UNCHANGED}",
+            hint=f"{needs.instruction}; then run this command again; {_LATER}",
+        )
+    return needs.notices(record.name)
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,6 +153,7 @@ class Load:
     server: Client
     targets: Sequence[Target]
     sets_aside: bool
+    left_to_do: Sequence[Notice]
 
     def run(self) -> list[Notice]:
         """Restore the database in one transaction. Raises `TidegateError` or `OSError`, and can then be repeated."""
@@ -125,15 +161,21 @@ class Load:
         if not self.sets_aside:
             return self._load(self.server)
         server = self.server.on("template1" if name == "postgres" else "postgres")
+        workers = _workers(server, name)
         aside = self._set_aside(server)
         try:
-            return [Notice("note", f"the former database {name} is now called {aside}"), *self._load(server)]
-        except BaseException:
+            notices = [Notice("note", f"the former database {name} is now called {aside}"), *self._load(server)]
+        except BaseException as error:
             server.execute(f"""
                 DROP DATABASE IF EXISTS {quoted(name)} WITH (FORCE);
                 ALTER DATABASE {quoted(aside)} RENAME TO {quoted(name)};
             """)
+            if isinstance(error, TidegateError | OSError) and (stopped := _stopped_workers(server, name, workers)):
+                raise RefusedError(f"{error}; {stopped}") from error
             raise
+        if stopped := _stopped_workers(server, name, workers):
+            notices.append(Notice("warning", stopped))
+        return notices
 
     def _load(self, server: Client) -> list[Notice]:
         name, notices = self.dump.record.name, []
@@ -146,10 +188,18 @@ class Load:
             notices.append(Notice("warning", text))
         notices += self._create_database(server)
         database = server.on(name)
+        if server.is_superuser:
+            self._create_catalog_extensions(database)
         with self._timescale_paused(database):
             self._restore(database, rf"(?!{_VIEW_DATA})", *options, *database.login)
         database.execute("ANALYZE")  # a dump has no statistics, and queries are slow without them
-        return [*notices, *self._refresh_views(database)]
+        return [*notices, *self._refresh_views(database), *self.left_to_do]
+
+    def _create_catalog_extensions(self, database: Client) -> None:
+        """A later version may demand the schema pg_catalog, as pg_cron 1.5 does, while the dump names another one."""
+        for (name,) in database.rows(_CATALOG_EXTENSIONS):
+            if name in self.dump.record.extensions:
+                database.execute(f"CREATE EXTENSION IF NOT EXISTS {quoted(name)}")
 
     def _refresh_views(self, database: Client) -> Iterator[Notice]:
         """A view runs its owner's functions, which often need the usual search path. It must not cost the readings."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -15,7 +16,8 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from tidegate_admin.install.server.layout import ServerLayout
 from tidegate_admin.recovery.backup.database.dumps import Dump, Record
-from tidegate_admin.recovery.backup.database.programs import ADMINISTRATOR, as_user, find_program, literal
+from tidegate_admin.recovery.backup.database.extensions import find_needs
+from tidegate_admin.recovery.backup.database.programs import ADMINISTRATOR, Client, as_user, find_program, literal
 from tidegate_admin.recovery.backup.database.targets import HOST_VARIABLE, Target, tables_of
 from tidegate_admin.recovery.backup.drill.sandbox import Sandbox, run
 from tidegate_admin.units import number_of
@@ -23,6 +25,9 @@ from tidegate_runtime.hints import install_postgresql
 from tidegate_wire.errors import ConfigError, IntegrityError, RefusedError
 
 _START_TIMEOUT_S: Final = 60.0
+_RESTARTS_MAX: Final = 2
+"""One preloads the libraries. If the backup has no record of their settings, those are only known after that."""
+_LOGIN: Final = {"user": ADMINISTRATOR, "dbname": "postgres"}
 
 
 def start_servers(sandbox: Sandbox, dumps: Sequence[Dump]) -> None:
@@ -40,22 +45,30 @@ def start_servers(sandbox: Sandbox, dumps: Sequence[Dump]) -> None:
         settings = {"port": str(record.port), "listen_addresses": "", "unix_socket_directories": str(home)}
         settings |= {"dynamic_shared_memory_type": "mmap", "wal_level": "minimal", "max_wal_senders": "0"}
         settings |= {"fsync": "off", "min_wal_size": "32MB", "max_wal_size": "64MB"}
-        settings["shared_preload_libraries"] = "timescaledb" if "timescaledb" in record.extensions else ""
-        with (home / "postgresql.conf").open("a", encoding="utf-8") as file:
-            file.writelines(f"{name} = {literal(value)}\n" for name, value in settings.items())
-        _start(initdb.with_name("postgres"), home, user)
+        settings["max_worker_processes"] = "0"  # the user's scheduled jobs could reach this machine's files
+        start = partial(_start, initdb.with_name("postgres"), home, user)
+        process = start(settings)
+        server = Client(parameters={"host": str(home), "port": str(record.port), **_LOGIN}).connected()
+        for _ in range(_RESTARTS_MAX):
+            if (needs := find_needs(server, record)).missing or not needs.settings:
+                break  # the restore reports what is missing
+            process.send_signal(signal.SIGINT)
+            process.wait()
+            process = start(needs.settings)
         sandbox.overrides |= {sink: partial(_redirected, sink, home, record) for sink in record.sinks}
 
 
-def _start(program: Path, home: Path, user: Mapping[str, Any]) -> None:
-    """pg_ctl would move the server out of the drill's process group, which is killed at the end."""
+def _start(program: Path, home: Path, user: Mapping[str, Any], settings: Mapping[str, str]) -> subprocess.Popen[bytes]:
+    """Start with these further settings. pg_ctl would move the server out of the drill's process group."""
+    with (home / "postgresql.conf").open("a", encoding="utf-8") as file:
+        file.writelines(f"{name} = {literal(value)}\n" for name, value in settings.items())
     with (home / "log").open("wb") as output:
         process = subprocess.Popen([program, "-D", home], stdout=output, stderr=output, **user)
     deadline_s = time.monotonic() + _START_TIMEOUT_S
     while process.poll() is None and time.monotonic() < deadline_s:
         with suppress(FileNotFoundError):
             if (home / "postmaster.pid").read_bytes().split()[-1:] == [b"ready"]:
-                return
+                return process
         time.sleep(0.1)
     log = " ".join((home / "log").read_text(encoding="utf-8", errors="replace").split())
     raise RefusedError(f"PostgreSQL does not start: {log}")
