@@ -41,10 +41,9 @@ _CATALOG_EXTENSIONS: Final = """
     WHERE version = default_version AND schema = 'pg_catalog' AND NOT installed AND requires IS NULL
 """
 _WORKERS: Final = """
-    SELECT backend_type FROM pg_stat_activity WHERE datname = {name} AND state IS DISTINCT FROM 'active'
+    SELECT backend_type, state FROM pg_stat_activity WHERE datname = {name}
     AND backend_type NOT IN ('client backend', 'autovacuum worker', 'parallel worker', 'walsender')
 """
-"""The extensions' workers that wait for work. One that is running a job is not expected to start again."""
 _WORKER_RESTART_S: Final = 5.0
 _DATABASE: Final = "(?:ACL - |COMMENT - )?DATABASE "
 _VIEW_DATA: Final = "MATERIALIZED VIEW DATA "
@@ -87,14 +86,15 @@ def _databases(server: Client) -> set[str]:
     return {name for (name,) in server.rows("SELECT datname FROM pg_database")}
 
 
-def _workers(server: Client, name: str) -> set[str]:
-    return {kind for (kind,) in server.rows(_WORKERS.format(name=literal(name)))}
+def _workers(server: Client, name: str) -> dict[str, str | None]:
+    """Return the states of the extensions' background workers in a database, by their kind."""
+    return dict(server.rows(_WORKERS.format(name=literal(name))))
 
 
 def _stopped_workers(server: Client, name: str, former: set[str]) -> str:
     """Describe the workers that did not start again after the database was renamed. That of pg_cron 1.4 never does."""
     deadline_s = time.monotonic() + _WORKER_RESTART_S
-    while stopped := former and former - _workers(server, name):
+    while stopped := former and former.difference(_workers(server, name)):
         if time.monotonic() > deadline_s:
             return f"a background worker of {name} has stopped ({', '.join(sorted(stopped))}), so restart PostgreSQL"
         time.sleep(0.5)
@@ -161,7 +161,8 @@ class Load:
         if not self.sets_aside:
             return self._load(self.server)
         server = self.server.on("template1" if name == "postgres" else "postgres")
-        workers = _workers(server, name)
+        # A worker that is running a job is not expected to start again.
+        workers = {kind for kind, state in _workers(server, name).items() if state != "active"}
         aside = self._set_aside(server)
         try:
             notices = [Notice("note", f"the former database {name} is now called {aside}"), *self._load(server)]
@@ -267,4 +268,5 @@ class Load:
         try:
             yield
         finally:
-            database.execute("SELECT public.timescaledb_post_restore()")
+            for _ in range(2):  # the scheduler that the first call starts may still see the restore, and exit for good
+                database.execute("SELECT public.timescaledb_post_restore()")
