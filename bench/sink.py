@@ -1,193 +1,183 @@
-"""The PostgreSQL sink draining a stream of flat JSON, beside a bare COPY of all the rows that it writes.
+"""The PostgreSQL sink draining a backlog of flat JSON with four numbers, beside a plain loader.
 
-100 sensors at four sites each send four numbers a minute. The stream has a tenth of TIDEGATE_BENCH_SINK_EVENTS.
-The tables already have an event for each day of the three years before.
+In one shape, 30,000 sensors at 10,000 sites take turns, so a transaction has each sensor once, as after an outage of
+the sink. In the other, 100 sensors do. Both writers first store the start of the stream, which creates the tables and
+series. They are then paused while the backlog is produced, and drain it in turns, each into its own database.
 """
 
 from __future__ import annotations
 
-import json
-import os
+import signal
+import sys
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 import psutil
 import psycopg
 from tests.sdk.streams import Core
-from tests.sinks.rig import running_core, sink
-from tests.support.postgres import Postgres, postgres_programs, query, row_count
+from tests.sinks.rig import sink
+from tests.support.postgres import Postgres, row_count
+from tests.support.processes import Process
+from tests.support.waiting import wait_until
 
-from bench.report import Measurement, Skipped, ratio
-
-EVENTS = int(os.environ.get("TIDEGATE_BENCH_SINK_EVENTS", "3000000"))
-FIRST_EVENTS = EVENTS // 10
-SENSORS = 100
-SITES = 4
-RUNS = 5
-EARLIER_DAYS = 1096
-START_S = 1_700_006_400  # midnight in UTC
+from bench import sink_plain_loader
+from bench.report import Measurement, ratio
+from bench.sink_rig import Sensors, core_and_database, scaled
 
 LIMIT = """\
-The sink decodes events and encodes rows while the server inserts, so its ratio depends on a free core for each. It also
-checks each value for a duplicate and updates the hourly summaries, which the bare COPY gets ready-made.
+The sink decodes events and encodes rows while the server inserts, so its ratio depends on a free core for each. It
+stores the payload and a row for each value, checks for duplicates, and keeps summaries. The loader writes one row.
 """
+
+_POLL_INTERVAL_S = 0.04
+_SETTLE_S = 3
+_SINK_PROGRESS = "SELECT sum(next_offset) FROM readings_offsets"
+_OTHER_BACKENDS = """
+    SELECT pid, state FROM pg_stat_activity
+    WHERE datname = current_database() AND backend_type = 'client backend' AND pid <> pg_backend_pid()
+"""
+
+
+class _Shape(NamedTuple):
+    sensors: int
+    sites: int
+    events: int
+    aim: float
+    """For the ratio of the sink's rate to the plain loader's."""
+
+
+SHAPES = (
+    _Shape(sensors=3 * scaled(10_000), sites=scaled(10_000), events=scaled(60_000), aim=0.22),
+    _Shape(sensors=100, sites=4, events=scaled(150_000), aim=0.5),
+)
 
 
 class _Took(NamedTuple):
     wall_s: float
+    own_cpu_s: float
     server_cpu_s: float
-    sink_cpu_s: float = 0.0
+
+
+class _Writer:
+    """A process that writes into a database of its own."""
+
+    def __init__(self, process: Process, connection: psycopg.Connection, progress: str) -> None:
+        self._process, self._connection, self._progress = process, connection, progress
+        self._backends_s: dict[int, float] = {}
+
+    def wait_for(self, events: int) -> None:
+        while self._stored() < events:
+            assert self._process.running(), self._process.output()
+            time.sleep(_POLL_INTERVAL_S)
+
+    def pause(self) -> None:
+        """Also wait for a statement that is running, so that it takes no time from the other writer."""
+        self._process.send_signal(signal.SIGSTOP)
+        wait_until(lambda: "active" not in self._backends().values(), 600, "the writer's statements have finished")
+
+    def drain(self, events: int) -> _Took:
+        """Resume the process, and time it up to its last commit."""
+        own_s, server_s, began_s = _cpu_s(self._process.pid), self.server_cpu_s(), time.perf_counter()
+        self._process.send_signal(signal.SIGCONT)
+        self.wait_for(events)
+        return _Took(time.perf_counter() - began_s, _cpu_s(self._process.pid) - own_s, self.server_cpu_s() - server_s)
+
+    def server_cpu_s(self) -> float:
+        """A connection that has closed counts as of the last call."""
+        for pid in self._backends():
+            with suppress(psutil.NoSuchProcess):
+                self._backends_s[pid] = _cpu_s(pid)
+        return sum(self._backends_s.values())
+
+    def _backends(self) -> dict[int, str]:
+        return dict(self._connection.execute(_OTHER_BACKENDS).fetchall())
+
+    def _stored(self) -> int:
+        with suppress(psycopg.errors.UndefinedTable):
+            return self._connection.execute(self._progress).fetchall()[0][0] or 0
+        return 0
 
 
 def run(directory: Path) -> list[Measurement]:
-    with core_and_database(directory) as (core, postgres):
-        stream, dsn = core.new_stream(), postgres.new_database()
-        store_earlier_years(core, stream, dsn, directory)
-        produce(core, stream, range(FIRST_EVENTS))
-        drained = _drain(core, stream, dsn, directory, EARLIER_DAYS + FIRST_EVENTS)
-        return _rate_rows(drained, _deferred_cpu_s(core, stream, dsn, directory), _copy(dsn))
-
-
-@contextmanager
-def core_and_database(directory: Path) -> Iterator[tuple[Core, Postgres]]:
-    if postgres_programs() is None:
-        raise Skipped("PostgreSQL is not installed")
-    with Postgres() as postgres, running_core(directory) as core:
-        yield core, postgres
-
-
-def copy_all(core: Core, stream: str, dsn: str, directory: Path) -> None:
-    with sink("postgres", core, stream, directory, "--dsn", dsn, "--until-end") as process:
-        assert process.wait(3600) == 0, process.output()
-
-
-def store_earlier_years(core: Core, stream: str, dsn: str, directory: Path) -> None:
-    producer = core.producer()
-    for day in range(EARLIER_DAYS):
-        time_ms = 1000 * (START_S - 86_400 * (EARLIER_DAYS - day))
-        headers = {"edge": "pilot", "topic": "sensors/first", "sequence": str(day + 1), "received": str(time_ms)}
-        producer.produce(stream, json.dumps(flat_reading(day)), "first", timestamp=time_ms, headers=headers)
-    assert producer.flush(60) == 0
-    copy_all(core, stream, dsn, directory)
-
-
-def tables_of(dsn: str) -> list[tuple[str, str]]:
-    """The tables and partitions that hold the sink's rows, each with the name of its table."""
-    names = "relname, coalesce(pg_partition_root(oid)::text, relname)"
-    return query(dsn, f"SELECT {names} FROM pg_class WHERE relkind = 'r' AND relname LIKE 'readings%'")
-
-
-def _rate_rows(ours: _Took, deferred_s: float, bare: _Took) -> list[Measurement]:
-    note = f"{FIRST_EVENTS:,} events"
-    rows = [
-        Measurement(subject="tidegate sink postgres", value=FIRST_EVENTS / ours.wall_s, unit="events/s", note=note),
-        Measurement(subject="bare binary COPY of all its rows", value=FIRST_EVENTS / bare.wall_s, unit="events/s"),
-        ratio("sink / COPY", bare.wall_s, ours.wall_s, "the aim is at least 0.5"),
-    ]
-    cpu_s = {"the sink": ours.sink_cpu_s, "PostgreSQL for the sink": ours.server_cpu_s}
-    cpu_s["both together"] = ours.sink_cpu_s + ours.server_cpu_s
-    cpu_s["PostgreSQL for deferred work"] = deferred_s
-    cpu_s["all three together"] = cpu_s["both together"] + deferred_s
-    for name, seconds in (cpu_s | {"PostgreSQL for the bare COPY": bare.server_cpu_s}).items():
-        rows.append(Measurement(subject=f"CPU time of {name}", value=1e6 * seconds / FIRST_EVENTS, unit="us/event"))
+    rows = []
+    for number, shape in enumerate(SHAPES):  # each has its own servers, so that it inherits no autovacuum
+        (folder := directory / str(number)).mkdir()
+        with core_and_database(folder) as (core, postgres):
+            rows += _measure(shape, core, postgres, folder)
     return rows
 
 
-def flat_reading(number: int) -> dict[str, float]:
+def flat_reading(number: int, *_: int) -> dict[str, float]:
     return {"celsius": 20 + number % 97 / 10, "humidity": number % 61, "battery": 3.61, "rssi": -70}
 
 
-def produce(
-    core: Core,
-    stream: str,
-    numbers: range,
-    reading: Callable[[int], dict[str, float]] = flat_reading,
-    period_s: int = 60,
-) -> None:
-    producer = core.producer()
-    for number in numbers:
-        period, sensor = divmod(number, SENSORS)
-        device, time_ms = f"sensor-{sensor}", 1000 * (START_S + period_s * period) + sensor
-        headers = {"edge": f"plant-{sensor % SITES}", "topic": f"sensors/{device}"}
-        headers |= {"sequence": str(number // SITES + 1), "received": str(time_ms)}
-        producer.produce(stream, json.dumps(reading(number)), device, timestamp=time_ms, headers=headers)
-        if number % 50_000 == 0:
-            assert producer.flush(60) == 0
-    assert producer.flush(60) == 0
-
-
-def _drain(core: Core, stream: str, dsn: str, directory: Path, events: int) -> _Took:
-    """Timed from the assignment of the partitions to the last commit."""
-    with sink("postgres", core, stream, directory, "--dsn", dsn, name="timed") as process:
-        process.wait_ready()
-        with psycopg.connect(dsn, autocommit=True) as connection:
-
-            def wait_for(offsets: int) -> float:
-                statement = "SELECT coalesce(sum(next_offset), -1) FROM readings_offsets"
-                while connection.execute(statement).fetchall()[0][0] < offsets:
-                    assert process.running(), process.output()
-                    time.sleep(0.04)
-                return time.perf_counter()
-
-            while "sink_assigned" not in process.output():
-                assert process.running(), process.output()
-                time.sleep(0.04)
-            began_s, server_s, sink_s = time.perf_counter(), _server_cpu_s(connection), _cpu_s(process.pid)
-            ended_s = wait_for(events)
-            took = _Took(ended_s - began_s, _server_cpu_s(connection) - server_s, _cpu_s(process.pid) - sink_s)
-        assert process.terminate() == 0
-    assert (row_count(dsn), row_count(dsn, "readings_values")) == (events, 4 * events)
-    return took
-
-
-def _deferred_cpu_s(core: Core, stream: str, dsn: str, directory: Path) -> float:
-    """PostgreSQL's CPU time for what the sink does in the background after a drain, such as the time-weighted means."""
-    cpu_s = {}
+def _measure(shape: _Shape, core: Core, postgres: Postgres, directory: Path) -> list[Measurement]:
+    sensors = Sensors(count=shape.sensors, sites=shape.sites, reading=flat_reading)
+    first = max(shape.events // 2, shape.sensors)
+    total, stream = first + shape.events, core.new_stream()
+    dsn, plain_dsn = postgres.new_database(), postgres.new_database()
+    sensors.produce(core, stream, range(first))
+    options = ("--dsn", dsn, "--session-timeout-ms", "300000")  # the sink stays in its group while it is paused
+    command = [sys.executable, "-P", sink_plain_loader.__file__, core.address, stream, plain_dsn]
     with (
-        sink("postgres", core, stream, directory, "--dsn", dsn, "--until-end") as process,
+        sink("postgres", core, stream, directory, *options, name="timed") as sink_process,
+        Process(command, directory / "plain.log") as plain_process,
         psycopg.connect(dsn, autocommit=True) as connection,
+        psycopg.connect(plain_dsn, autocommit=True) as plain_connection,
     ):
+        ours = _Writer(sink_process, connection, _SINK_PROGRESS)
+        plain = _Writer(plain_process, plain_connection, sink_plain_loader.PROGRESS)
+        for writer in (ours, plain):
+            writer.wait_for(first)
+        time.sleep(_SETTLE_S)
+        for writer in (ours, plain):
+            writer.pause()
+        sensors.produce(core, stream, range(first, total))
+        plain_took = plain.drain(total)  # it goes first, because the sink works on after its last commit
+        took = ours.drain(total)
+        assert sink_process.terminate(120) == 0
+        deferred_s = _deferred_cpu_s(core, stream, dsn, connection, directory)
+    assert (row_count(dsn), row_count(dsn, "readings_values"), row_count(plain_dsn, "wide")) == (
+        total,
+        4 * total,
+        total,
+    )
+    return _rows(shape, took, deferred_s, plain_took)
+
+
+def _deferred_cpu_s(core: Core, stream: str, dsn: str, connection: psycopg.Connection, directory: Path) -> float:
+    """PostgreSQL's CPU time for what the sink does in the background after a drain, such as the summaries."""
+    with sink("postgres", core, stream, directory, "--dsn", dsn, "--until-end") as process:
+        writer = _Writer(process, connection, _SINK_PROGRESS)
+        began_s = writer.server_cpu_s()
         while process.running():
-            for pid in _other_backends(connection):
-                with suppress(psutil.NoSuchProcess):
-                    cpu_s[pid] = _cpu_s(pid)
-            time.sleep(0.04)
+            writer.server_cpu_s()
+            time.sleep(_POLL_INTERVAL_S)
         assert process.wait(1) == 0, process.output()
-    return sum(cpu_s.values())
+    return writer.server_cpu_s() - began_s
 
 
-def _copy(dsn: str) -> _Took:
-    """The time to copy the rows of the sink's tables, already encoded, into tables with the same indexes."""
-    took_s = cpu_s = 0.0
-    with psycopg.connect(dsn, autocommit=True) as connection, connection.cursor() as cursor:
-        for table, _ in tables_of(dsn):
-            with cursor.copy(f"COPY {table} TO STDOUT (FORMAT binary)") as copy:
-                content = b"".join(map(bytes, copy))
-            cursor.execute(f"CREATE TABLE bare (LIKE {table} INCLUDING ALL)")
-            began_s, began_cpu_s = time.perf_counter(), _cpu_s(connection.info.backend_pid)
-            with cursor.copy("COPY bare FROM STDIN (FORMAT binary)") as copy:
-                copy.write(content)
-            took_s += time.perf_counter() - began_s
-            cpu_s += _cpu_s(connection.info.backend_pid) - began_cpu_s
-            cursor.execute("DROP TABLE bare")
-    return _Took(took_s, cpu_s)
+def _rows(shape: _Shape, ours: _Took, deferred_s: float, plain: _Took) -> list[Measurement]:
+    name, note = f"{shape.sensors:,} sensors", f"{shape.events:,} events from {shape.sites:,} sites"
+    cpu_s = {
+        "the sink": ours.own_cpu_s,
+        "PostgreSQL for the sink": ours.server_cpu_s,
+        "PostgreSQL for deferred work": deferred_s,
+        "the plain loader": plain.own_cpu_s,
+        "PostgreSQL for the plain loader": plain.server_cpu_s,
+    }
+    return [
+        Measurement(subject=f"{name}: the sink", value=shape.events / ours.wall_s, unit="events/s", note=note),
+        Measurement(subject=f"{name}: the plain loader", value=shape.events / plain.wall_s, unit="events/s"),
+        ratio(f"{name}: sink / plain loader", plain.wall_s, ours.wall_s, f"the aim is at least {shape.aim}"),
+        *(
+            Measurement(subject=f"{name}: CPU time of {part}", value=1e6 * seconds / shape.events, unit="us/event")
+            for part, seconds in cpu_s.items()
+        ),
+    ]
 
 
 def _cpu_s(pid: int) -> float:
     return sum(psutil.Process(pid).cpu_times()[:2])
-
-
-def _server_cpu_s(connection: psycopg.Connection) -> float:
-    return sum(map(_cpu_s, _other_backends(connection)))
-
-
-def _other_backends(connection: psycopg.Connection) -> list[int]:
-    """The server's processes for all other connections to this database."""
-    others = """
-        SELECT pid FROM pg_stat_activity
-        WHERE datname = current_database() AND backend_type = 'client backend' AND pid <> pg_backend_pid()
-    """
-    return [pid for (pid,) in connection.execute(others)]

@@ -1,7 +1,9 @@
-"""The bytes that a message and a reading take in PostgreSQL, for flat JSON with 1, 3 and 20 numbers.
+"""The bytes that a message takes in PostgreSQL, in the default layout and with compact history.
 
-100 sensors each send a message every 10 s for two hours. The sizes are those of the files after a plain VACUUM, less
-those of the empty tables. The write-ahead log is not counted. The day is past, so the sink has packed its indexes.
+100 sensors each send the sizing page's message of three values once a minute for a day, with jitter in their times.
+In three further cases they send flat JSON with 1, 3 and 20 random numbers every 10 s for two hours. The sizes are those
+of the files after a plain VACUUM, less those of the empty tables. The write-ahead log is not counted. The day is past,
+so the sink has finished its upkeep.
 """
 
 from __future__ import annotations
@@ -10,51 +12,107 @@ import random
 from collections import Counter
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 from tests.support.postgres import query, row_count
 
 from bench.report import Measurement
-from bench.sink import SENSORS, copy_all, core_and_database, produce, tables_of
+from bench.sink_rig import (
+    COMPACT,
+    DAY_S,
+    Sensors,
+    copy_all,
+    core_and_database,
+    freezer_reading,
+    has_compact_history,
+    packed_note,
+    scaled,
+)
 
-FIELD_COUNTS = (1, 3, 20)
-MESSAGES = SENSORS * 2 * 360
+_PARTS = {
+    "readings": "raw events",
+    **dict.fromkeys(("readings_values", "readings_packed", "readings_unpacked"), "values"),
+    **dict.fromkeys(("readings_hours", "readings_spans", "readings_changes"), "hourly summaries"),
+}
+_REST = "other tables"
+_TABLES = """
+    SELECT coalesce(pg_partition_root(oid)::text, relname), pg_total_relation_size(oid), pg_indexes_size(oid)
+    FROM pg_class WHERE relkind = 'r' AND relname LIKE 'readings%'
+"""
+
+
+class _Case(NamedTuple):
+    name: str
+    fields: int
+    sensors: Sensors
+    duration_s: int
+
+    @property
+    def messages(self) -> int:
+        return scaled(self.sensors.events_in(self.duration_s))
+
+
+def _random_reading(fields: int, number: int, *_: int) -> dict[str, float]:
+    draw = random.Random(number)
+    return {f"probe{index}": round(draw.uniform(0, 100), 2) for index in range(fields)}
+
+
+_sensors = partial(Sensors, count=100, sites=4, has_jitter=True)
+CASES = (
+    _Case("3 once a minute", 3, _sensors(reading=freezer_reading), DAY_S),
+    *(
+        _Case(f"{fields} every 10 s", fields, _sensors(reading=partial(_random_reading, fields), period_s=10), 7200)
+        for fields in (1, 3, 20)
+    ),
+)
 
 
 def run(directory: Path) -> list[Measurement]:
     rows = []
     with core_and_database(directory) as (core, postgres):
-        for fields in FIELD_COUNTS:
-            stream, dsn = core.new_stream(), postgres.new_database()
-            copy_all(core, stream, dsn, directory)
-            empty = _sizes(dsn)
-            produce(core, stream, range(MESSAGES), partial(_reading, fields), period_s=10)
-            copy_all(core, stream, dsn, directory)
-            assert (row_count(dsn), row_count(dsn, "readings_values")) == (MESSAGES, fields * MESSAGES)
-            sizes = {part: (size - empty[part]) / MESSAGES for part, size in _sizes(dsn).items()}
-            total = sum(sizes.values())
-            ((payload,),) = query(dsn, "SELECT avg(length(payload))::float8 FROM readings")
-            for part, size in {"payload as published": payload, **sizes, "total": total}.items():
-                rows.append(Measurement(subject=f"{fields} in a message: {part}", value=size, unit="bytes/message"))
-            rows.append(
-                Measurement(subject=f"{fields} in a message: total", value=total / fields, unit="bytes/reading")
-            )
+        layouts = {"default": (), "compact": (COMPACT,)} if has_compact_history(directory) else {"default": ()}
+        for case in CASES:
+            stream, dsns, empty = core.new_stream(), {layout: postgres.new_database() for layout in layouts}, {}
+            for layout, options in layouts.items():
+                copy_all(core, stream, dsns[layout], directory, *options)
+                empty[layout] = _sizes(dsns[layout])
+            case.sensors.produce(core, stream, range(case.messages))
+            for layout, options in layouts.items():
+                copy_all(core, stream, dsns[layout], directory, *options)
+                rows += _rows(case, layout, dsns[layout], empty[layout])
     return rows
 
 
-def _reading(fields: int, number: int) -> dict[str, float]:
-    draw = random.Random(number)
-    return {f"probe{index}": round(draw.uniform(0, 100), 2) for index in range(fields)}
+def _rows(case: _Case, layout: str, dsn: str, empty: Counter[str]) -> list[Measurement]:
+    name, values = f"{case.name}, {layout}", case.fields * case.messages
+    assert (row_count(dsn), row_count(dsn, "readings_values")) == (case.messages, values)
+    (sizes := _sizes(dsn)).subtract(empty)
+    parts = [*dict.fromkeys(_PARTS.values()), _REST]
+    notes = {part: f"{sizes[f'indexes of {part}'] / case.messages:.0f} of them in indexes" for part in parts}
+    if layout == "compact":
+        notes["values"] += f"; {packed_note(dsn, values)}"
+    ((payload,),) = query(dsn, "SELECT avg(length(payload))::float8 FROM readings")
+    notes["total"] = f"the payload has {payload:.0f} bytes"
+    sizes["total"] = sum(sizes[part] for part in parts)
+    ((series_hours,),) = query(dsn, "SELECT count(*) FROM readings_hourly WHERE count > 0")
+    hourly = sizes["hourly summaries"] / series_hours
+    return [
+        *(
+            Measurement(subject=f"{name}: {part}", value=sizes[part] / case.messages, unit="bytes/message", note=note)
+            for part, note in notes.items()
+        ),
+        Measurement(subject=f"{name}: total", value=sizes["total"] / values, unit="bytes/reading"),
+        Measurement(
+            subject=f"{name}: hourly summaries", value=hourly, unit="bytes/series/hour", note=f"{series_hours:,} rows"
+        ),
+    ]
 
 
 def _sizes(dsn: str) -> Counter[str]:
+    """The bytes of each part with its indexes, and of those indexes alone."""
     query(dsn, "VACUUM")
-    sizes = Counter(
-        dict.fromkeys(("events", "index of events", "values", "index of values", "summaries and the rest"), 0)
-    )
-    for name, table in tables_of(dsn):
-        ((rows, indexes),) = query(dsn, "SELECT pg_table_size(%s), pg_indexes_size(%s)", name, name)
-        if part := {"readings": "events", "readings_values": "values"}.get(table):
-            sizes.update({part: rows, f"index of {part}": indexes})
-        else:
-            sizes["summaries and the rest"] += rows + indexes
+    sizes: Counter[str] = Counter()
+    for table, total, indexes in query(dsn, _TABLES):
+        part = _PARTS.get(table, _REST)
+        sizes.update({part: total, f"indexes of {part}": indexes})
     return sizes
