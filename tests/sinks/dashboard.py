@@ -19,6 +19,7 @@ SILENCE = next(one["current"]["value"] for one in BOARD["templating"]["list"] if
 HOURLY = "Hourly minimum, mean and maximum"
 MACROS = {
     "${table:raw}": QUERIES["table"],
+    "${values:raw}": "readings_timeline",
     "$__interval_ms": "60000",
     "$__timeFrom()": FROM,
     "$__timeTo()": TO,
@@ -38,7 +39,8 @@ def expanded(name, macros=None, **chosen):
 
 
 def ask(dsn, name, macros=None, **chosen):
-    return query(dsn, expanded(name, macros, **chosen))
+    ((values,),) = query(dsn, expanded("values", macros))
+    return query(dsn, expanded(name, {"${values:raw}": values} | (macros or {}), **chosen))
 
 
 def choose(dsn, device):

@@ -24,7 +24,7 @@ def in_files(folder):
 def assert_values_once(dsn, count):
     field = "FROM readings_series AS s JOIN {} AS v ON v.series = s.id WHERE field = 'sequence'"
     assert query(dsn, "SELECT count(*) " + field.format("readings_values")) == [(count,)]
-    assert query(dsn, "SELECT sum(count) " + field.format("readings_hours")) == [(count,)]
+    assert query(dsn, "SELECT sum(count) FROM readings_hourly WHERE field = 'sequence'") == [(count,)]
 
 
 def check_running_sinks(snapshots, directory, dsn):

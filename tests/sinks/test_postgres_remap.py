@@ -228,6 +228,7 @@ async def test_what_retention_has_left_of_deleted_events_stays_and_is_counted(ds
     hours = [0, 0, 1, 1, 2, 2]  # only a summary is left of the first; the second has lost an event; the third, values
     payloads = [b'{"tag": "new", "v": %d}' % 2**n for n in range(6)]
     await write(dsn, [event(n, payloads[n], time_ms=NOW_MS + hour * HOUR_MS) for n, hour in enumerate(hours)])
+    await keep_up(dsn)
     ((old,),) = query(dsn, "SELECT field FROM readings_series")
     query(dsn, "DELETE FROM readings WHERE sequence <= 3; DELETE FROM readings_values WHERE value NOT IN (4, 8)")
     mappings = mapped(device="tag")

@@ -51,7 +51,7 @@ async def run_sink(dsn, **settings):
 
 
 def counts(dsn):
-    return [row_count(dsn, f"readings{suffix}") for suffix in ("", "_values", "_hours")]
+    return [row_count(dsn, f"readings{suffix}") for suffix in ("", "_values", "_hourly")]
 
 
 def as_if_a_day_had_passed(dsn):

@@ -205,6 +205,7 @@ async def test_earlier_tables_are_upgraded_beside_two_sinks_and_through_a_crash(
     fresh = postgres.new_database()
     async with opened(fresh) as target:
         await target.write(batch_of(events))
+    await keep_up(fresh)
     for view in ("readings_values", "readings_series", "readings_hours", "readings_fields", "readings_metrics"):
         rows = f"SELECT t::text FROM {view} AS t ORDER BY 1"
         assert query(dsn, rows) == query(fresh, rows) != []

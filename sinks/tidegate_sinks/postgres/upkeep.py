@@ -191,13 +191,12 @@ class Upkeep:
 
     async def _upgrade(self, connection: Connection) -> None:
         """Try again to upgrade earlier tables, which may have been in use when the sink started."""
-        schema = self._schema
-        if schema.is_latest or isinstance(schema.upgrade_error, errors.InsufficientPrivilege):
+        if self._schema.is_latest or isinstance(self._schema.upgrade_error, errors.InsufficientPrivilege):
             return
-        async with turn(connection, self._schema):
+        async with turn(connection, schema := self._schema):
             await schema.create(connection)
-            is_upgraded = await schema.is_current(connection) and schema.is_latest
-        if is_upgraded:
+            await schema.is_current(connection)
+        if schema.is_latest:
             _log.info("sink_tables_upgraded")
         elif self._logged_reasons.get("tables") != schema.upgrade_advice:
             self._logged_reasons["tables"] = schema.upgrade_advice

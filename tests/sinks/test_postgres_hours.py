@@ -1,0 +1,120 @@
+"""The count, minimum, maximum and sum of each hour, whoever writes it and whenever it is closed."""
+
+import asyncio
+import os
+import random
+import subprocess
+import sys
+import time
+from collections import defaultdict
+from decimal import Decimal
+
+import psycopg
+import pytest
+
+from tests.sinks.postgres_rig import add_trigger, expire, keep_up, opened, reading, replay, write_as_released
+from tests.sinks.rig import batch_of
+from tests.support.commits import V0_5_0
+from tests.support.postgres import PASSWORD, query, row_count
+
+pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres")]
+
+HOUR_MS, DAY_MS = 3_600_000, 86_400_000
+START_MS = 1_700_006_400_000
+HOURLY = "SELECT extract(epoch FROM hour)::bigint * 1000, count, minimum, maximum, sum FROM readings_hourly ORDER BY 1"
+CLOSE_AS_RELEASED = """
+import asyncio, sys
+from tidegate_sinks.postgres.settings import PostgresSettings
+from tidegate_sinks.postgres.upkeep import Upkeep
+asyncio.run(Upkeep(PostgresSettings(core=["127.0.0.1:1"], dsn=sys.argv[1])).run_once())
+"""
+
+
+def modelled(events):
+    numbers = defaultdict(list)
+    for one in events:
+        numbers[one.event_time_ms // HOUR_MS * HOUR_MS].append(Decimal(one.payload.decode()))
+    return [(hour, len(some), float(min(some)), float(max(some)), sum(some)) for hour, some in sorted(numbers.items())]
+
+
+@pytest.mark.parametrize("is_packed", [False, True])
+@pytest.mark.parametrize("seed", range(int(os.environ.get("TIDEGATE_SUMMARY_SEEDS", "2"))))
+async def test_each_value_counts_at_once_and_only_once_through_late_data_retention_and_replays(dsn, seed, is_packed):
+    chance, events, now_ms = random.Random(seed), [], round(time.time() * 1000)
+    hours_ms = (START_MS, START_MS + HOUR_MS, now_ms - HOUR_MS, now_ms, now_ms + 900 * DAY_MS)
+    async with opened(dsn) as target:
+        for _ in range(20):
+            for offset in range(first := len(events), first + chance.randint(1, 6)):
+                time_ms = chance.choice(hours_ms) + chance.randrange(1000)
+                events.append(reading(offset, chance.randrange(-999, 999) / 100, time_ms, START_MS + DAY_MS + offset))
+            await target.write(batch_of(events[first:]))
+            assert query(dsn, HOURLY) == modelled(events)
+            match step := chance.choice(("close", "expire", "replay", "replay a part", "nothing")):
+                case "close":
+                    await keep_up(dsn, compact_history=is_packed)
+                case "expire":
+                    await expire(dsn, values_retention_days=10)
+                case "replay" | "replay a part":
+                    await replay(target, events if step == "replay" else events[1::2] + events[-1:] * (len(events) % 2))
+                    query(dsn, "UPDATE readings_state SET scan_time = NULL")
+            assert query(dsn, HOURLY) == modelled(events), step
+
+
+async def test_a_writer_stores_no_summary_and_lists_an_hour_once(dsn):
+    async with opened(dsn) as target:
+        for offset in range(5):
+            await target.write(batch_of([reading(offset, offset, START_MS + offset)]))
+    assert (row_count(dsn, "readings_hours"), row_count(dsn, "readings_changes")) == (0, 1)
+    await keep_up(dsn)
+    assert query(dsn, "SELECT count, sum FROM readings_hours") == [(5, 10)]
+    assert row_count(dsn, "readings_changes") == 0
+
+
+async def test_an_hour_is_not_closed_while_a_writer_relies_on_its_listing(dsn):
+    async with opened(dsn) as target:
+        await target.write(batch_of([reading(0, 1, START_MS)]))
+        late = "BEFORE UPDATE ON readings_offsets FOR EACH ROW"  # after the writer has found the hour listed
+        add_trigger(dsn, "new.next_offset = 2", late, "PERFORM pg_sleep(1.5)")
+        writing = asyncio.create_task(target.write(batch_of([reading(1, 2, START_MS + 1)])))
+        while not query(dsn, "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'"):  # noqa: ASYNC110
+            await asyncio.sleep(0.02)
+        await asyncio.gather(writing, asyncio.to_thread(query, dsn, "DELETE FROM readings_changes"))
+    assert query(dsn, "SELECT count, sum FROM readings_hours") == [(2, 3)]
+
+
+async def test_a_retried_event_counts_in_an_hour_whose_other_values_are_gone(dsn):
+    events = [reading(n, 2**n, START_MS + n) for n in range(3)]
+    async with opened(dsn) as target:
+        add_trigger(dsn, "new.sequence = 2")
+        await target.write(batch_of(events))
+        await expire(dsn, values_retention_days=1)
+        query(dsn, "DROP TRIGGER refuse ON readings")
+        await target.retry_rejected()
+    for _ in ("listed", "closed"):
+        assert query(dsn, HOURLY) == modelled(events)
+        await keep_up(dsn)
+
+
+async def test_a_sink_of_0_5_0_adds_to_the_listed_hours_and_closes_them(dsn):
+    events = [reading(n, 2**n, START_MS + n % 2 * HOUR_MS + n) for n in range(5)]
+    async with opened(dsn) as target:
+        await target.write(batch_of(events[:4]))
+    write_as_released(V0_5_0.python_path(), dsn, events[4:])
+    assert query(dsn, HOURLY) == modelled(events)
+    environment = os.environ | {"PYTHONPATH": V0_5_0.python_path()}
+    subprocess.run([sys.executable, "-c", CLOSE_AS_RELEASED, dsn], env=environment, check=True, timeout=90)  # noqa: ASYNC221
+    assert row_count(dsn, "readings_changes") == 0
+    query(dsn, "DELETE FROM readings_values")
+    assert query(dsn, HOURLY) == modelled(events)
+
+
+async def test_the_tables_of_0_5_0_stay_fresh_if_the_role_may_not_upgrade_them(dsn):
+    events = [reading(n, 2**n, round(time.time() * 1000)) for n in range(4)]
+    write_as_released(V0_5_0.python_path(), dsn, events[:1])
+    query(dsn, f"CREATE USER keeps_5 PASSWORD '{PASSWORD}'; GRANT ALL ON ALL TABLES IN SCHEMA public TO keeps_5")
+    async with opened(dsn.replace("tidegate:", "keeps_5:")) as target:
+        for one in events[1:]:
+            await target.write(batch_of([one]))
+    assert query(dsn, HOURLY) == modelled(events)
+    with pytest.raises(psycopg.errors.UndefinedTable):
+        query(dsn, "TABLE readings_timeline")
