@@ -7,7 +7,7 @@ from itertools import pairwise
 
 import pytest
 
-from tidegate_sinks.postgres.partitions.layout import SMALL_BYTES, Partition, Table
+from tidegate_sinks.postgres.partitions.layout import Partition, Table
 from tidegate_sinks.postgres.retention.expiry_plan import (
     Drop,
     ExpiryPlan,
@@ -18,6 +18,7 @@ from tidegate_sinks.postgres.retention.expiry_plan import (
     plan_expiry,
     plan_summaries,
 )
+from tidegate_sinks.postgres.tables.partition_functions import MOVED_BYTES_MAX
 
 DAY_S = 86_400
 NOBODY = Observers(is_replicated=False, reacts_to_deletes=False, has_row_security=False)
@@ -93,9 +94,9 @@ def test_a_row_is_overdue_half_a_day_after_it_or_its_partition_has_expired():
 @pytest.mark.parametrize(
     ("earlier_bytes", "own_bytes", "first_day", "kept_bytes_max"),
     [
-        (SMALL_BYTES, SMALL_BYTES, 60, None),
-        (SMALL_BYTES, SMALL_BYTES + 1, 60, SMALL_BYTES // 2),
-        (SMALL_BYTES + 1, SMALL_BYTES + 1, 68, SMALL_BYTES // 2),
+        (MOVED_BYTES_MAX, MOVED_BYTES_MAX, 60, None),
+        (MOVED_BYTES_MAX, MOVED_BYTES_MAX + 1, 60, MOVED_BYTES_MAX // 2),
+        (MOVED_BYTES_MAX + 1, MOVED_BYTES_MAX + 1, 68, MOVED_BYTES_MAX // 2),
     ],
 )
 def test_a_drop_merges_only_a_small_predecessor_and_copies_little(earlier_bytes, own_bytes, first_day, kept_bytes_max):

@@ -2,8 +2,12 @@
 
 import asyncio
 import subprocess
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
+from unittest.mock import ANY
 
 import psycopg
 import pytest
@@ -140,7 +144,7 @@ async def test_a_role_without_ddl_drops_partitions_but_keeps_what_was_received_l
 
 
 async def test_a_large_partition_with_many_late_rows_is_not_copied(dsn, monkeypatch):
-    monkeypatch.setattr("tidegate_sinks.postgres.retention.expiry_plan.SMALL_BYTES", 1000)
+    monkeypatch.setattr("tidegate_sinks.postgres.retention.expiry_plan.MOVED_BYTES_MAX", 1000)
     late = [reading(n, n, NOW_MS - 20 * DAY_MS, NOW_MS) for n in range(2, 52)]
     await store(dsn, [*history([21, 20]), *late])
     homes = "SELECT tableoid FROM readings UNION SELECT tableoid FROM readings_values"
@@ -186,6 +190,117 @@ async def test_a_long_query_holds_up_no_event_and_a_dropped_partition_is_replace
     await tend(dsn)
     await store(dsn, events[3:])
     assert query(dsn, "SELECT count(*), count(DISTINCT tableoid) FROM readings") == [(3, 3)]
+
+
+@contextmanager
+def disturbing_nobody(dsn, wal_bytes_max):
+    """Fail if anybody asks in vain for a lock on a table, or if the database writes more WAL."""
+    is_done = threading.Event()
+
+    def watch():
+        with psycopg.connect(dsn, autocommit=True) as connection:
+            while not is_done.wait(0.01):
+                if connection.execute("SELECT FROM pg_locks WHERE NOT granted AND locktype = 'relation'").rowcount:
+                    return True
+        return False
+
+    ((before,),) = query(dsn, "SELECT pg_current_wal_insert_lsn()::text")
+    with ThreadPoolExecutor() as pool:
+        has_waited = pool.submit(watch)
+        try:
+            yield
+        finally:
+            is_done.set()
+    assert not has_waited.result()
+    assert query(dsn, "SELECT pg_current_wal_insert_lsn() - %s::pg_lsn", before)[0][0] < wal_bytes_max
+
+
+def fill(dsn, days_ahead, count):
+    """Insert rows of 1 kB as a user would, who knows nothing of partitions."""
+    query(
+        dsn,
+        f"""INSERT INTO readings SELECT made.* FROM (SELECT r FROM readings AS r LIMIT 1) AS one,
+        generate_series(1, {count}) AS n, jsonb_populate_record(r, jsonb_build_object(
+            'id', n::text, 'event_time', now() + interval '{days_ahead} days', 'payload', repeat('x', 1000)
+        )) AS made""",
+    )
+    query(dsn, "TRUNCATE readings_pending")
+
+
+def widen(dsn):
+    """Leave one partition for all times from today on, as after a long stop of the sink."""
+    later = "ARRAY(SELECT relid FROM pg_partition_tree('readings') WHERE substring(relid::text FROM '_(\\d+)_to')"
+    later += " >= to_char(now() AT TIME ZONE 'UTC', 'YYYYMMDD'))"
+    bounds = "ARRAY[(now() AT TIME ZONE 'UTC')::date, NULL]"
+    assert query(dsn, f"SELECT readings_rebuild('readings', {later}, {bounds}, NULL)") == [(True,)]
+
+
+async def test_the_days_of_a_weekend_get_their_partitions_before_a_transaction_is_left_open(dsn):
+    events = history([3, 0, -1, -2, -3])
+    await store(dsn, events[:1])
+    with long_query(dsn), disturbing_nobody(dsn, 300_000):
+        await store(dsn, events)
+        await tend(dsn)
+    assert query(dsn, "SELECT count(DISTINCT tableoid) FROM readings") == [(5,)]
+
+
+async def test_a_wide_partition_waits_for_an_open_transaction_and_is_then_narrowed_without_a_copy(dsn):
+    await store(dsn, history([0]))
+    widen(dsn)
+    for days_ahead, count in ((0, 4000), (2, 4000), (30, 1), (20_000, 1)):
+        fill(dsn, days_ahead, count)
+    await asyncio.to_thread(query, dsn, "VACUUM ANALYZE")
+    query(dsn, AUDIT.format("INSERT"))
+    homes = "SELECT pg_relation_filenode(tableoid), count(*) FROM readings GROUP BY 1 ORDER BY 2 DESC"
+    before, ((file, _),) = contents(dsn), query(dsn, homes)
+    with long_query(dsn), disturbing_nobody(dsn, 100_000):
+        assert "sink_partition_delayed" in [one["event"] for one in await tend(dsn)]
+    with disturbing_nobody(dsn, 2_000_000):
+        await tend(dsn)
+    assert query(dsn, homes) == [(file, 8001), (ANY, 1), (ANY, 1)]
+    assert (contents(dsn), row_count(dsn, "audit")) == (before, 0)
+    ((name,),) = query(dsn, "SELECT relname FROM pg_class WHERE relfilenode = %s", file)
+    today = datetime.now(UTC)
+    assert name == f"readings_{today:%Y%m%d}_to_{today + timedelta(3):%Y%m%d}"
+
+
+async def test_no_caller_makes_the_function_copy_many_rows(dsn):
+    """A sink of 0.5.0 asks for that after a rollback."""
+    await store(dsn, history([0]))
+    widen(dsn)
+    fill(dsn, 0, 4000)
+    fill(dsn, 2, 4000)
+    bounds = "ARRAY[day, day + 1, NULL]"
+    cut = f"SELECT readings_rebuild('readings', ARRAY[tableoid::regclass], {bounds}, NULL)"
+    source = "(SELECT tableoid, (now() AT TIME ZONE 'UTC')::date AS day FROM readings LIMIT 1) AS one"
+    assert (query(dsn, f"{cut} FROM {source}"), row_count(dsn)) == ([(False,)], 8001)
+
+
+async def test_an_open_transaction_delays_a_drop_or_a_conversion_at_no_cost(dsn):
+    late = [reading(n, n, NOW_MS - 20 * DAY_MS, NOW_MS) for n in range(2, 1000)]
+    await store(dsn, [*history([20, 0]), *late])
+    await store(dsn, history([1]), table="plain", partition_tables=False)
+    await tend(dsn)
+    await asyncio.to_thread(query, dsn, "VACUUM ANALYZE")
+    with long_query(dsn), psycopg.connect(dsn) as other, disturbing_nobody(dsn, 100_000):
+        other.execute("TABLE plain; TABLE plain_values")
+        await keep_up(dsn, **TEN_DAYS)
+        await keep_up(dsn, table="plain", partition_tables=True)
+    assert "sink_partition_dropped" in [one["event"] for one in await tend(dsn, **TEN_DAYS)]
+    assert row_count(dsn) == 999
+
+
+async def test_a_role_that_does_not_own_the_tables_analyses_them_when_they_have_changed(dsn):
+    analyst = role(dsn, "analyst")
+    query(dsn, Schema("readings").script(writer="analyst", readers=(), deletes_events=False))
+    events = history([2, 1], 200)
+    analysed = "SELECT reltuples, pg_stat_get_analyze_count(oid) FROM pg_class WHERE relname = 'readings'"
+    for count, expected in ((200, (200, 1)), (210, (200, 1)), (400, (400, 2))):
+        await store(analyst, events[:count])
+        live = "SELECT sum(pg_stat_get_live_tuples(relid)) FROM pg_partition_tree('readings') WHERE isleaf"
+        wait_until(lambda: query(dsn, live) == [(count,)], DEADLINE_S, "the rows are counted")  # noqa: B023
+        await tend(analyst)
+        assert query(dsn, analysed) == [expected]
 
 
 async def test_a_table_that_was_emptied_and_refilled_from_an_older_copy_is_noticed(dsn):

@@ -1,1 +1,1 @@
-"""Partitions the events and the values by time: `layout` decides, `catalog` reads, and `partitioner` changes."""
+"""Partitions the events and values by time: `layout` decides, `catalog` and `lockers` read, `partitioner` changes."""

@@ -39,6 +39,11 @@ _READ_CHUNKS: Final = f"""
     JOIN pg_class ON relname = chunk_name AND relnamespace = quote_ident(chunk_schema)::regnamespace
     WHERE {IS_GIVEN_HYPERTABLE} AND primary_dimension = 'event_time' AND relkind = 'r' ORDER BY 1
 """
+_READ_DAYS: Final = f"""
+    SELECT floor(date_part('epoch', event_time) / {DAY_S}), sum(pg_column_size(r.*)) FROM TABLE AS r
+    WHERE event_time >= to_timestamp($1::float8 * {DAY_S}) AND event_time < to_timestamp($2::float8 * {DAY_S})
+    GROUP BY 1
+"""
 _PUBLISH_PARTITIONS: Final = f"""
     SELECT DISTINCT quote_ident(pubname) FROM pg_publication, pg_get_publication_tables(pubname) AS published
     WHERE pg_partition_root(relid) IN ({{events_name}}::regclass, {{values_name}}::regclass)
@@ -64,6 +69,14 @@ async def read_table(connection: Connection, schema: Schema, relation: str) -> T
         return Table(oid, "custom", [], now_day)
     partitions = [Partition(_day_of(first), _day_of(end), size, part) for (first, end), size, part in rows]
     return Table(oid, "partitioned", sorted(partitions), now_day)
+
+
+async def read_bytes_by_day(
+    connection: Connection, schema: Schema, relation: str, partition: Partition
+) -> dict[float, int]:
+    """Read a whole partition, and return the size of each day's rows."""
+    statement = schema.statement(_READ_DAYS.replace("TABLE", f"{{{relation}}}"))
+    return dict(await fetch(connection, statement, partition.first_day, partition.end_day))
 
 
 async def advice_on_publications(connection: Connection, schema: Schema) -> list[str]:

@@ -15,9 +15,21 @@ import structlog
 
 from tidegate import Event
 from tidegate_sinks.postgres.database import Connection, can_continue, fetch, reason_of, transaction
-from tidegate_sinks.postgres.partitions.catalog import IS_GIVEN_HYPERTABLE, date_of, read_table
-from tidegate_sinks.postgres.partitions.layout import DAY_S, SMALL_BYTES, Partition, Table, cuts, width_days
+from tidegate_sinks.postgres.partitions.catalog import IS_GIVEN_HYPERTABLE, date_of, read_bytes_by_day, read_table
+from tidegate_sinks.postgres.partitions.layout import (
+    DAY_S,
+    SMALL_BYTES,
+    Partition,
+    Table,
+    around_rows,
+    cuts,
+    days_ahead,
+    width_days,
+)
+from tidegate_sinks.postgres.partitions.lockers import outwait_lockers
 from tidegate_sinks.postgres.settings import PostgresSettings
+from tidegate_sinks.postgres.tables.conversion_functions import FENCE
+from tidegate_sinks.postgres.tables.partition_functions import MOVED_BYTES_MAX
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.turns import turn
 from tidegate_sinks.postgres.value_rows import received_ms
@@ -34,6 +46,10 @@ _CONVERT: Final = """
         THEN 'it is large and has a retention, and only its owner could compact it' ELSE {convert}(oid) END
     FROM pg_class WHERE oid = $1::oid
 """
+_IS_VALIDATION_NEXT: Final = f"""
+    SELECT 1 FROM pg_constraint WHERE conrelid = $1::oid AND conname = '{FENCE}' AND NOT convalidated
+"""
+_ANALYZE: Final = "SELECT {analyze}($1::oid)"
 _SHARE_RIGHTS: Final = "SELECT {share}($1::oid)"
 _REBUILD: Final = "SELECT {rebuild}($1::oid, $2::oid[]::regclass[], $3::date[], $4::timestamptz)"
 _NARROW_CHUNKS: Final = f"""
@@ -75,6 +91,7 @@ class Partitioner:
         self._converts = bool(settings.partition_tables)
         self._retention_days = retention_days_of(settings)
         self._staying_plain: set[int] = set()
+        self._narrowed: set[int] = set()  # another cut would only move more of their rows
         self._prepared_days: set[int] = set()
         self._retry_s = 0.0
         self._logged_reason = ""
@@ -89,20 +106,22 @@ class Partitioner:
             for relation in self._retention_days:
                 if (table := await self._read(connection, relation)).is_empty:
                     await self._convert(connection, relation, table)
-                await self._cut(connection, relation, days)
+                await self._cut(connection, relation, days, is_writer=True)
         except psycopg.Error as error:
             if not can_continue(connection):
                 raise
             self._retry_s = time.monotonic() + _RETRY_DELAY_S
-            if self._logged_reason != reason_of(error):
-                self._logged_reason = reason_of(error)
-                _log.info("sink_partition_delayed", reason=self._logged_reason)
-        else:
-            is_full = len(self._prepared_days) > _REMEMBERED_DAYS_MAX
-            self._prepared_days = new_days if is_full else self._prepared_days | new_days
+            self._log_delay(error)
+        is_full = len(self._prepared_days) > _REMEMBERED_DAYS_MAX
+        self._prepared_days = new_days if is_full else self._prepared_days | new_days
+
+    def _log_delay(self, error: psycopg.Error) -> None:
+        if self._logged_reason != reason_of(error):
+            self._logged_reason = reason_of(error)
+            _log.info("sink_partition_delayed", reason=self._logged_reason)
 
     async def maintain(self, connection: Connection, relation: str) -> None:
-        """Convert the table. If it gets rows, cut tomorrow's partition now, because a dump may prevent it then."""
+        """Convert and analyse the table. If it gets rows, cut the partitions of the coming days."""
         if not self._schema.has.partitions:
             return
         table = await self._convert(connection, relation, await self._read(connection, relation))
@@ -112,7 +131,13 @@ class Partitioner:
                 await connection.execute(statement(_SHARE_RIGHTS), [table.oid])
             today = int(table.now_day)
             is_active = any(one.first_day <= today < one.end_day and one.size_bytes for one in table.partitions)
-            await self._cut(connection, relation, (today, today + 1) if is_active else ())
+            try:
+                await self._cut(connection, relation, days_ahead(today) if is_active else ())
+            except psycopg.errors.LockNotAvailable as error:
+                self._log_delay(error)
+            if self._schema.has.narrowing:
+                async with transaction(connection, is_long=True):
+                    await connection.execute(statement(_ANALYZE), [table.oid])
         elif table.kind == "hypertable" and relation == "events" and (days := self._retention_days[relation]):
             # The chunks of values stay a week wide, because one event's values may span five years.
             async with turn(connection, self._schema):
@@ -136,16 +161,19 @@ class Partitioner:
         """Convert the table if it needs that, and return its new state."""
         name = self._schema.quoted(relation)
         while self._needs_conversion(table):
+            if table.kind == "converting":
+                self.unfinished.add(relation)
+            async with transaction(connection):
+                blocks_nobody = await fetch(connection, self._schema.statement(_IS_VALIDATION_NEXT), table.oid)
+            if not blocks_nobody:
+                await outwait_lockers(connection, self._schema, table)
             # The writer waits for an empty table's conversion, so that keeps the usual time limits.
             async with transaction(connection, is_long=not table.is_empty):
                 table = await self._lock_and_read(connection, relation)
                 if not self._needs_conversion(table):
                     break  # another connection was faster
-                begins = table.kind == "plain"
-                if not begins:
-                    self.unfinished.add(relation)
                 is_large = table.partitions[0].size_bytes > SMALL_BYTES
-                needs_owner = begins and is_large and self._retention_days[relation] is not None
+                needs_owner = table.kind == "plain" and is_large and self._retention_days[relation] is not None
                 ((obstacle,),) = await fetch(connection, self._schema.statement(_CONVERT), table.oid, needs_owner)
             if obstacle:
                 self._staying_plain.add(table.oid)
@@ -156,12 +184,33 @@ class Partitioner:
         self.unfinished.discard(relation)
         return table
 
-    async def _cut(self, connection: Connection, relation: str, days: Collection[int]) -> None:
-        if (await self._read(connection, relation)).kind != "partitioned":
-            return  # a conversion may hold the lock for long
-        while True:
+    async def _cut(
+        self, connection: Connection, relation: str, days: Collection[int], *, is_writer: bool = False
+    ) -> None:
+        """A writer cuts only if its own days need that. It then cuts the coming days too."""
+        while (table := await self._read(connection, relation)).kind == "partitioned":
+            if is_writer and self._next_cut(relation, table, days):
+                days, is_writer = {*days, *days_ahead(int(table.now_day))}, False
+            if (cut := self._next_cut(relation, table, days)) is None:
+                return
+            partition, bounds = cut
+            if partition.oid:  # a missing partition is only attached, which takes no exclusive lock
+                await outwait_lockers(connection, self._schema, table, [partition])
             async with transaction(connection):
-                table = await self._lock_and_read(connection, relation)
-                cut = next(cuts(table.partitions, days, int(table.now_day), self._retention_days[relation]), None)
-                if cut is None or not await rebuild(connection, self._schema, table, [cut[0]], bounds=cut[1]):
-                    return
+                locked = await self._lock_and_read(connection, relation)
+                if [one[:2] for one in locked.partitions] != [one[:2] for one in table.partitions]:
+                    continue  # another connection was faster
+                if partition.size_bytes > MOVED_BYTES_MAX:
+                    bounds = around_rows(bounds, await read_bytes_by_day(connection, self._schema, relation, partition))
+                if len(bounds) > 2 or not partition.oid:
+                    await rebuild(connection, self._schema, table, [partition], bounds=bounds)
+            if partition.oid:
+                self._narrowed.add(partition.oid)
+
+    def _next_cut(self, relation: str, table: Table, days: Collection[int]) -> tuple[Partition, list[float]] | None:
+        """The functions of earlier tables would copy all of a partition's rows."""
+        for partition, bounds in cuts(table.partitions, days, int(table.now_day), self._retention_days[relation]):
+            is_cheap = self._schema.has.narrowing or partition.size_bytes <= MOVED_BYTES_MAX
+            if is_cheap and partition.oid not in self._narrowed:
+                return partition, bounds
+        return None

@@ -3,11 +3,15 @@
 An expired partition may hold a few rows that were received late. They move to the partition that takes over its range.
 Rows are deleted instead if there are many such rows, if the partition is too wide to wait for, or if somebody follows
 the deletes.
+
+`DETACH CONCURRENTLY` is no use here. Until the last older transaction has ended, it would hide the late rows, and make
+inserts into the partition's range fail.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from datetime import UTC, datetime
 from typing import Final
 
@@ -17,6 +21,7 @@ from psycopg import errors
 from tidegate_sinks.postgres.database import Connection, fetch, transaction
 from tidegate_sinks.postgres.partitions.catalog import read_table
 from tidegate_sinks.postgres.partitions.layout import DAY_S, Partition
+from tidegate_sinks.postgres.partitions.lockers import outwait_lockers
 from tidegate_sinks.postgres.partitions.partitioner import rebuild
 from tidegate_sinks.postgres.retention.expiry_plan import ExpiryPlan, Observers, plan_drop, plan_expiry
 from tidegate_sinks.postgres.retention.rows import delete_rows, is_held
@@ -104,10 +109,15 @@ class Expiry:
         self, connection: Connection, schema: Schema, partition: Partition, cutoff: datetime | None
     ) -> None:
         relation = self._relation
-        async with turn(connection, schema, is_long=True):
+        async with transaction(connection):
             table = await read_table(connection, schema, relation)
-            drop = plan_drop(table, partition)
-            if drop is None or await self._keeps_more(connection, schema, partition, cutoff, drop.kept_bytes_max):
+        if (drop := plan_drop(table, partition)) is None:
+            return
+        await outwait_lockers(connection, schema, table, drop.replaced)
+        async with turn(connection, schema, is_long=True):
+            keeps_more = await self._keeps_more(connection, schema, partition, cutoff, drop.kept_bytes_max)
+            self._is_locked = keeps_more and math.isfinite(partition.first_day)  # its late rows may expire soon
+            if keeps_more:
                 return
             if await is_held(connection, schema, relation):
                 return

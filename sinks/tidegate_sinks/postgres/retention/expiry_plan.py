@@ -16,13 +16,14 @@ from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime, timedelta
 from typing import Final, NamedTuple
 
-from tidegate_sinks.postgres.partitions.layout import DAY_S, SMALL_BYTES, Partition, Table, width_days
+from tidegate_sinks.postgres.partitions.layout import DAY_S, Partition, Table, width_days
+from tidegate_sinks.postgres.tables.partition_functions import MOVED_BYTES_MAX
 
 OVERDUE_S: Final = DAY_S / 2
 """A row is overdue this long after it, or the partition that it waits for, has expired."""
 
 _LOCKED_DAYS_MAX: Final = 0.25
-"""If a dump or a query keeps a partition from being dropped, its rows are deleted this long after it has expired."""
+"""If a query or late rows keep a partition from being dropped, its rows are deleted this long after its expiry."""
 _EPOCH: Final = datetime.fromtimestamp(0, UTC)
 
 
@@ -51,7 +52,7 @@ class ExpiryPlan(NamedTuple):
 def plan_expiry(
     table: Table, observers: Observers, *, can_drop: bool, retention_days: float, now_s: float, is_locked: bool
 ) -> ExpiryPlan:
-    """Plan a round. Earlier tables can't drop a partition. With `is_locked`, the last drop has not got its lock."""
+    """Plan a round. Earlier tables can't drop a partition. With `is_locked`, the last drop has had to wait."""
     cutoff_s = now_s - retention_days * DAY_S
     cutoff_day = cutoff_s / DAY_S
     drops_rows = can_drop and not any(observers)
@@ -91,12 +92,14 @@ def plan_drop(table: Table, partition: Partition) -> Drop | None:
     if table.kind != "partitioned":
         return Drop([partition], [])
     earlier = [
-        other for other in table.partitions if other.end_day == partition.first_day and other.size_bytes <= SMALL_BYTES
+        other
+        for other in table.partitions
+        if other.end_day == partition.first_day and other.size_bytes <= MOVED_BYTES_MAX
     ]
     replaced = [*earlier, partition]
     bounds = [replaced[0].first_day, partition.end_day]
-    if partition.size_bytes > SMALL_BYTES:
-        return Drop(replaced, bounds, SMALL_BYTES // 2)
+    if partition.size_bytes > MOVED_BYTES_MAX:
+        return Drop(replaced, bounds, MOVED_BYTES_MAX // 2)
     return Drop(replaced, bounds) if earlier else None
 
 

@@ -20,6 +20,7 @@ from tidegate_sinks.postgres.tables.partition_functions import (
     AS_OWNER,
     CHECK_CALLER,
     PARTITION_NAME,
+    WAIT_BRIEFLY,
     WAIT_FOR_WRITERS,
     attach,
     free_name,
@@ -191,7 +192,7 @@ BEGIN{CHECK_CALLER}
         WHEN OTHERS THEN obstacle := SQLERRM;
     END;
     IF obstacle IS NOT NULL AND later IS NOT NULL THEN  -- it has appeared since the first step, which is undone
-        PERFORM set_config('lock_timeout', '500ms', true);
+        {WAIT_BRIEFLY}
         EXECUTE format('DROP TRIGGER {FENCE} ON %s; ALTER TABLE %1$s DROP CONSTRAINT {FENCE}', target);
         EXECUTE format(
             'ALTER TABLE %s DISABLE TRIGGER USER; INSERT INTO %1$s (%s) SELECT %2$s FROM %s; DROP TABLE %3$s; %s',

@@ -32,6 +32,8 @@ class Features(NamedTuple):
     """States and counters."""
     closing: bool
     """Views that compute the hours which have changed, so that a writer only lists them."""
+    narrowing: bool
+    """The functions that narrow a partition without copying it, and that analyse a partitioned table."""
 
 
 _FIRST_VERSIONS: Final = {
@@ -41,6 +43,7 @@ _FIRST_VERSIONS: Final = {
     "partitions": 5,
     "kinds": 6,
     "closing": 7,
+    "narrowing": 7,
 }
 _LACKS: Final = {
     1: "they get no values or gaps",

@@ -1,4 +1,4 @@
-"""The SQL functions that replace partitions, and give them their table's rights. `Schema.statement` fills in the names.
+"""The SQL functions that replace, analyse and share partitions. `Schema.statement` fills in the names.
 
 They run with the rights of the tables' owner, so a sink whose role may not create tables can call them too.
 """
@@ -11,6 +11,8 @@ from tidegate_sinks.postgres.tables.locks import SERIES_LOCK
 
 PARTITION_NAME: Final = "_(start|[0-9]+)_to_(end|[0-9]+)$"
 """The end of a partition's name has its bounds, as dates in UTC. It tells the sink's partitions from a user's."""
+MOVED_BYTES_MAX: Final = 1024**2
+"""The most rows that are copied out of a partition. Queries wait for the copy, which takes some 50 ms."""
 
 IS_NOT_DUE: Final = "greatest(event_time, receive_time) >= $1"
 IS_NOT_SUMMARIZED: Final = """EXISTS (SELECT FROM {changes} WHERE due < $1) AND (
@@ -24,10 +26,11 @@ CHECK_CALLER: Final = f"""
         AND has_table_privilege({_CALLER}, {{state_name}}, 'UPDATE')) IS NOT TRUE THEN
         RAISE insufficient_privilege USING MESSAGE = 'only the role of a sink may change its partitions';
     END IF;"""
+WAIT_BRIEFLY: Final = "PERFORM set_config('lock_timeout', '100ms', true);"
+"""Comes before a lock that others queue after. The sink asks for one only when no long transaction is in the way."""
 WAIT_FOR_WRITERS: Final = f"""
     PERFORM pg_advisory_xact_lock({SERIES_LOCK});
-    PERFORM set_config('lock_timeout', '500ms', true);"""
-"""Comes before an exclusive lock. Queries queue behind that one, so it waits only briefly."""
+    {WAIT_BRIEFLY}"""
 
 
 def stored_columns(table: str) -> str:
@@ -129,8 +132,29 @@ END"""
 
 _SHARE: Final = f"""
 BEGIN{CHECK_CALLER}
-    PERFORM set_config('lock_timeout', '500ms', true);
+    {WAIT_BRIEFLY}
     PERFORM {{mirror}}(target, inhrelid) FROM pg_inherits WHERE inhparent = target;
+END"""
+
+# Autovacuum analyses only the partitions. This applies its rule to the number of all rows. Under a retention that
+# number is steady while the times move on, so the table also follows its partitions once a day.
+_ANALYZE: Final = f"""
+BEGIN{CHECK_CALLER}
+    IF (
+        SELECT abs(total - greatest(reltuples, 0)) > current_setting('autovacuum_analyze_threshold')::float8
+                + current_setting('autovacuum_analyze_scale_factor')::float8 * reltuples
+            OR newest > coalesce(pg_stat_get_last_analyze_time(oid), '-infinity') + interval '1 day'
+        FROM pg_class, (
+            SELECT sum(coalesce(nullif(pg_stat_get_live_tuples(oid), 0), greatest(reltuples, 0))) AS total,
+                max(pg_stat_get_last_autoanalyze_time(oid)) AS newest
+            FROM pg_inherits JOIN pg_class ON oid = inhrelid WHERE inhparent = target
+        ) AS partitions WHERE oid = target
+    ) THEN
+        EXECUTE format(
+            'ANALYZE (SKIP_LOCKED) %s %s',
+            CASE WHEN current_setting('server_version_num')::integer >= 180000 THEN 'ONLY' END, target
+        );
+    END IF;
 END"""
 
 _CREATE: Final = f"""
@@ -151,15 +175,23 @@ BEGIN
     RETURN name::regclass;
 END"""
 
-# The rows are copied while queries go on. No trigger sees the copies, because their tables are not attached yet, and no
-# subscriber does, because their tables are unlogged meanwhile. Without bounds, it drops chunks with no row to keep.
+_IS_IN_RANGE: Final = "ctid = ANY($1) AND width_bucket(event_time, $2) + 1 = $3"
+# No row is written before the exclusive lock is held, so an attempt that fails costs next to no WAL. No trigger sees
+# the copies, because their tables are not attached yet, and no subscriber does, because they are unlogged meanwhile.
+# Without bounds, it drops chunks with no row to keep.
 _REBUILD: Final = f"""
 DECLARE
-    is_kept text := CASE WHEN cutoff IS NULL THEN 'true' WHEN target = {{values_name}}::regclass
+    is_moved text := CASE WHEN cutoff IS NULL THEN 'true' WHEN target = {{values_name}}::regclass
         THEN {{is_value_kept}} ELSE '{IS_NOT_DUE}' END;
+    parent pg_class := (SELECT c FROM pg_class AS c WHERE oid = target);
     columns text := {stored_columns("target")};
-    created regclass[];
-    part regclass;
+    inner_bounds timestamptz[] := bounds[2:cardinality(bounds) - 1];
+    kept integer;  -- the number of the range that the replaced partition goes on to hold
+    moved text[];  -- the ctids of the rows to copy, for each replaced partition
+    ctids tid[];
+    bytes numeric;
+    moved_bytes numeric := 0;
+    homes regclass[];
     has_rows boolean;
 BEGIN{CHECK_CALLER}
     IF cutoff IS NOT NULL AND NOT (
@@ -172,38 +204,77 @@ BEGIN{CHECK_CALLER}
     IF NOT replaced::oid[] <@ ARRAY(SELECT inhrelid FROM pg_inherits WHERE inhparent = target) THEN
         RETURN false;
     END IF;
-    IF cutoff IS NULL THEN
-        PERFORM pg_advisory_xact_lock({SERIES_LOCK});
+    FOR p IN 1 .. cardinality(replaced) LOOP  -- it ends an autovacuum, and neither queries nor writers queue after it
+        EXECUTE format('LOCK %s IN SHARE UPDATE EXCLUSIVE MODE', replaced[p]);
+    END LOOP;
+    FOR p IN REVERSE cardinality(replaced) .. 1 LOOP
+        -- An expired partition may be large. While it is read, only a writer of its own times has to wait.
+        IF cutoff IS NULL OR p < cardinality(replaced) THEN
+            PERFORM set_config('lock_timeout', '5s', true), pg_advisory_xact_lock({SERIES_LOCK});
+        END IF;
+        {WAIT_BRIEFLY}
+        EXECUTE format('LOCK %s IN SHARE MODE', replaced[p]);
+        IF cardinality(bounds) = 0 THEN
+            EXECUTE format('SELECT EXISTS (SELECT FROM %s WHERE %s)', replaced[p], is_moved) INTO has_rows USING cutoff;
+            IF has_rows THEN
+                RETURN false;
+            END IF;
+            CONTINUE;
+        END IF;
+        IF cutoff IS NULL AND cardinality(replaced) = 1 AND cardinality(bounds) > 2 THEN
+            EXECUTE format(
+                'SELECT n FROM (SELECT n, bytes, sum(bytes) OVER () AS total FROM ('
+                ' SELECT width_bucket(event_time, $1) + 1, sum(pg_column_size(r.*)) FROM %s AS r GROUP BY 1'
+                ') AS ranges (n, bytes)) AS sized WHERE total > {MOVED_BYTES_MAX} ORDER BY bytes DESC LIMIT 1',
+                replaced[p]
+            ) INTO kept USING inner_bounds;
+        END IF;
+        EXECUTE format(  -- a row has at least 24 bytes, so the limit is reached only if too much would move
+            'SELECT array_agg(place), sum(bytes) FROM (SELECT ctid, pg_column_size(r.*) FROM %s AS r WHERE (%s)'
+            ' AND width_bucket(event_time, $2) + 1 IS DISTINCT FROM $3 LIMIT {MOVED_BYTES_MAX // 8}'
+            ') AS found (place, bytes)', replaced[p], is_moved
+        ) INTO ctids, bytes USING cutoff, inner_bounds, kept;
+        moved[p] := ctids;
+        moved_bytes := moved_bytes + coalesce(bytes, 0);
+    END LOOP;
+    IF moved_bytes > {2 * MOVED_BYTES_MAX} OR kept IS NOT NULL AND moved_bytes > 0
+    AND ({is_replicated("target")} OR {reacts_to_deletes("target")}) THEN
+        RETURN false;
     END IF;
     FOR n IN 1 .. cardinality(bounds) - 1 LOOP
-        created[n] := {{create}}(target, replaced[1], bounds[n], bounds[n + 1]);
+        homes[n] := CASE WHEN n = kept THEN replaced[1]
+            ELSE {{create}}(target, replaced[1], bounds[n], bounds[n + 1]) END;
     END LOOP;
-    FOREACH part IN ARRAY replaced LOOP
-        EXECUTE format('LOCK %s IN SHARE MODE', part);
-        EXECUTE format('SELECT EXISTS (SELECT FROM %s WHERE %s)', part, is_kept) INTO has_rows USING cutoff;
-        CONTINUE WHEN NOT has_rows;
-        IF created IS NULL THEN
-            RETURN false;
-        END IF;
-        FOR n IN 1 .. cardinality(created) LOOP
-            -- The outer partitions take all other rows, so wrong bounds fail the ATTACH and lose nothing.
-            EXECUTE format('ALTER TABLE %s SET UNLOGGED', created[n]);
+    PERFORM set_config('lock_timeout', '5s', true);{WAIT_FOR_WRITERS}
+    FOR p IN 1 .. CASE WHEN homes IS NULL THEN 0 ELSE cardinality(replaced) END LOOP
+        EXECUTE format('ALTER TABLE %s DETACH PARTITION %s', target, replaced[p]);
+    END LOOP;
+    FOR p IN 1 .. cardinality(replaced) LOOP
+        ctids := moved[p];
+        -- The outer ranges take all other rows, so wrong bounds fail the ATTACH and lose nothing.
+        FOR n IN 1 .. CASE WHEN ctids IS NULL THEN 0 ELSE cardinality(homes) END LOOP
+            EXECUTE format('SELECT EXISTS (SELECT FROM %s WHERE {_IS_IN_RANGE})', replaced[p])
+            INTO has_rows USING ctids, inner_bounds, n;
+            CONTINUE WHEN NOT has_rows;
+            EXECUTE format('ALTER TABLE %s SET UNLOGGED', homes[n]);
             EXECUTE format(
-                'INSERT INTO %s (%s) SELECT %2$s FROM %s WHERE (%s)'
-                ' AND (event_time < $2 OR event_time >= $3) IS NOT TRUE', created[n], columns, part, is_kept
-            ) USING cutoff, CASE WHEN n > 1 THEN bounds[n]::timestamptz END,
-                CASE WHEN n < cardinality(created) THEN bounds[n + 1]::timestamptz END;
-            EXECUTE format('ALTER TABLE %s SET LOGGED', created[n]);
+                'INSERT INTO %s (%s) SELECT %2$s FROM %s WHERE {_IS_IN_RANGE}', homes[n], columns, replaced[p]
+            ) USING ctids, inner_bounds, n;
+            EXECUTE format('ALTER TABLE %s SET LOGGED', homes[n]);
         END LOOP;
-    END LOOP;{WAIT_FOR_WRITERS}
-    FOREACH part IN ARRAY replaced LOOP
-        IF created IS NOT NULL THEN
-            EXECUTE format('ALTER TABLE %s DETACH PARTITION %s', target, part);
+        IF kept IS NULL THEN
+            EXECUTE format('DROP TABLE %s', replaced[p]);
+        ELSIF ctids IS NOT NULL THEN
+            EXECUTE format('DELETE FROM %s WHERE ctid = ANY($1)', replaced[p]) USING ctids;
         END IF;
-        EXECUTE format('DROP TABLE %s', part);
     END LOOP;
     FOR n IN 1 .. cardinality(bounds) - 1 LOOP
-        {attach("target", "created[n]", "bounds[n]", "bounds[n + 1]")}
+        IF n = kept THEN
+            EXECUTE format(
+                'ALTER TABLE %s RENAME TO %I', homes[n], {free_name("parent", "bounds[n]", "bounds[n + 1]")}
+            );
+        END IF;
+        {attach("target", "homes[n]", "bounds[n]", "bounds[n + 1]")}
     END LOOP;
     RETURN true;
 END"""
@@ -214,6 +285,7 @@ SET row_security = off SET lock_timeout = '5s' SET TimeZone = 'UTC' SET DateStyl
 PARTITION_FUNCTIONS: Final = {
     "mirror": ("(model regclass, copy regclass) RETURNS void", _MIRROR),
     "share": (f"(target regclass) RETURNS void\n{AS_OWNER}", _SHARE),
+    "analyze": (f"(target regclass) RETURNS void\n{AS_OWNER}", _ANALYZE),
     "create": ("(target regclass, neighbour regclass, first_day date, end_day date) RETURNS regclass", _CREATE),
     "rebuild": (
         f"(target regclass, replaced regclass[], bounds date[], cutoff timestamptz) RETURNS boolean\n{AS_OWNER}",
@@ -223,6 +295,9 @@ PARTITION_FUNCTIONS: Final = {
 """The signature and the body of each function.
 
 - `mirror` gives one table the rights of another, and `share` gives all partitions those of their table.
+- `analyze` updates the statistics of a partitioned table, if they are out of date.
 - `create` makes an empty table that can become a partition, with the storage parameters of a neighbour.
 - `rebuild` replaces adjacent partitions with one between each two bounds. With a cutoff, it leaves expired rows out.
+  Without one, a large partition is not copied: it is attached again, for the range that has most of its rows.
+  It changes nothing, and returns false, if it would have to copy more than `MOVED_BYTES_MAX` twice.
 """
