@@ -321,7 +321,10 @@ async def test_a_current_value_or_a_stored_hour_costs_a_few_pages_of_a_long_hist
         dsn, "SELECT max(relpages) > 300 FROM pg_class WHERE relname ~ '^readings_values' AND relkind = 'r'"
     ) == [(True,)]
     finding = pages_read(dsn, f"SELECT * FROM readings_series WHERE {sensor}")
-    finding += 3 if partitioned else 0  # one page of each empty partition between the sensor's last value and now
+    between = "substring(relid::text FROM '_([0-9]+)_to_')::date BETWEEN '2023-11-16' AND now() + interval '5 minutes'"
+    # Two pages of each empty partition between the sensor's last value and now. The limit has room for three pages.
+    empty = query(dsn, f"SELECT 1 FROM pg_partition_tree('readings_values') WHERE {between}")
+    finding += 2 * len(empty) - 3 if partitioned else 0
     assert pages_read(dsn, f"SELECT * FROM readings_current WHERE {sensor}") - finding <= 12
     hour = f"FROM readings_hourly WHERE {sensor} AND hour = to_timestamp({START_S})"
     assert pages_read(dsn, f"SELECT time_weighted_mean {hour}") - pages_read(dsn, f"SELECT mean {hour}") <= 60
