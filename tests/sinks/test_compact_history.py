@@ -118,7 +118,8 @@ async def live_the_same_life(chance, dsns, **settings):
                     f"INSERT INTO readings_complete VALUES ('plant-7', '{{events}}', to_timestamp({START_S + 3e5}))",
                 )
             assert results[:1] == results[1:], step
-            assert contents(dsns[1]) == contents(dsns[0]), step
+            expected, found = map(contents, dsns)
+            assert not expected - found + (found - expected), (step, *(expected - found), *(found - expected))
             if step == "pack":
                 assert row_count(dsns[1], "readings_unpacked") == 0
                 packed_counts.append(row_count(dsns[1], "readings_packed"))
