@@ -168,6 +168,7 @@ def _log_in(folder: str, port: str) -> Client:
 
 def tables_of(client: Client, targets: Iterable[Target], suffix: str = "") -> dict[str, int]:
     """Return the ids of those of the sinks' tables that exist, by their names in SQL."""
+    kinds = "'r', 'p', 'v'" if suffix == "_values" else "'r', 'p'"  # in compact history, a view has all values
     conditions = [
         f"relname = {literal(name + suffix)}" + (f" AND nspname = {literal(schema)}" if schema else "")
         for schema, _, name in (one.table.rpartition(".") for one in targets)
@@ -175,7 +176,7 @@ def tables_of(client: Client, targets: Iterable[Target], suffix: str = "") -> di
     query = f"""
         SELECT format('%I.%I', nspname, relname), pg_class.oid::bigint
         FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace
-        WHERE relkind IN ('r', 'p') AND ({" OR ".join(conditions)})
+        WHERE relkind IN ({kinds}) AND ({" OR ".join(conditions)})
     """
     return dict(client.rows(query))
 
