@@ -1,4 +1,4 @@
-"""`sink postgres install` offers a retention until the operator has chosen."""
+"""`sink postgres install` offers a retention and compact history until the operator has chosen."""
 
 import re
 import stat
@@ -39,3 +39,16 @@ def test_the_offer_deletes_nothing_and_ends_when_one_of_its_commands_is_run(layo
 def test_an_operator_who_sets_a_retention_at_once_gets_no_offer():
     done = in_process(*INSTALL, "--set=events_retention_days=30")
     assert (done.exit_code, "without limit" in done.stderr) == (0, False)
+
+
+@pytest.mark.parametrize("name", [(), ("--name=archive",)])
+@pytest.mark.parametrize("choice", ["true", "false"])
+def test_compact_history_is_recommended_while_it_is_unset(layout, name, choice):
+    printed = in_process(*INSTALL, *name, "--set=table=plant").stderr
+    (sink,) = map(layout.installation, layout.installed())
+    assert ("makes plant_values a view" in printed, dict(sink.settings())["compact_history"]) == (True, None)
+    (command,) = re.findall(r"sudo tidegate (.*compact_history=)true", printed)
+    assert "compact history" not in in_process(*f"{command}{choice}".split()).stderr
+    assert "compact history" not in in_process(*INSTALL, *name).stderr
+    assert dict(sink.settings())["compact_history"] is (choice == "true")
+    assert "compact history" in in_process(*command.split()).stderr

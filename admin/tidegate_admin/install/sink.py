@@ -22,7 +22,7 @@ from tidegate_admin.install.installation import Installation
 from tidegate_admin.install.rollback import Rollback
 from tidegate_admin.install.server.kafka import copy_properties
 from tidegate_admin.install.server.layout import ServerLayout
-from tidegate_admin.install.sink_retention import offer_retention
+from tidegate_admin.install.sink_retention import offer_compact_history, offer_retention
 from tidegate_admin.notices import Notice
 from tidegate_admin.service_names import installed_services
 from tidegate_admin.settings.loading import read_toml
@@ -71,7 +71,7 @@ def install_sink(
         check(_draft(sink, given))
     notices += install_reader(sink, given)
     if sink.component == "sink-postgres":
-        notices += offer_retention(sink, given)
+        notices += offer_retention(sink, given) + offer_compact_history(sink)
     return notices
 
 

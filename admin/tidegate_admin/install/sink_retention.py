@@ -1,6 +1,6 @@
-"""Offers a retention to an operator who installs the PostgreSQL sink, until the operator has chosen.
+"""Offers a retention and compact history to an operator who installs the PostgreSQL sink, until they are chosen.
 
-The offer is a command to paste. A question would stop a script that runs at a terminal.
+Each offer is a command to paste. A question would stop a script that runs at a terminal.
 """
 
 from __future__ import annotations
@@ -36,3 +36,18 @@ def offer_retention(sink: Installation, given: Collection[str]) -> list[Notice]:
         f"  {command} --set events_retention_days= --set values_retention_days=",
     )
     return [Notice("note", "\n".join(lines))]
+
+
+def offer_compact_history(sink: Installation) -> list[Notice]:
+    """Return the recommendation, unless the setting is true or false."""
+    settings = dict(sink.settings())
+    if settings["compact_history"] is not None:
+        return []
+    text = (
+        "compact history is recommended. Values take about a sixth of the space "
+        "if sensors send every minute or faster.\n"
+        f"It makes {settings['table']}_values a view, so pg_dump -t, COPY TO and TRUNCATE no longer reach its rows; "
+        "see `tidegate manual data/compact-history`. To hide this note, set it to false.\n"
+        f"  {sink.name.install_command} --set compact_history=true"
+    )
+    return [Notice("note", text)]
