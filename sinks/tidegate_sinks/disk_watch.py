@@ -35,13 +35,15 @@ class Storage(Protocol):
         """Return a path on the destination's disk, or None if this machine can't see that disk."""
 
     async def measure(self) -> Sequence[StoreUsage]:
-        """Return the current sizes and retentions."""
+        """Return the current sizes and retentions. A compact store also has its growth that was not returned yet."""
 
 
 def with_growth(before: StoreUsage, now: StoreUsage, events: int) -> StoreUsage:
     """Add the growth between two measurements, unless retention has deleted meanwhile or no event was read."""
-    grown_bytes, counted = before.grown_bytes, before.events
-    if events and now.size_bytes >= before.size_bytes:
+    grown_bytes, counted = (before.grown_bytes, before.events) if before.is_compact == now.is_compact else (0, 0)
+    if now.is_compact or before.is_compact:  # the size also changes when values are packed or unpacked
+        grown_bytes, counted = grown_bytes + now.grown_bytes, counted + now.events
+    elif events and now.size_bytes >= before.size_bytes:
         grown_bytes, counted = grown_bytes + now.size_bytes - before.size_bytes, counted + events
     divisor = 2 if counted > _EVENTS_MAX else 1
     return now._replace(grown_bytes=grown_bytes // divisor, events=counted // divisor)

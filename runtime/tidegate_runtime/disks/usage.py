@@ -1,6 +1,7 @@
 """Defines what core nodes, sinks and backups report about their disks. It does no I/O.
 
 Each record is a JSON array, because a sink repeats its report with every commit. A later version may append fields.
+Those need a default, because an earlier version leaves them out.
 """
 
 from __future__ import annotations
@@ -69,6 +70,10 @@ class StoreUsage(NamedTuple):
     grown_bytes: int = 0
     events: int = 0
     """The store grew by `grown_bytes` while the sink read this many events."""
+    is_compact: bool = False
+    """Whether the store is compact history."""
+    can_compact: bool = False
+    """Whether the sink has the setting `compact_history` for this store, and does not use it yet."""
 
     @property
     def bytes_per_event(self) -> float:
@@ -117,6 +122,6 @@ def _read(kind: Any, value: object) -> object:
     if isinstance(value, list):
         if get_origin(kind) is tuple:
             return tuple(_read(get_args(kind)[0], one) for one in value)
-        if issubclass(kind, tuple) and len(value) >= len(kind_of := _field_types(kind)):
-            return kind(*map(_read, kind_of.values(), value))
+        if hasattr(kind, "_fields") and len(value) >= len(kind._fields) - len(kind._field_defaults):
+            return kind(*map(_read, _field_types(kind).values(), value))
     raise ValueError(f"not a {kind}")

@@ -133,8 +133,8 @@ async def retry(settings: PostgresSettings) -> Counts:
 
 async def _copy(settings: PostgresSettings, target: PostgresTarget) -> Mapping[str, Source]:
     defaults_to_all = partial(copies_all_streams, settings)
-    storage = PostgresStorage(settings, target.retention.days)
-    disk = DiskWatch(storage, settings.disk_free_bytes_min)
+    storage = PostgresStorage(settings, target.retention.days, lambda: disk.read_events)
+    disk: DiskWatch = DiskWatch(storage, settings.disk_free_bytes_min)
     runner = Runner(
         "postgres",
         settings,

@@ -24,6 +24,7 @@ from tidegate_admin.observe.state.model import (
     NodeView,
     Snapshot,
 )
+from tidegate_admin.observe.state.sink_causes import sink_notices
 from tidegate_admin.units import parse_duration_ms
 from tidegate_alarms.findings import _hidden_in, problems_in
 from tidegate_alarms.problems import Problems
@@ -32,6 +33,7 @@ from tidegate_runtime.disks.room import headroom_bytes
 from tidegate_runtime.disks.usage import BackupUsage, Disk, NodeUsage, SinkUsage, StoreUsage, StreamUsage, usage_in
 from tidegate_sinks.disk_watch import with_growth
 from tidegate_sinks.postgres.partitions.layout import width_days
+from tidegate_sinks.postgres.storage import CompactGrowth, Tables
 from tidegate_wire.kafka.disk_state import DiskState
 
 GB, HOUR_MS = 10**9, 3_600_000
@@ -140,6 +142,75 @@ def test_the_forecast_does_not_rely_on_a_retention_that_fails():
     notice = server.notice(groups=(replace(group, sink_reports=(replace(group.sink_reports[0], notices=failures),)),))
     assert re.search(r"will be full in \d days.* First repair the retention that fails", notice)
     assert "_retention_days=" not in notice
+
+
+def with_values(server, **changes):
+    server.stores["values"] = server.stores["values"]._replace(**changes)
+    return server
+
+
+def test_compact_history_is_proposed_before_the_retention_to_a_sink_that_can_use_it():
+    server = Server().run(DAY_MS)
+    before, _, retention = server.notice().partition("This retention fits")
+    assert "compact" not in before + retention + with_values(server, is_compact=True).notice()
+    notice = with_values(server, is_compact=False, can_compact=True).notice()
+    assert notice.startswith(f"{before}First consider compact history.")
+    assert notice.endswith(f"=true`. The rest applies if that is not enough. This retention fits{retention}")
+
+
+def test_compact_history_is_not_proposed_for_values_that_hardly_matter():
+    notice = with_values(Server().run(8 * DAY_MS), can_compact=True, size_bytes=10**6, grown_bytes=10**5).notice()
+    assert ("events_retention_days=" in notice, "compact" in notice) == (True, False)
+
+
+def test_the_retention_comes_first_if_a_conversion_has_no_room():
+    notice = with_values(Server().run(10 * DAY_MS), can_compact=True).notice()
+    assert re.search(r"retention_days=.* Once there is room for 8\.\d GiB more, consider compact history", notice)
+
+
+def test_a_store_of_an_earlier_or_a_later_version_is_read():
+    released = ["values", 1, 2, 3, 4, 5]
+    assert usage_in(StoreUsage, released) == StoreUsage(*released, is_compact=False, can_compact=False)
+    assert usage_in(StoreUsage, [*released, False, True, "later"]).can_compact
+
+
+@pytest.mark.parametrize("events_per_s", [10, 3000])
+@pytest.mark.parametrize(("old_hours", "unpackable_share"), [(0, 0), (2400, 0), (0, 0.5)])
+def test_the_growth_of_compact_history_ignores_packing_and_a_conversion(events_per_s, old_hours, unpackable_share):
+    """An event has one value, which takes 120 bytes as a row, and 20 in a pack."""
+    growth, store = CompactGrowth(unpacks=False), StoreUsage("values", 0, grown_bytes=120 * 10**6, events=10**6)
+    per_minute = 60 * events_per_s
+    old = inserted = old_hours * 60 * per_minute
+    deleted = waiting = file_rows = 0
+    for minute in range(1, 48 * 60):
+        inserted, waiting = inserted + per_minute, waiting + round(per_minute * (1 - unpackable_share))
+        packed, old = min(old, 600 * per_minute), max(0, old - 600 * per_minute)
+        if minute % 60 == 6:
+            packed, waiting = packed + waiting, 0
+        deleted += packed
+        file_rows = max(inserted - deleted, file_rows if old or minute % 120 != 7 else 0)  # VACUUM truncates at times
+        rows, packs = Tables(120 * file_rows, inserted, deleted), Tables(20 * deleted, 0, 0)
+        grown_bytes, events = growth.add(60 * minute, per_minute * minute, rows, packs)
+        now = StoreUsage("values", rows[0] + packs[0], grown_bytes=grown_bytes, events=events, is_compact=True)
+        store = with_growth(store, now, per_minute)
+        if minute > (250 if unpackable_share else 60):
+            assert store.bytes_per_event == pytest.approx(20 + 100 * unpackable_share, rel=0.3), minute
+
+
+def test_unpacking_is_no_growth():
+    growth = CompactGrowth(unpacks=True)
+    growth.add(0, 0, Tables(0, 0, 0), Tables(GB, 0, 0))
+    assert growth.add(3600, 5000, Tables(6 * GB, 10**8, 0), Tables(GB, 0, 10**6)) == (0, 0)
+    compact = StoreUsage("values", GB, grown_bytes=10**5, events=5000, is_compact=True)
+    assert with_growth(compact, StoreUsage("values", 6 * GB), 5000).bytes_per_event == 0
+
+
+def test_a_layout_that_is_not_applied_is_reported_with_the_sinks_own_next_step():
+    snapshot = Server().run(HOUR_MS).snapshot()
+    (group,), detail = snapshot.groups, "compact_history = true is not applied: it has a rule. Change that."
+    report = replace(group.sink_reports[0], notices=(SinkNotice("layout", "", "", detail),))
+    (found,) = sink_notices(replace(snapshot, groups=(replace(group, sink_reports=(report,)),)))
+    assert (found.text, found.hint) == (f"The postgres sink of group copy keeps its tables' layout: {detail}", "")
 
 
 def random_server(seed):

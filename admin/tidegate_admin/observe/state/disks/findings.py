@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from tidegate.sink_report import SinkReport
-from tidegate_admin.observe.state.disks.forecast import BACKUPS, DAY_S, STREAMS, Forecast
+from tidegate_admin.observe.state.disks.forecast import BACKUPS, DAY_S, STREAMS, Forecast, Store
 from tidegate_admin.observe.state.disks.outlook import OTHER, PARQUET, POSTGRES, outlooks, unread_events, without_room
 from tidegate_admin.observe.state.finding import Finding
 from tidegate_admin.observe.state.model import GroupView, Snapshot
@@ -23,6 +23,8 @@ _REPAIR_RETENTION: Final = "First repair the retention that fails in PostgreSQL;
 _USUAL_EVENTS_DAYS: Final = 7
 _URGENT_DAYS: Final = 2
 """A disk that is full sooner has no time for the day that a shorter retention in PostgreSQL may wait."""
+_PACKS_SHARE: Final = 1 / 3
+"""What packs take of their rows' size, at one value in five minutes. The rows' file shrinks only after a conversion."""
 _NAMED_SHARE: Final = 0.01
 _CLEARING_RATE_FACTOR: Final = 1.25
 
@@ -98,7 +100,21 @@ def _remedy(forecast: Forecast, kinds: Collection[str], *, is_urgent: bool) -> s
             steps.append("The backup command makes a new backup, so delete the oldest ones before it.")
     commands = " and ".join(f"`{command} {' '.join(given.values())}`" for command, given in options.items())
     lead = "This retention fits" if fits else "This deletes older data, if there is any"
-    return " ".join([*steps, f"{lead}: {commands}." if commands else f"See {_PAGE}."])
+    steps.append(f"{lead}: {commands}." if commands else f"See {_PAGE}.")
+    stores = [one for one in forecast.worth_compacting() if POSTGRES in kinds or one.command in options]
+    return " ".join(_with_compact_history(steps, stores, forecast.room_bytes) if stores else steps)
+
+
+def _with_compact_history(steps: Sequence[str], stores: Sequence[Store], room_bytes: float) -> list[str]:
+    """The other steps always stay, because the gain depends on how often each sensor sends, which no report has."""
+    commands = " and ".join(f"`{one.command} --set compact_history=true`" for one in stores)
+    offer = (
+        "deletes nothing, and values take about a sixth of the space if sensors send every minute or faster. "
+        f"Read what it changes in `tidegate manual data/compact-history`, and run {commands}."
+    )
+    if (needed_bytes := _PACKS_SHARE * sum(one.size_bytes for one in stores)) < room_bytes:
+        return [f"First consider compact history. It {offer} The rest applies if that is not enough.", *steps]
+    return [*steps, f"Once there is room for {size(round(needed_bytes))} more, consider compact history. It {offer}"]
 
 
 def _pause_report(group: GroupView) -> SinkReport | None:

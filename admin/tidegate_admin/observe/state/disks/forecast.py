@@ -7,7 +7,7 @@ from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from typing import Final
+from typing import Final, NamedTuple
 
 STREAMS: Final = "streams"
 BACKUPS: Final = "backups"
@@ -52,6 +52,8 @@ class Store:
     """The retentions that may be proposed."""
     worth: float = 1
     """A proposal divides the room in proportion to this."""
+    can_compact: bool = False
+    """Whether `command` can turn on compact history for it."""
 
     def _kept_bytes(self, days: float) -> float:
         return self.bytes_per_day * (days + max(days * self.late_share, min(days, self.late_days)))
@@ -89,6 +91,13 @@ class Backups:
     next_in_days: float
     fixed_bytes: float
     """What each copy holds besides the stores of the kind `STREAMS`."""
+
+
+class _Budget(NamedTuple):
+    fixed_bytes: float
+    used_bytes: float
+    budget_bytes: float
+    significant_bytes: float
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -129,15 +138,25 @@ class Forecast:
         horizon_s = round(horizon_days * DAY_S)
         return bisect_left(range(horizon_s), True, key=is_full) / DAY_S if is_full(horizon_s) else None
 
-    def proposal(self) -> tuple[Forecast, bool]:
-        """Shorten what takes the most room until all fits. Return the result, and whether it does fit."""
+    def _budget(self) -> _Budget:
         here = list(filter(self._is_here, self.stores))
         fixed_bytes = sum(one.size_bytes for one in here if not (one.choices_days and one.bytes_per_day))
         used_bytes = sum(one.size_bytes for one in here) + sum(self.backups.sizes_bytes if self.backups else ())
         budget_bytes = _PLANNED_SHARE * (self.room_bytes + used_bytes - fixed_bytes)
+        significant_bytes = _SIGNIFICANT_SHARE * budget_bytes / max(1, len(here) / 10)
+        return _Budget(fixed_bytes, used_bytes, budget_bytes, significant_bytes)
+
+    def worth_compacting(self) -> list[Store]:
+        """Return the stores that can be compact, and are large enough that a proposal may shorten their retention."""
+        significant_bytes = max(0, self._budget().significant_bytes)
+        return [one for one in self.stores if one.can_compact and one.planned_bytes > significant_bytes]
+
+    def proposal(self) -> tuple[Forecast, bool]:
+        """Shorten what takes the most room until all fits. Return the result, and whether it does fit."""
+        fixed_bytes, used_bytes, budget_bytes, significant_bytes = self._budget()
         plan = self
         while plan._planned_bytes() - fixed_bytes > budget_bytes:
-            steps = list(plan._steps(_SIGNIFICANT_SHARE * budget_bytes / max(1, len(here) / 10)))
+            steps = list(plan._steps(significant_bytes))
             if not steps:
                 return plan, plan._planned_bytes() <= self.room_bytes + used_bytes
             _, index, shorter = max(steps, key=lambda step: step[0])

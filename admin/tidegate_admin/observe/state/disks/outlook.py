@@ -220,6 +220,7 @@ class _Load:
                 size_bytes_max=_limit(store.size_bytes_max),
                 choices_days=_DAYS if is_sql and store.name in _TABLES.keys() - failing else (),
                 worth=worth,
+                can_compact=store.can_compact,
             )
 
     def _backups(self, view: BackupsView, source: NodeUsage) -> Backups:
