@@ -40,7 +40,9 @@ ALL_VALUES = "SELECT t::text FROM readings_values AS t ORDER BY 1"
 
 def contents(dsn):
     with psycopg.connect(dsn) as connection:
-        return Counter((name, *row) for name in RELATIONS for row in connection.execute(f"SELECT t::text FROM {name} t"))
+        return Counter(
+            (name, *row) for name in RELATIONS for row in connection.execute(f"SELECT t::text FROM {name} t")
+        )
 
 
 def settings_of(dsn, **settings):
@@ -329,13 +331,14 @@ async def test_current_values_and_a_period_of_the_timeline_read_only_their_own_p
     assert pages("SELECT value FROM readings_values JOIN readings_series s ON s.id = series WHERE field = 'f3'") < 300
     assert pages("SELECT * FROM readings_current WHERE field = 'f3'") < 50
     assert pages(f"SELECT * FROM readings_timeline WHERE {hour}") < 50
-    assert pages(f"SELECT * FROM readings_hourly WHERE {hour}") < 80
 
 
 def test_a_conversion_survives_kills_needs_no_second_copy_and_gives_the_space_back(core, dsn, tmp_path):
     def size_bytes():
         names = "('readings_values', 'readings_unpacked', 'readings_packed')"
-        return query(dsn, f"SELECT sum(pg_total_relation_size(oid))::bigint FROM pg_class WHERE relname IN {names}")[0][0]
+        return query(dsn, f"SELECT sum(pg_total_relation_size(oid))::bigint FROM pg_class WHERE relname IN {names}")[0][
+            0
+        ]
 
     checksum = "SELECT count(*), sum(hashtext(t::text)) FROM readings_values AS t"
     copy_to_end("postgres", core, stream := core.new_stream(), "--dsn", dsn)

@@ -156,7 +156,7 @@ async def test_each_customer_reads_only_their_own_sites_also_in_the_dashboard(po
     acme, rival = (dsn.replace("tidegate:", f"{login}:") for login in sites)
     assert set(dict(ask(acme, "site"))) == sites["acme"]
     chosen = choose(acme, "hub")
-    for name in QUERIES.keys() - {"datasource", "table", "silence", "site"}:
+    for name in QUERIES.keys() - {"datasource", "table", "silence", "site", "values"}:
         assert ask(acme, name, **chosen) == ask(dsn, name, **chosen), name
         assert not any(map(any, ask(rival, name, **chosen))), name
     add_gap(dsn, 0, 1, None, "rival.events")

@@ -120,7 +120,7 @@ class Upkeep:
             name: Compaction(self._schema, name, self._disk, has_retention=bool(days[name])) for name in days
         }
         # Packing empties the table of values each hour. Only after a conversion or a backlog is that worth shrinking.
-        self._emptied = Compaction(self._schema, "values", self._disk, has_retention=True, rest_s=_SHRINK_INTERVAL_S)
+        self._emptied = Compaction(self._schema, "values", self._disk, has_retention=True)
         self._logged_reasons: dict[str, str] = {}
         self._events_read = -math.inf
         self._copied_gaps: str | None = None
@@ -163,6 +163,7 @@ class Upkeep:
         """Return those of the tables that exist."""
         schema = self._schema
         exists = {"marks": schema.has.kinds, "packed": schema.is_packed, "values": not self._packing.is_unfinished}
+        self._emptied.rest_s = 0 if self._packing.lacks_room else _SHRINK_INTERVAL_S
         compactions = self._compactions | ({"values": self._emptied} if schema.is_packed else {})
         return {name: one for name, one in compactions.items() if schema.has.spans and exists.get(name, True)}
 

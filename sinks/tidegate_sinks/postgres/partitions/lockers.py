@@ -1,4 +1,4 @@
-"""Finds the long transactions that would keep a partition from changing. It takes no lock on the tables.
+"""Finds the long transactions that would keep a table or a partition from changing. It takes no lock on the tables.
 
 Every query queues after a request for an exclusive lock. So the sink makes none that it would not get at once.
 """
@@ -26,6 +26,9 @@ _READ_LOCKERS: Final = f"""
     )
     SELECT virtualtransaction FROM held
     WHERE relation = $1::oid OR relation = ANY($2::oid[]) AND mode <> 'ShareUpdateExclusiveLock'
+    UNION SELECT virtualtransaction FROM pg_locks JOIN pg_stat_activity USING (pid)
+    WHERE $3::boolean AND datname = current_database() AND backend_xmin IS NOT NULL AND usesysid IS NOT NULL
+    AND pid <> pg_backend_pid()
     EXCEPT SELECT virtualtransaction FROM held
     WHERE locktype = 'advisory' AND (classid::integer, objid::integer) = ({SERIES_LOCK})
 """
@@ -40,15 +43,25 @@ async def outwait_lockers(
         LockNotAvailable: one of them is still open after half a second.
     """
     parent, oids = None if table.kind == "hypertable" else table.oid, [one.oid for one in replaced if one.oid]
+    if await _outlasts(connection, schema, parent, oids, any_snapshot=False):
+        raise errors.LockNotAvailable("a long query or an open transaction is using the table")
 
+
+async def has_long_transaction(connection: Connection, schema: Schema, oid: int) -> bool:
+    """Whether a transaction that uses a table, or has a snapshot of the database, is still open after half a second."""
+    return await _outlasts(connection, schema, None, [oid], any_snapshot=True)
+
+
+async def _outlasts(
+    connection: Connection, schema: Schema, parent: int | None, oids: list[int], *, any_snapshot: bool
+) -> bool:
     async def read() -> set[object]:
         async with transaction(connection):
-            return set(await fetch(connection, schema.statement(_READ_LOCKERS), parent, oids))
+            return set(await fetch(connection, schema.statement(_READ_LOCKERS), parent, oids, any_snapshot))
 
     lockers = await read()
     for pause_s in _PAUSES_S:
         if lockers:
             await asyncio.sleep(pause_s)
             lockers &= await read()
-    if lockers:
-        raise errors.LockNotAvailable("a long query or an open transaction is using the table")
+    return bool(lockers)

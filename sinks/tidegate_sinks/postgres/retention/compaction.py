@@ -19,6 +19,7 @@ import structlog
 from tidegate_sinks.disk_watch import DiskWatch
 from tidegate_sinks.postgres.database import Connection, fetch, transaction
 from tidegate_sinks.postgres.partitions.catalog import read_table
+from tidegate_sinks.postgres.partitions.lockers import has_long_transaction
 from tidegate_sinks.postgres.retention import compaction_plan
 from tidegate_sinks.postgres.retention.compaction_plan import PAGE_BYTES, Files
 from tidegate_sinks.postgres.tables.partition_functions import is_replicated, restore_trigger, stored_columns
@@ -58,11 +59,9 @@ _log = structlog.get_logger()
 class Compaction:
     """Works for one connection, outside any transaction. It keeps nothing that a crash may not lose."""
 
-    def __init__(
-        self, schema: Schema, relation: str, disk: DiskWatch, *, has_retention: bool, rest_s: float = 0
-    ) -> None:
-        """A table that was shrunk is left alone for `rest_s`."""
-        self._rest_s = rest_s
+    def __init__(self, schema: Schema, relation: str, disk: DiskWatch, *, has_retention: bool) -> None:
+        self.rest_s = 0.0
+        """How much longer than usual a table is left alone after it was shrunk."""
         self._disk = disk
         self._schema = schema
         self._relation = relation
@@ -93,7 +92,10 @@ class Compaction:
         if not any(work):
             self._examined[oid] = files, is_past
             return
-        self._retry_s[oid] = time.monotonic() + _RETRY_DELAY_S  # an old transaction may keep the work from succeeding
+        # Both kinds of work would end with a wait for an older transaction, and be done again at each attempt.
+        if await has_long_transaction(connection, self._schema, oid):
+            return
+        self._retry_s[oid] = time.monotonic() + _RETRY_DELAY_S  # one that begins meanwhile may still be in the way
         try:
             if work.shrinks:
                 await self._shrink(connection, oid, parent, files)
@@ -121,7 +123,7 @@ class Compaction:
                 if not await self._move(connection, oid, parent, moved):
                     break
         if files and files.size_bytes < before.size_bytes:
-            self._retry_s[oid] += self._rest_s
+            self._retry_s[oid] += self.rest_s
             _log.info("sink_table_compacted", table=files.name, freed_bytes=before.size_bytes - files.size_bytes)
 
     async def _move(self, connection: Connection, oid: int, parent: int, pages: range) -> bool:

@@ -120,7 +120,8 @@ END"""
 
 
 def _unpack_hour_of(row: str) -> str:
-    return unpack(f"SELECT {row}.series, date_trunc('hour', {row}.event_time, 'UTC') AS hour")
+    statement = unpack(f"SELECT {row}.series, date_trunc('hour', {row}.event_time, 'UTC') AS hour")
+    return f"{statement};\n    PERFORM set_config('tidegate.unpacking', '', true)"
 
 
 _DELETE_OLD: Final = "DELETE FROM {values} WHERE (series, event_time, id) = (old.series, old.event_time, old.id)"

@@ -106,13 +106,16 @@ def has_no_values(series: str) -> str:
 
 
 def unpack(hours: str) -> str:
-    """A statement that unpacks a query's distinct `series` and `hour`. It fails if one of the values is a duplicate."""
+    """A statement that unpacks a query's distinct `series` and `hour`. It fails if one of the values is a duplicate.
+
+    It turns off the trigger that would list their hours as changed, for the rest of the transaction.
+    """
     return f"""
     WITH taken AS (
         DELETE FROM {{packed}} WHERE ctid = ANY(ARRAY(
             SELECT found.ctid FROM ({hours}) AS wanted, LATERAL (
                 SELECT ctid FROM {{packed}} WHERE (series, hour) = (wanted.series, wanted.hour) OFFSET 0
-            ) AS found
+            ) AS found WHERE (SELECT set_config('tidegate.unpacking', 'on', true)) = 'on'
         )) RETURNING *
     ) INSERT INTO {{values}} ({ALL_COLUMNS}) {unpacked("taken", ALL_COLUMNS)}"""
 

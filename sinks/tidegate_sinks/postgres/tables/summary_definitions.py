@@ -343,7 +343,8 @@ CREATE OR REPLACE FUNCTION {changes}() RETURNS trigger
 LANGUAGE plpgsql SECURITY DEFINER SET search_path FROM CURRENT AS {note_changes};
 DROP TRIGGER IF EXISTS tidegate_note_change ON {values};
 CREATE TRIGGER tidegate_note_change AFTER INSERT ON {values} FOR EACH ROW
-WHEN (new.value IS NULL) EXECUTE FUNCTION {changes}();
+WHEN (new.value IS NULL AND current_setting('tidegate.unpacking', true) IS DISTINCT FROM 'on')
+EXECUTE FUNCTION {changes}();
 DROP TRIGGER IF EXISTS tidegate_note_inserts ON {hours};
 CREATE TRIGGER tidegate_note_inserts AFTER INSERT ON {hours}
 REFERENCING NEW TABLE AS changed WHEN (pg_trigger_depth() = 0) EXECUTE FUNCTION {changes}();

@@ -16,6 +16,8 @@ from psycopg import errors
 from tidegate.sink_report import SinkNotice
 from tidegate_sinks.disk_watch import DiskWatch
 from tidegate_sinks.postgres.database import Connection, fetch, reason_of, transaction
+from tidegate_sinks.postgres.partitions.catalog import read_table
+from tidegate_sinks.postgres.partitions.lockers import outwait_lockers
 from tidegate_sinks.postgres.tables.holding import HOUR_VALUES_MAX, point_of
 from tidegate_sinks.postgres.tables.hourly import LOCK_HOURS
 from tidegate_sinks.postgres.tables.packs import pack, unpack
@@ -66,6 +68,7 @@ _FIND_PACKS: Final = f"""
 _UNPACK_WITHOUT_SERIES: Final = unpack(
     "SELECT series, hour FROM {packed} WHERE NOT EXISTS (SELECT FROM {series} WHERE id = series) LIMIT 100"
 )
+_NO_ROOM: Final = "The sink {} no more values, because the database's disk is nearly full. Free some space."
 _RUN_THE_SCRIPT: Final = "Have the tables' owner run the SQL from `tidegate sink postgres schema --writer ROLE{}`."
 
 _log = structlog.get_logger()
@@ -77,6 +80,8 @@ class Packing:
     def __init__(self, compact_history: bool | None) -> None:
         self.is_unfinished = False
         """Whether the last round has left work for the next one."""
+        self.lacks_room = False
+        """Whether the last round has stopped because of the disk."""
         self._wanted = compact_history
         self._obstacle = ""
 
@@ -86,19 +91,17 @@ class Packing:
 
     async def apply(self, connection: Connection, schema: Schema, disk: DiskWatch) -> None:
         """Run one round."""
-        self.is_unfinished, obstacle = False, ""
+        self.is_unfinished, self.lacks_room, obstacle = False, False, ""
         if self._wanted and not schema.is_packed:
             obstacle = await _switch(connection, schema, is_packed=True)
         if schema.is_packed:
-            end_s, has_more = time.monotonic() + ROUND_S, True
+            run_pass, end_s = _unpack if self._wanted is False else _pack, time.monotonic() + ROUND_S
             try:
-                while has_more and time.monotonic() < end_s:
-                    unpacks = self._wanted is False
-                    has_more = await (_unpack(connection, schema, disk) if unpacks else _pack(connection, schema))
+                while not self.is_unfinished and await run_pass(connection, schema, disk):
+                    self.is_unfinished = time.monotonic() > end_s
             except errors.DiskFull:
-                obstacle = "History stays partly compact, because the database's disk has no room for more rows."
-            self.is_unfinished = has_more and not obstacle
-            if self._wanted is False and not has_more:
+                self.lacks_room, obstacle = True, _NO_ROOM.format("unpacks" if self._wanted is False else "packs")
+            if self._wanted is False and not (self.is_unfinished or self.lacks_room):
                 obstacle = await _switch(connection, schema, is_packed=False)
         if obstacle and obstacle != self._obstacle:
             _log.warning("sink_layout_not_changed", reason=obstacle)
@@ -109,8 +112,14 @@ async def _switch(connection: Connection, schema: Schema, *, is_packed: bool) ->
     """Return what prevents the switch, in whole sentences, or nothing."""
     if not schema.is_latest:
         return f"compact_history is not applied yet. {schema.upgrade_advice}"
-    async with turn(connection, schema):
-        error = await schema.switch(connection, is_packed=is_packed)
+    async with transaction(connection):
+        table = await read_table(connection, schema, "values")
+    try:
+        await outwait_lockers(connection, schema, table)
+        async with turn(connection, schema):
+            error = await schema.switch(connection, is_packed=is_packed)
+    except errors.LockNotAvailable as delay:
+        error = delay
     if error is None:
         _log.info("sink_layout_changed", compact_history=is_packed)
         return ""
@@ -124,13 +133,15 @@ async def _switch(connection: Connection, schema: Schema, *, is_packed: bool) ->
     return f"{start}: {reason}. Change that, or remove the setting."
 
 
-async def _pack(connection: Connection, schema: Schema) -> bool:
-    """Run one pass, and return whether it has packed anything."""
+async def _pack(connection: Connection, schema: Schema, disk: DiskWatch) -> bool:
+    """Run one pass, and return whether it has packed anything. Raises `DiskFull` before the disk is."""
     count = 0
     async for page in series_pages(connection, schema):
         async with transaction(connection):
             found = await fetch(connection, schema.statement(_FIND_CLOSED), page)
-        for hours, _ in _portions(found):
+        for hours, values in _portions(found):
+            if not await disk.can_borrow(_UNPACKED_BYTES * values):  # the rows' space comes back only by compaction
+                raise errors.DiskFull
             async with turn(connection, schema):
                 await connection.execute(schema.statement(_BEGIN_PACKING))
                 arrays = hour_arrays(hours)
