@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tidegate import Event
-from tidegate.values import LEVELS_MAX, NAME_CHARS_MAX, VALUES_MAX, values_of
+from tidegate.values import LEVELS_MAX, NAME_CHARS_MAX, VALUES_MAX, read_values, values_of
 from tidegate_wire.sparkplug.codec import encode
 from tidegate_wire.sparkplug.message import Context, Metric
 from tidegate_wire.sparkplug.schema import Payload
@@ -133,3 +133,21 @@ def test_any_payload_gives_values_that_a_database_can_store(payload, topic, cont
         assert b"\0" not in (value.name + (value.unit or "")).encode()
         assert value.number is None or value.number - value.number == 0
         assert 0 <= value.time_ms < 10**15
+
+
+@pytest.mark.parametrize("payload", [b'{"c": 1}', b' {"c": "NaN"}\n', b"21.5", b"[1, 2, 3]", b'{"a": [1, 2, 3]}'])
+def test_strict_json_is_reported_as_json(payload):
+    assert read_values(Event.of(payload)).is_json
+    assert read_values(Event.of(payload), values_max=2).is_json
+
+
+@pytest.mark.parametrize(
+    "payload",
+    [
+        *(b'{"c": NaN}', b'{"c": -Infinity}', b'{"c": NaN, "c": 1}', b'{"c": nan}', b'{"c": 1}\0', b'{"c": 1} 2'),
+        *(b'\xef\xbb\xbf{"c": 1}', b'{"c": "\xb0"}', b'{"c": "\\ud800"}', b"[" * 300 + b"]" * 300, b"c=1", b""),
+        cbor2.dumps({"c": 1}),
+    ],
+)
+def test_a_payload_that_a_database_would_reject_is_not_reported_as_json(payload):
+    assert not read_values(Event.of(payload)).is_json

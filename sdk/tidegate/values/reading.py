@@ -36,9 +36,11 @@ def document_of(found: Reader) -> Any:
     if size_bytes <= 3 and (document := cbor_document(event)) is not NOTHING:  # CBOR's -17 is JSON's 0
         return document
     try:
-        return from_json(payload)
+        document = from_json(payload, allow_inf_nan=False)
     except ValueError:
-        document = _sparkplug(event) or other_document(event)
+        document = _lenient_document(event)
+    else:
+        found.is_json = True
     if document is NOTHING and payload:
         found.report("unreadable", "The payload is not JSON, CBOR, Sparkplug B, line protocol or a short text.")
     return document
@@ -75,6 +77,7 @@ def _within_limits(first: _Reader, document: Any) -> _Reader:
     is_document = first.deep_fields > DOCUMENT_FIELDS_MAX and has_rules
     if is_document or isinstance(document, dict):
         found = type(first)(first.event, first.mapping, first.values_max)
+        found.is_json = first.is_json
         if is_document:
             found.levels_max = 1
             found.report(
@@ -90,6 +93,13 @@ def _within_limits(first: _Reader, document: Any) -> _Reader:
     if found.is_full:
         found.report("limit", f"The payload has more than {found.values_max:,} values.")
     return found
+
+
+def _lenient_document(event: Event) -> Any:
+    try:
+        return from_json(event.payload)  # with NaN or Infinity
+    except ValueError:
+        return _sparkplug(event) or other_document(event)
 
 
 def _sparkplug(event: Event) -> Message | None:
