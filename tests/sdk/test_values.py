@@ -151,3 +151,8 @@ def test_strict_json_is_reported_as_json(payload):
 )
 def test_a_payload_that_a_database_would_reject_is_not_reported_as_json(payload):
     assert not read_values(Event.of(payload)).is_json
+
+
+def test_a_source_does_not_depend_on_the_payloads_before_it():
+    sources = [read_values(Event.of({"model": model, "c": 2})).source for model in (1, True, 1.0)]
+    assert sources == ["1", "", ""]

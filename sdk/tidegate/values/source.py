@@ -34,7 +34,7 @@ _DIGIT: Final = re.compile("[0-9]")
 
 Role = Literal["id", "place", "sensor", "unknown"]
 
-_sources: Final[dict[tuple[Layout, object], tuple[Source, str]]] = {}
+_sources: Final[dict[tuple[Layout, object, object], tuple[Source, str]]] = {}
 
 
 def source_and_doubt(members: dict[str, Any], layout: Layout) -> tuple[Source, str]:
@@ -43,14 +43,16 @@ def source_and_doubt(members: dict[str, Any], layout: Layout) -> tuple[Source, s
     A sensor repeats its names in every message, so the answer is remembered.
     """
     assert layout.naming_fields is not None, "the caller has checked `has_names`"
-    key = (layout, layout.naming_fields(members))
+    fields = layout.naming_fields(members)
+    # 1 equals true and 1.0, but only 1 may be a name.
+    key = (layout, fields, tuple(map(type, fields)) if fields.__class__ is tuple else fields.__class__)
     try:
         return _sources[key]
     except TypeError:  # tags or a header
         return _source_and_doubt(members, layout)
     except KeyError:
         found = _source_and_doubt(members, layout)
-    if found[0].text and len(members) <= _REMEMBERED_KEYS_MAX and len(repr(key[1])) <= PART_CHARS_MAX:
+    if found[0].text and len(members) <= _REMEMBERED_KEYS_MAX and len(repr(fields)) <= PART_CHARS_MAX:
         if len(_sources) >= _REMEMBERED_SOURCES_MAX:
             _sources.clear()
         _sources[key] = found
