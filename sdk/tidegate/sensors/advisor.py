@@ -35,7 +35,7 @@ _EARLIER: Final = (-1, 0)
 _DOUBTED_KEY: Final = re.compile(r"(?:^|,)([^,=]+)=")
 _DIGIT_OR_TAG: Final = re.compile("[0-9=]")
 _ID_CHARS_MIN: Final = 12
-_HEXADECIMAL_ID: Final = re.compile(r"(?:0x)?(?=.*[a-f])(?:[0-9a-f]{2}[:-]?){6,8}\Z", re.IGNORECASE)
+_HEXADECIMAL_ID: Final = re.compile(r"(?:0x)?(?=[0-9:-]*+[a-f])(?:[0-9a-f]{2}[:-]?){6,8}\Z", re.IGNORECASE)
 """A chip's address, such as that of a 1-Wire probe."""
 _SMALL_IDS: Final = range(1, 248)
 """The addresses of a bus. A larger number under a key such as `sensor` is its reading, and 0 may mean off."""
@@ -155,11 +155,8 @@ class Advisor:
                 only.first = at
         elif not self._repeat(sensor, event, at):
             reports = tuple(self._compare(sensor, event, found, at))
-        for value in found.values:
-            raw = value[4]
-            if _NOTABLE[value[0]] or (
-                raw.__class__ is str and len(raw) >= _ID_CHARS_MIN and _HEXADECIMAL_ID.match(raw)
-            ):
+        for name, raw in found.raw_items():
+            if _NOTABLE[name] or (raw.__class__ is str and len(raw) >= _ID_CHARS_MIN and _HEXADECIMAL_ID.match(raw)):
                 return [*reports, *self._check_payload(sensor, event, found, at)]
         if found.doubt or found.guessed_quality or (found.is_mapped and sensor.is_named):
             return [*reports, *self._check_payload(sensor, event, found, at)]

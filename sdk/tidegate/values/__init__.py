@@ -1,5 +1,6 @@
 """Turns an event into named values, each with its time, unit and quality. The monitor and the sinks get theirs here.
 
+flat                      a shortcut for flat JSON, which gives what the rules give
 reading                   chooses the decoder and the rules
 unread                    the numbers that gave no value
 decoding, line_protocol   bytes become a document
@@ -15,8 +16,13 @@ keys, scalars             the usual spellings of keys, and of single fields
 
 from __future__ import annotations
 
+from typing import Final
+
+from pydantic_core import from_json
+
 from tidegate.event import Event
-from tidegate.values.documents import Reader
+from tidegate.values.decoding import NOTHING
+from tidegate.values.flat import read_flat
 from tidegate.values.model import (
     LEVELS_MAX,
     NAME_CHARS_MAX,
@@ -28,7 +34,7 @@ from tidegate.values.model import (
     Problem,
     Value,
 )
-from tidegate.values.reading import document_of, read_document
+from tidegate.values.reading import SHORT_BYTES_MAX, read_by_rules
 from tidegate.values.unread import Unread, unread_numbers
 
 __all__ = [
@@ -47,6 +53,8 @@ __all__ = [
     "values_of",
 ]
 
+_FLAT_STARTS: Final = frozenset(b"{-0123456789")
+
 
 def values_of(event: Event, *, values_max: int = VALUES_MAX) -> list[Value]:
     """Return the values in an event's payload, in their order. No payload makes this function raise.
@@ -60,8 +68,17 @@ def values_of(event: Event, *, values_max: int = VALUES_MAX) -> list[Value]:
 
 def read_values(event: Event, *, values_max: int = VALUES_MAX) -> PayloadValues:
     """Return the values as `values_of` does, with the payload's problems and the sensor that it names."""
-    mapping = None if event.mappings is None else event.mappings.find(event.topic)
-    found = Reader(event, None if mapping is None or mapping.only_names else mapping, values_max)
-    found = read_document(found, document_of(found))
+    mapping = event.mappings.find(event.topic) if event.mappings else None
+    rules = None if mapping is None or mapping.only_names else mapping
+    payload, document = event.payload, NOTHING
+    found: PayloadValues | None = None
+    if rules is None and SHORT_BYTES_MAX < len(payload) <= PAYLOAD_BYTES_MAX and payload[0] in _FLAT_STARTS:
+        try:
+            document = from_json(payload, allow_inf_nan=False)
+        except ValueError:
+            pass
+        else:
+            found = read_flat(event, document, values_max)
+    found = found or read_by_rules(event, rules, values_max, document)
     found.is_mapped = mapping is not None
     return found

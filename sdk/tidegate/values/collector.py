@@ -27,7 +27,7 @@ from tidegate_wire.uplink.device_time import AGE_MS_MAX, SKEW_MS_MAX
 
 TIME_MS_END: Final = 4_102_444_800_000
 """The start of the year 2100."""
-_SET_CLOCK_MS_MIN: Final = 1_577_836_800_000
+SET_CLOCK_MS_MIN: Final = 1_577_836_800_000
 """The start of 2020. An edge's clock that shows an earlier time was not set, so it can't judge a device's time."""
 _HEXADECIMAL: Final = re.compile(r"(?<![a-z])(?:hex|pdin|pdout)(?![a-z])", re.IGNORECASE)
 """Under such a name, 0310 is two bytes and not a number. IO-Link calls its process data `pdin` and `pdout`."""
@@ -210,7 +210,7 @@ class Collector(PayloadValues):
         lag_ms = self.time_ms - time_ms
         if -LAG_MS_MIN < lag_ms < LAG_MS_MIN or (self.mapping and self.mapping.time_offset):
             self.has_near_time, self.lag_ms = True, 0
-        elif not self.has_near_time and self.time_ms >= _SET_CLOCK_MS_MIN:
+        elif not self.has_near_time and self.time_ms >= SET_CLOCK_MS_MIN:
             self.lag_ms = min(lag_ms, self.lag_ms or lag_ms, key=abs)
 
     def is_plausible(self, time_ms: int, *, is_record: bool, ahead_ms_max: int = _RECORD_SKEW_MS_MAX) -> bool:
@@ -223,8 +223,8 @@ class Collector(PayloadValues):
         if -age_ms_max <= ahead_ms <= 0:  # the usual case, which needs no header
             return time_ms >= 0
         arrival_ms = self.event.receive_time_ms or self.time_ms
-        if arrival_ms < _SET_CLOCK_MS_MIN:
-            return _SET_CLOCK_MS_MIN <= time_ms < TIME_MS_END
+        if arrival_ms < SET_CLOCK_MS_MIN:
+            return SET_CLOCK_MS_MIN <= time_ms < TIME_MS_END
         return -age_ms_max <= time_ms - arrival_ms <= skew_ms_max and time_ms < TIME_MS_END
 
     def declared_time_ms(self, time_ms: float | None) -> int:

@@ -44,7 +44,7 @@ _CHANNELS_NAME: Final = re.compile(
 _SAMPLES_NAME: Final = re.compile(r"(?:reading|sample|measurement|record|value|point)s$|history$", re.IGNORECASE)
 _SCHEDULE_NAME: Final = re.compile(r"schedule|timers$", re.IGNORECASE)
 _JSON_STARTS: Final = ('{"', "[{")
-_MORE_THAN_TEXT: Final = re.compile("|".join([NUMBER_START, *map(re.escape, _JSON_STARTS)]))
+MORE_THAN_TEXT: Final = re.compile("|".join([NUMBER_START, *map(re.escape, _JSON_STARTS)]))
 _COUNTER_MIN: Final = 256
 """Small consecutive ids are those of a bus. Larger ones that rise with the time may count rows."""
 _PLAIN: Final = Scope(0)[2:]
@@ -72,17 +72,11 @@ class Reader(Collector):
             self.read("" if isinstance(document, (list, tuple)) else WHOLE_PAYLOAD, document, 0, scope)
             return
         layout = LAYOUTS[tuple(document)]
-        if layout.is_plain and self.guesses:
-            self._read_members(document, layout, "", 1, scope)
-        else:
-            if layout.tags or not (layout.is_clean and self.guesses):
-                document, layout = self.usable(document)
-            if layout.has_names:
-                self.source_fields, self.doubt = source_and_doubt(document, layout)
-            if layout.table_keys or layout.has_descriptions or layout.headers or layout.has_time_as_key:
-                self._read_object(document, layout, "", 1, scope)
-            else:
-                self._read_members(document, layout, "", 1, scope)
+        if layout.tags or not (layout.is_clean and self.guesses):
+            document, layout = self.usable(document)
+        if layout.has_names:
+            self.source_fields, self.doubt = source_and_doubt(document, layout)
+        self._read_object(document, layout, "", 1, scope)
         if layout.bare_value and not layout.has_names and len(document) > 1:
             self.doubt = doubt_of(free_texts(document, layout))
         if self.has_objects and self.guesses and not self.source:
@@ -143,7 +137,7 @@ class Reader(Collector):
             self.deep_fields += len(members)
         if layout.has_descriptions:
             scope, exception = self._described(members, layout, scope, value_key)
-        if not layout.is_plain and self._is_table(members, layout):
+        if (layout.table_keys or layout.has_time_as_key) and self._is_table(members, layout):
             if layout.has_time_as_key and (records := tables.records_of_times(members, self._is_time)):
                 self._read_list(prefix[:-1], records, level, scope)
                 return
@@ -222,7 +216,7 @@ class Reader(Collector):
                 if raw.bit_length() <= 64:
                     values.append(new(Value, (prefix + key, raw * 1.0, time_ms, "good", raw, None, None)))
                     continue
-            elif kind is str and not _MORE_THAN_TEXT.match(raw):
+            elif kind is str and not MORE_THAN_TEXT.match(raw):
                 values.append(new(Value, (prefix + key, None, time_ms, "good", raw, None, None)))
                 continue
             own = exception[1] if exception and key == special else scope

@@ -209,8 +209,9 @@ class Layout:
         self.has_names = bool(naming)
         self.naming_fields = itemgetter(*naming) if naming else None
 
-        self.is_plain = self.is_clean and not (
-            self.has_names or self.has_descriptions or self.table_keys or self.has_time_as_key
+        # Whether `read_flat` needs only `times` and the names, if no member is a container.
+        self.has_plan = self.is_clean and not (
+            self.has_descriptions or self.has_time_as_key or self.times != self.sure_times
         )
         self._known = {
             *self.values,

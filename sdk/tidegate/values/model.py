@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Final, Literal, NamedTuple
+from collections.abc import Iterable
+from operator import itemgetter
+from typing import Any, Final, Literal, NamedTuple
 
 from tidegate.mapping_fields import Kind, Meaning
 from tidegate.mappings import WITH_ADDRESS
@@ -105,6 +107,7 @@ class Source(NamedTuple):
 
 
 NO_SOURCE: Final = Source("", "")
+_NAME_AND_RAW: Final = itemgetter(0, 4)
 
 
 class PayloadValues:
@@ -128,6 +131,10 @@ class PayloadValues:
 
     def __init__(self, values: list[Value]) -> None:
         self.values = values
+
+    def raw_items(self) -> Iterable[tuple[str, Any]]:
+        """Return the name and the raw value of each value."""
+        return map(_NAME_AND_RAW, self.values)
 
     @property
     def source(self) -> str:

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from pydantic_core import from_json
 
 from tidegate.errors import PayloadError
 from tidegate.event import Event, has_protobuf
+from tidegate.mappings import TopicMapping
 from tidegate.values import mapped
-from tidegate.values.collector import Scope, new
+from tidegate.values.collector import Scope
 from tidegate.values.decoding import NOTHING, cbor_document, other_document, rows_of
 from tidegate.values.documents import DOCUMENT_FIELDS_MAX, Reader
 from tidegate.values.model import (
@@ -17,6 +18,9 @@ from tidegate.values.model import (
 )
 from tidegate.values.standards import is_senml, read_senml, read_sparkplug
 from tidegate_wire.sparkplug.message import Message
+
+SHORT_BYTES_MAX: Final = 3
+"""So short a payload may be both CBOR and JSON: CBOR's -17 is JSON's 0."""
 
 _Reader = TypeVar("_Reader", bound=Reader)
 
@@ -33,7 +37,7 @@ def document_of(found: Reader) -> Any:
             return rows
         found.report("mapping", f"A line does not have the {len(mapping.columns)} columns of {mapping.topic}.")
         return NOTHING
-    if size_bytes <= 3 and (document := cbor_document(event)) is not NOTHING:  # CBOR's -17 is JSON's 0
+    if size_bytes <= SHORT_BYTES_MAX and (document := cbor_document(event)) is not NOTHING:
         return document
     try:
         document = from_json(payload, allow_inf_nan=False)
@@ -46,11 +50,16 @@ def document_of(found: Reader) -> Any:
     return document
 
 
+def read_by_rules(event: Event, mapping: TopicMapping | None, values_max: int, parsed: Any = NOTHING) -> Reader:
+    """Read a payload by the general rules. `parsed` is its document, if the caller has decoded it as strict JSON."""
+    found = Reader(event, mapping, values_max)
+    found.is_json = parsed is not NOTHING
+    return read_document(found, parsed if found.is_json else document_of(found))
+
+
 def read_document(found: _Reader, document: Any) -> _Reader:
     """Return a reader with the values of a decoded payload. For a large payload, it is not `found`."""
-    if found.mapping is None and ((kind := document.__class__) is dict or kind is float or kind is int):
-        found.read_payload(document, new(Scope, (found.time_ms, False, "good", None, (), None, None, None)))
-    elif document is not NOTHING:
+    if document is not NOTHING:
         _read(found, document)
     return _within_limits(found, document) if found.is_full or found.deep_fields > DOCUMENT_FIELDS_MAX else found
 

@@ -1,0 +1,88 @@
+"""Reads the usual payload, a flat JSON object or a bare number, by the plan in the cached `Layout` of its keys.
+
+This is only a shortcut. It gives exactly what `Reader` gives, or else leaves the payload to `Reader`.
+`tests/sdk/test_values_flat.py` compares the two.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, Final
+
+from tidegate.event import Event
+from tidegate.values.collector import SET_CLOCK_MS_MIN, TIME_MS_END, new
+from tidegate.values.documents import MORE_THAN_TEXT
+from tidegate.values.identity import free_texts
+from tidegate.values.keys import LAYOUTS
+from tidegate.values.model import LAG_MS_MIN, WHOLE_PAYLOAD, PayloadValues, Value
+from tidegate.values.scalars import NUMBER_END, NUMBER_TINY, number_of, time_ms_of
+from tidegate.values.source import doubt_of, source_and_doubt
+from tidegate_wire.uplink.device_time import SKEW_MS_MAX
+
+_EVENT_TIME_MS_END: Final = TIME_MS_END - SKEW_MS_MAX
+
+
+class _LazyValues:
+    """Builds `FlatValues.values` on first use. In Python 3.11, `cached_property` takes a lock, which is slow."""
+
+    def __get__(self, found: FlatValues | None, _owner: object) -> Any:
+        if found is None:
+            return self
+        values: list[Value] = []
+        time_ms, numbers = found.time_ms, found.numbers
+        for name, raw in found.members.items():
+            values.append(new(Value, (name, numbers[len(values)], time_ms, "good", raw, None, None)))
+        found.values = values
+        return values
+
+
+class FlatValues(PayloadValues):
+    """Good values with one time and no unit, as columns. A reader that takes the columns saves a `Value` for each."""
+
+    is_json = True
+    values = _LazyValues()
+
+    def __init__(self, members: dict[str, Any], numbers: list[float | None], time_ms: int) -> None:
+        self.members = members
+        """The raw values by their names."""
+        self.numbers = numbers
+        self.time_ms = time_ms
+
+    def raw_items(self) -> Iterable[tuple[str, Any]]:
+        """Return the name and the raw value of each value."""
+        return self.members.items()
+
+
+def read_flat(event: Event, document: Any, values_max: int) -> FlatValues | None:
+    """Return the values of a strict JSON payload that no mapping changes, or None if it needs the general rules."""
+    members = document if document.__class__ is dict else {WHOLE_PAYLOAD: document}
+    layout, time_ms = LAYOUTS[tuple(members)], event.event_time_ms
+    if not (layout.has_plan and len(members) <= values_max and SET_CLOCK_MS_MIN <= time_ms < _EVENT_TIME_MS_END):
+        return None
+    numbers: list[float | None] = []
+    for raw in members.values():
+        kind = raw.__class__
+        if kind is float and (NUMBER_TINY < raw < NUMBER_END or -NUMBER_END < raw < -NUMBER_TINY or not raw):
+            numbers.append(raw)
+        elif (kind is int or kind is bool) and raw.bit_length() <= 64:
+            numbers.append(raw * 1.0)
+        elif raw is None or (kind is str and ((":" in raw and raw[0] not in "{[") or not MORE_THAN_TEXT.match(raw))):
+            numbers.append(None)
+        elif kind is str and raw.isalpha():  # such as ON
+            numbers.append(number_of(raw))
+        else:
+            return None
+    for key in layout.times:
+        if (own_ms := time_ms_of(members[key])) is not None:
+            if own_ms != time_ms and not (
+                -SKEW_MS_MAX <= time_ms - own_ms < LAG_MS_MIN and event.receive_time_ms in (None, time_ms)
+            ):
+                return None  # the device's clock may be wrong, or the edge has chosen the time
+            time_ms = own_ms
+            break
+    found = FlatValues(members, numbers, time_ms)
+    if layout.has_names:
+        found.source_fields, found.doubt = source_and_doubt(members, layout)
+    elif layout.bare_value and len(members) > 1:
+        found.doubt = doubt_of(free_texts(members, layout))
+    return found
