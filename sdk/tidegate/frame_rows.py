@@ -5,23 +5,37 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache, partial
+from itertools import compress
 from typing import Final
 
 from tidegate.counters import increases
 from tidegate.errors import ConfigError
-from tidegate.event import Event
-from tidegate.mapping_fields import Meaning
+from tidegate.event import Event, event_id, origin_and_position
+from tidegate.mapping_fields import ALWAYS_MS, Meaning
 from tidegate.mappings import TopicMappings
 from tidegate.sensors import Sensor, Sensors
-from tidegate.sensors.sender import field_prefixes, node_topic, prefixes_in
+from tidegate.sensors.sender import Sender, field_prefixes, node_topic, prefixes_in
+from tidegate.sensors.tracker import position_of
 from tidegate.values import PayloadValues, Value, read_values
+from tidegate.values.flat import FlatValues
 from tidegate_wire.mqtt.errors import MalformedPacketError
 from tidegate_wire.mqtt.topics import check_topic_filter, filter_matches
 
 Row = tuple[object, ...]
 _Runs = Sequence[tuple[Sensor, Sequence[Value]]]
+
+RUN_CELLS: Final = {
+    "start": "int32",
+    "sensor": "int32",
+    "stream": "string",
+    "id": "string",
+    "time": "int64",
+    **dict.fromkeys(("unit", "quality", "kind"), "string"),
+}
+"""What the rows of a run share, with the types. `start` is its first row, and `sensor` is from `ValueRows.sensors`."""
 
 _TIMES_MS: Final = range(-62_135_596_800_000, 253_402_300_800_000)
 """The range of times in the years 1 to 9999."""
@@ -99,77 +113,117 @@ class _Rows:
             )
 
 
+@dataclass(slots=True)
+class ValueChunk:
+    """Some rows of values, as columns. A run is consecutive rows that differ only in name, number and raw value."""
+
+    names: list[str] = field(default_factory=list)
+    numbers: list[float | None] = field(default_factory=list)
+    raws: list[object] = field(default_factory=list)
+    runs: list[object] = field(default_factory=list)
+    """The `RUN_CELLS` of each run, one after the other. A tuple for each would keep the garbage collector busy."""
+
+    def texts(self) -> list[str | None]:
+        """Return for each row what the device sent, unless the number shows that."""
+        pairs = zip(self.raws, self.numbers, strict=True)
+        return [None if raw == number or raw is None else str(raw) for raw, number in pairs]
+
+
 class ValueRows(_Rows):
-    """Makes one row for each sample."""
+    """Makes one row for each sample, and collects the rows as columns."""
 
     def __init__(self, selection: Selection) -> None:
         super().__init__(selection)
-        self.columns = {
-            "time": "time",
-            **dict.fromkeys(("edge", "device", "field"), "string"),
-            "value": "float64",
-            **dict.fromkeys(("text", "unit", "quality", "source", "topic", "stream", "id"), "string"),
-            **dict.fromkeys(("plain_field", "sensor", "kind"), "string"),
-            "increase": "int32",
-        }
-        """Until the last event is read, `increase` holds the number of the row's sender."""
-        self._cells: dict[Sensor, tuple[str, str, str | None, str, str, int]] = {}
+        self.sensors: dict[Sensor, int] = {}
+        """The sensors that have rows, each with its position."""
+        self._positions: dict[int, int] = {}
+        """The same by the `id` of those very objects, because a sensor is slow to hash."""
+        self._chunk = ValueChunk()
         self._mappings: TopicMappings | None = None
         self._count = 0
+        """The rows before the current chunk."""
         self._counters: dict[tuple[object, ...], list[tuple[int, int, int, float, Meaning]]] = {}
         """The samples of each counter: their time, their event's receive time, their row, number and meaning."""
 
-    def rows_of(self, event: Event) -> list[Row]:
-        """Return the rows of the selected samples, in the order of `columns`."""
-        found, period_ms, wanted = read_values(event), self._period_ms, self._wanted
-        if event.event_time_ms not in period_ms and not any(value.time_ms in period_ms for value in found.values):
-            return []
+    def add(self, event: Event) -> int:
+        """Add the rows of the selected samples, and return how many rows there are in the chunk."""
+        found, period_ms = read_values(event), self._period_ms
+        if (
+            found.__class__ is FlatValues
+            and found.numbers
+            and period_ms.start <= found.time_ms < period_ms.stop
+            and not (found.is_mapped or self._unseen or self._prefixes)
+        ):
+            self._add_flat(event, found)
+        elif event.event_time_ms in period_ms or any(value.time_ms in period_ms for value in found.values):
+            self._add_values(event, found)
+        return len(self._chunk.names)
+
+    def take(self) -> ValueChunk:
+        """Return the chunk, and begin another."""
+        chunk, self._chunk = self._chunk, ValueChunk()
+        self._count += len(chunk.names)
+        return chunk
+
+    def _add_flat(self, event: Event, found: FlatValues) -> None:
+        """Do what `_add_values` does, for values that are columns already. They are one run."""
+        chunk, members, numbers, wanted = self._chunk, found.members, found.numbers, self._wanted
+        if wanted and not wanted.issuperset(members):
+            numbers = list(compress(numbers, map(wanted.__contains__, members)))
+            members = {name: raw for name, raw in members.items() if name in wanted}
+        origin, at = origin_and_position(event)
+        sensors, key, self._mappings = self._sensors, (origin, found.source_fields[0], None, ALWAYS_MS), event.mappings
+        sensor = sensors.cached(event, key) or sensors.add(key, Sender.of(event, found), ALWAYS_MS)
+        sensors.note(sensor, event, found, at or position_of(event))
+        if numbers:
+            if (position := self._positions.get(id(sensor))) is None:
+                position = self._position_of(sensor)
+            own_id = event_id(sensor.edge, event.stream, at[1], at[0]) if at and sensor.edge else event.id
+            chunk.runs += len(chunk.names), position, event.stream, own_id, found.time_ms, None, "good", "measurement"
+            chunk.names += members
+            chunk.numbers += numbers
+            chunk.raws += members.values()
+
+    def _add_values(self, event: Event, found: PayloadValues) -> None:
+        chunk, period_ms, wanted, own_id = self._chunk, self._period_ms, self._wanted, event.id
         runs, self._mappings = self._sensors.by_sensor(event, found), event.mappings
-        rows: list[Row] = []
         if self._unseen or found.problems:
             self._note(event, found, runs)
-        event_id = event.id
-        for sensor, run in runs:
-            values = [value for value in run if value.time_ms in period_ms]
-            if self._prefixes:
-                values = [one for one in values if self._choices(one, sensor)]
-            elif wanted:
-                values = [one for one in values if one.name in wanted]
-            if not values:
-                continue
-            edge, device, source, topic, label, number = self._cells.get(sensor) or self._add(sensor)
-            rows += [
-                (
-                    time_ms, edge, device, name, value, None if raw is None or raw == value else str(raw),
-                    unit, quality, source, topic, event.stream, event_id, name, label, "measurement", number,
-                )
-                for name, value, time_ms, quality, raw, unit, _ in values
-            ]  # fmt: skip
-            if found.is_mapped:
-                self._apply_kinds(event, sensor, values, rows)
-        self._count += len(rows)
-        return rows
+        for sensor, values in runs:
+            run = None
+            for value in values:
+                name, number, time_ms, quality, raw, unit, _ = value
+                if time_ms not in period_ms or (wanted and name not in wanted and not self._choices(value, sensor)):
+                    continue
+                kind = value.kind if found.is_mapped else "measurement"
+                if kind == "state":
+                    raw = value.word or raw
+                elif kind == "counter":
+                    self._note_counter(event, sensor, value)
+                if run != (time_ms, unit, quality, kind):
+                    run, position = (time_ms, unit, quality, kind), self._position_of(sensor)
+                    chunk.runs += len(chunk.names), position, event.stream, own_id, *run
+                chunk.names.append(name)
+                chunk.numbers.append(number)
+                chunk.raws.append(raw)
 
-    def _add(self, sensor: Sensor) -> tuple[str, str, str | None, str, str, int]:
-        cells = sensor.edge, sensor.device, sensor.source or None, sensor.sender.topic, sensor.label, len(self._cells)
-        return self._cells.setdefault(sensor, cells)
+    def _position_of(self, sensor: Sensor) -> int:
+        count = len(self.sensors)
+        if (position := self.sensors.setdefault(sensor, count)) == count:
+            self._positions[id(sensor)] = position
+        return position
 
-    def _apply_kinds(self, event: Event, sensor: Sensor, values: Sequence[Value], rows: list[Row]) -> None:
-        """Complete the last rows, which are those of `values`."""
-        for index, value in enumerate(values, len(rows) - len(values)):
-            if (meaning := value.meaning) is None or meaning.kind == "measurement":
-                continue
-            row = rows[index]
-            text = value.word if meaning.kind == "state" and value.word is not None else row[5]
-            rows[index] = (*row[:5], text, *row[6:-2], meaning.kind, row[-1])
-            if meaning.kind == "counter" and value.number is not None:
-                key = sensor.edge, event.stream, node_topic(sensor.sender.topic), sensor.label, value.name, value.unit
-                sample = value.time_ms, event.receive_time_ms or 0, self._count + index, value.number, meaning
-                self._counters.setdefault(key, []).append(sample)
+    def _note_counter(self, event: Event, sensor: Sensor, value: Value) -> None:
+        """Keep the sample that becomes the next row."""
+        if value.number is not None and value.meaning is not None:
+            key = sensor.edge, event.stream, node_topic(sensor.sender.topic), sensor.label, value.name, value.unit
+            row = self._count + len(self._chunk.names)
+            sample = value.time_ms, event.receive_time_ms or 0, row, value.number, value.meaning
+            self._counters.setdefault(key, []).append(sample)
 
     def prefixes(self) -> list[str]:
-        """Return for the number of each sender what its fields begin with."""
-        return field_prefixes(self._cells, self._mappings)
+        """Return for each of `sensors` what its fields begin with."""
+        return field_prefixes(self.sensors, self._mappings)
 
     def increases(self) -> dict[int, float | None]:
         """Return by row how much a counter has grown since its previous sample."""
@@ -202,6 +256,7 @@ class EventRows(_Rows):
                 raise ConfigError(f"fields: the table already has a column {name!r}", hint='read it with rows="values"')
             self.columns[name] = "float64"
         self._fields = selection.fields
+        self._chunk: list[Row] = []
         self._unclear: dict[str, str] = {}
         """The fields that fit several sensors, each with a hint."""
         self._mixed: dict[str, str] = {}
@@ -211,15 +266,21 @@ class EventRows(_Rows):
         self._left_out: Counter[str] = Counter()
         self._without_number: Counter[str] = Counter()
 
-    def rows_of(self, event: Event) -> list[Row]:
-        """Return the event's row, in the order of `columns`, if it is in the period."""
+    def add(self, event: Event) -> int:
+        """Add the event's row if it is in the period, and return how many rows there are in the chunk."""
         if event.event_time_ms not in self._period_ms:
-            return []
+            return len(self._chunk)
         device, numbers = self._device_and_numbers(event)
         position = event.stream, event.partition, event.offset, _within(event.sequence, _SEQUENCES)
         times = _within(event.event_time_ms, _TIMES_MS), _within(event.receive_time_ms, _TIMES_MS)
         cells = map(numbers.get, self._fields)
-        return [(event.id, event.edge, device, event.topic, *position, *times, event.payload, *cells)]
+        self._chunk.append((event.id, event.edge, device, event.topic, *position, *times, event.payload, *cells))
+        return len(self._chunk)
+
+    def take(self) -> list[Row]:
+        """Return the chunk, whose rows are in the order of `columns`, and begin another."""
+        chunk, self._chunk = self._chunk, []
+        return chunk
 
     def warn(self) -> None:
         """Also log what the columns of fields do not show."""

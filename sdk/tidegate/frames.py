@@ -13,12 +13,17 @@ from typing import Any, Final, Literal, TypedDict, Unpack
 from tidegate.blocking import BlockingConsumer
 from tidegate.errors import ConfigError
 from tidegate.event import Event
-from tidegate.frame_rows import EventRows, Row, Selection, ValueRows
+from tidegate.frame_rows import RUN_CELLS, EventRows, Selection, ValueChunk, ValueRows
 from tidegate_wire.extras import install_command
 
 _CHUNK_ROWS: Final = 4096
+_CHUNK_VALUE_ROWS: Final = 16_384
 _CHUNK_PAYLOAD_BYTES: Final = 2 * 1024 * 1024
 _SITES_NAMED_MAX: Final = 10
+_VALUE_COLUMNS: Final = (
+    *("time", "edge", "device", "field", "value", "text", "unit", "quality", "source", "topic", "stream", "id"),
+    *("plain_field", "sensor", "kind", "increase"),
+)
 
 _log = logging.getLogger("tidegate.frames")
 
@@ -61,26 +66,15 @@ def to_arrow(
     Raises:
         ConfigError: an argument is wrong. No event has been read then.
     """
-    pa = _library("pyarrow")
+    _library("pyarrow")
     if rows not in ("events", "values"):
         raise ConfigError(f"rows: {rows!r} is not 'events' or 'values'")
     if end is not None and isinstance(events, BlockingConsumer):
         events = _read_until(events, end)
     selection = Selection(fields, topics, start, end)
-    layout = ValueRows(selection) if rows == "values" else EventRows(selection)
-    schema = pa.schema(
-        (name, pa.timestamp("ms", tz="UTC") if kind == "time" else pa.type_for_alias(kind))
-        for name, kind in layout.columns.items()
-    )
-    batches = [
-        pa.record_batch(list(map(pa.array, zip(*chunk, strict=True), schema.types)), schema=schema)
-        for chunk in _chunks(filter(selection.has_topic, events), layout)
-    ]
-    if isinstance(layout, ValueRows):
-        batches = _completed(batches or [pa.RecordBatch.from_pylist([], schema)], layout)
-        schema = batches[0].schema
-    layout.warn()
-    return pa.Table.from_batches(batches, schema)
+    if topics is not None:
+        events = filter(selection.has_topic, events)
+    return _table_of_values(events, selection) if rows == "values" else _table_of_events(events, selection)
 
 
 def to_pandas(events: Iterable[Event], **options: Unpack[FrameOptions]) -> Any:
@@ -119,39 +113,86 @@ def _read_until(consumer: BlockingConsumer, end: datetime) -> Iterator[Event]:
         _log.warning("%d of %d sites may still deliver events from before the end: %s", len(late), len(times), names)
 
 
-def _chunks(events: Iterable[Event], layout: EventRows | ValueRows) -> Iterator[list[Row]]:
-    """Yield the rows in one list, which is emptied after each use."""
-    chunk: list[Row] = []
-    payload_bytes = 0
+def _full_chunks(events: Iterable[Event], layout: EventRows | ValueRows) -> Iterator[None]:
+    """Add the events to the layout. Yield whenever its chunk must be taken, and at the end if the chunk has rows."""
+    holds_events = isinstance(layout, EventRows)
+    rows_max, rows, payload_bytes = _CHUNK_ROWS if holds_events else _CHUNK_VALUE_ROWS, 0, 0
     for event in events:
-        if rows := layout.rows_of(event):
-            chunk += rows
-            payload_bytes += len(event.payload) + len(event.topic)
-            if len(chunk) >= _CHUNK_ROWS or payload_bytes >= _CHUNK_PAYLOAD_BYTES:
-                yield chunk
-                chunk.clear()
-                payload_bytes = 0
-    if chunk:
-        yield chunk
-
-
-def _completed(batches: list[Any], layout: ValueRows) -> list[Any]:
-    """Fill in the two columns that depend on other rows: the sources in `field`, and `increase`."""
-    pa, compute = _library("pyarrow"), _library("pyarrow.compute")
-    prefixes, increases, start = layout.prefixes(), layout.increases(), 0
-    has_prefixes, prefixes = any(prefixes), pa.array(prefixes, pa.string())
-    for number, batch in enumerate(batches):
-        columns = dict(zip(batch.schema.names, batch.columns, strict=True))
-        if has_prefixes:
-            columns["field"] = compute.binary_join_element_wise(
-                prefixes.take(columns["increase"]), columns["field"], ""
+        if (rows_now := layout.add(event)) > rows:
+            rows, payload_bytes = (
+                rows_now,
+                payload_bytes + len(event.payload) + (len(event.topic) if holds_events else 0),
             )
-        rows, start = range(start, start + len(batch)), start + len(batch)
+            if rows >= rows_max or payload_bytes >= _CHUNK_PAYLOAD_BYTES:
+                yield
+                rows = payload_bytes = 0
+    if rows:
+        yield
+
+
+def _table_of_events(events: Iterable[Event], selection: Selection) -> Any:
+    pa, layout = _library("pyarrow"), EventRows(selection)
+    schema = pa.schema(
+        (name, pa.timestamp("ms", tz="UTC") if kind == "time" else pa.type_for_alias(kind))
+        for name, kind in layout.columns.items()
+    )
+    batches = [
+        pa.record_batch(list(map(pa.array, zip(*layout.take(), strict=True), schema.types)), schema=schema)
+        for _ in _full_chunks(events, layout)
+    ]
+    layout.warn()
+    return pa.Table.from_batches(batches, schema)
+
+
+def _table_of_values(events: Iterable[Event], selection: Selection) -> Any:
+    """The columns that come from a row's sensor or from other rows are filled in after the last event."""
+    pa, compute, layout = _library("pyarrow"), _library("pyarrow.compute"), ValueRows(selection)
+    parts = [_columns_of(layout.take()) for _ in _full_chunks(events, layout)] or [_columns_of(layout.take())]
+    by_sensor = {
+        "edge": _texts([one.edge for one in layout.sensors]),
+        "device": _texts([one.device for one in layout.sensors]),
+        "source": _texts([one.source or None for one in layout.sensors]),
+        "topic": _texts([one.sender.topic for one in layout.sensors]),
+        "sensor": _texts([one.label for one in layout.sensors]),
+    }
+    prefixes, increases, start, batches = layout.prefixes(), layout.increases(), 0, []
+    has_prefixes, prefixes = any(prefixes), _texts(prefixes)
+    for columns in parts:
+        sensors, names = columns["sensor"], columns["plain_field"]
+        columns |= {name: cells.take(sensors) for name, cells in by_sensor.items()}
+        columns["field"] = (
+            compute.binary_join_element_wise(prefixes.take(sensors), names, "") if has_prefixes else names
+        )
+        rows, start = range(start, start + len(names)), start + len(names)
         columns["increase"] = (
             pa.array(map(increases.get, rows), pa.float64()) if increases else pa.nulls(len(rows), pa.float64())
         )
-        batches[number] = pa.RecordBatch.from_pydict(columns)
-    return batches
+        batches.append(pa.record_batch([columns[name] for name in _VALUE_COLUMNS], names=_VALUE_COLUMNS))
+    layout.warn()
+    return pa.Table.from_batches(batches)
+
+
+def _columns_of(chunk: ValueChunk) -> dict[str, Any]:
+    """Return a chunk as Arrow arrays, with a cell for each row. `sensor` still holds the sensor's position."""
+    pa = _library("pyarrow")
+    by_run = {
+        name: pa.array(chunk.runs[at :: len(RUN_CELLS)], pa.type_for_alias(kind))
+        for at, (name, kind) in enumerate(RUN_CELLS.items())
+    }
+    names, end = _texts(chunk.names), pa.array([len(chunk.names)], pa.int32())
+    runs = pa.ListArray.from_arrays(pa.concat_arrays([by_run.pop("start"), end]), names).value_parent_indices()
+    columns = {name: cells.take(runs) for name, cells in by_run.items()}
+    return columns | {
+        "time": columns["time"].view(pa.timestamp("ms", tz="UTC")),
+        "plain_field": names,
+        "value": pa.array(chunk.numbers, pa.float64()),
+        "text": _texts(chunk.texts()),
+    }
+
+
+def _texts(cells: Sequence[str | None]) -> Any:
+    pa = _library("pyarrow")
+    return pa.array(cells, pa.string())
 
 
 def _library(name: str) -> Any:

@@ -6,6 +6,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from tests.sdk import flat_payloads
 from tests.support.gateway import Gateway
 from tidegate import BlockingConsumer, Event, frames
 from tidegate.errors import ConfigError
@@ -112,6 +113,7 @@ def test_topic_filters(topics, expected):
 
 def test_two_sensors_never_share_a_device_and_field_even_across_chunks(monkeypatch):
     monkeypatch.setattr(frames, "_CHUNK_ROWS", 1)
+    monkeypatch.setattr(frames, "_CHUNK_VALUE_ROWS", 1)
     mappings = TopicMappings([TopicMapping.parse({"topic": "list", "records": "$[*]", "device": "at"})])
     events = [Event.of({"model": "TH", "id": n, "c": n}, device=name) for name, n in (("x", 41), ("y", 5), ("x", 42))]
     events.append(Event.of([{"at": "a", "c": 1}, {"at": "b", "c": 2}], topic="list", mappings=mappings))
@@ -125,8 +127,29 @@ def test_chunks_change_nothing_in_a_dataframe(monkeypatch, rows):
     events = [packed(), Event.of({"mode": "defrost"}), Event.of({"celsius": 1})]
     whole = to_pandas(events, rows=rows, fields=["celsius", "mode"])
     monkeypatch.setattr(frames, "_CHUNK_ROWS", 1)
+    monkeypatch.setattr(frames, "_CHUNK_VALUE_ROWS", 1)
     assert to_pandas(events, rows=rows, fields=["celsius", "mode"]).equals(whole)
     assert to_pandas([], rows=rows, fields=["celsius", "mode"]).dtypes.equals(whole.dtypes)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"fields": ["celsius", "bar"]},
+        {"fields": ["th7/bar", "door"]},
+        {"start": datetime.fromtimestamp(flat_payloads.NOW_MS / 1000 + 500, UTC), "topics": ["a", "named"]},
+    ],
+)
+def test_flat_payloads_give_the_same_frame_and_warnings_as_by_the_general_rules(monkeypatch, caplog, options):
+    monkeypatch.setattr(frames, "_CHUNK_VALUE_ROWS", 500)
+    events = list(flat_payloads.events(seed=1, count=3000))
+    table, warnings = to_arrow(events, rows="values", **options), caplog.messages
+    caplog.clear()
+    monkeypatch.setattr("tidegate.values._FLAT_STARTS", frozenset())
+    assert table.num_rows > 100
+    assert table.equals(to_arrow(events, rows="values", **options))
+    assert warnings == caplog.messages
 
 
 def test_only_a_chunk_of_the_events_is_held_in_python():
