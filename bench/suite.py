@@ -20,6 +20,7 @@ from bench import (
     failover,
     fanout,
     fleet,
+    frame_rate,
     frames,
     kafka,
     latency,
@@ -44,7 +45,8 @@ BENCHMARKS: Final[dict[str, ModuleType]] = {
     for module in (
         *(puback, sustained, fanout, drain, compression, wear, commits, link, link_bytes, alarm_link, completeness),
         *(kafka, apache_kafka, cluster, cluster_kafka, failover, restart, alarms),
-        *(latency, commands, sdk, frames, sink, sink_queries, sink_size, startup, memory, monitor, fleet),
+        *(latency, commands, sdk, frames, frame_rate, sink, sink_queries, sink_size, startup, memory, monitor),
+        fleet,
         whole_fleet,
     )
 }
