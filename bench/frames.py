@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import subprocess
 import sys
@@ -11,6 +12,7 @@ from itertools import product
 from pathlib import Path
 
 from tests.support.commits import CHECKOUT
+from tests.support.processes import TidegatePart
 
 from bench.parts import bench_gateway
 from bench.report import Measurement, ratio
@@ -34,7 +36,8 @@ def run(directory: Path) -> list[Measurement]:
         fill(gateway.core, STREAM, EVENTS)
         for function, rows in product(("to_arrow", "to_pandas"), ("events", "values")):
             command = [sys.executable, "-m", "bench.frames", gateway.core, function, rows]
-            size, before, peak, cpu_s = json.loads(subprocess.check_output(command, cwd=CHECKOUT))
+            output = subprocess.check_output(command, cwd=CHECKOUT, env=os.environ | TidegatePart.source)
+            size, before, peak, cpu_s = json.loads(output)
             subject = f"{function}, rows of {rows}"
             note = (
                 f"{(peak - before) / MIB:.0f} MiB for {size / MIB:.0f} MiB, above {before / MIB:.0f} MiB of libraries"
