@@ -173,15 +173,17 @@ async def test_the_export_has_one_local_month_of_one_site(postgres, tmp_path):
     assert len((tmp_path / "shop-7.csv").read_text().splitlines()) == 1 + count
 
 
-async def test_deleted_readings_leave_the_views_as_if_they_had_never_arrived(postgres):
+@pytest.mark.parametrize("is_compact", [False, True])
+async def test_the_released_delete_leaves_the_views_as_if_the_readings_had_never_arrived(postgres, is_compact):
     rows = [
         (site, device, device, datetime.fromisoformat(f"2026-03-02T{hour:02}:10Z"), {"energy": hour, "state": hour})
         for site, device in (("plant-7", "probe"), ("plant-7", "boiler"), ("plant-8", "probe"))
         for hour in (7, 8, 9, 10)
     ]
     dsn, expected = await database_with(postgres, rows), await database_with(postgres, rows[:1] + rows[3:])
-    await keep_up(dsn)
-    (delete,) = programs_of(manual("data/postgres", "Delete a device's bad or test readings"), "sql")
+    await keep_up(dsn, compact_history=is_compact)
+    assert not is_compact or query(dsn, "SELECT FROM readings_packed")
+    delete = Path(__file__).with_name("released_delete.sql").read_text()
     query(dsn, delete)
     for view in ("fields", "hourly", "current", "periods", *KIND_VIEWS):
         assert set(query(dsn, f"TABLE readings_{view}")) == set(query(expected, f"TABLE readings_{view}")), view

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
@@ -48,6 +48,16 @@ Use it after you change a mapping, and to repair what an earlier version misread
 may keep running, and you may interrupt and repeat the command. Values whose raw events were deleted stay as they are.
 """
 
+ERASE_HELP: Final = """\b
+Examples:
+  tidegate sink postgres erase --config {etc}/sink-postgres.toml --site plant-7 --from 2h --to now
+  tidegate sink postgres erase --config {etc}/sink-postgres.toml --site lab --device probe --all-time
+
+Delete the raw events and the values of a site or a device for a period, and correct the summaries. The command says
+what it will delete, and asks. Each event and each value is selected by its own device and time. Give it the sink's
+settings. The sink may keep running, and you may interrupt and repeat the command. The stream keeps the events.
+"""
+
 RETENTION_HELP: Final = """\b
 Examples:
   tidegate sink postgres retention --config sink-postgres.toml
@@ -72,6 +82,7 @@ def add_commands(group: typer.Typer, component: Component, *, at_once: bool) -> 
     """Add the commands. With `at_once`, build the options that come from the sink's settings now."""
     group.command("schema", help=SCHEMA_HELP, short_help="Print the SQL for the tables and their grants.")(schema)
     for name, summary, make in (
+        ("erase", "Delete a device's or a site's readings for a period.", _make_erase),
         ("reload", "Load the tables again from the streams.", _make_reload),
         ("remap", "Apply today's rules and mappings to the stored events.", _make_remap),
         ("retention", "Confirm a shorter retention of a sink that you start by hand.", _make_retention),
@@ -106,6 +117,31 @@ def schema(
     except ValueError as error:
         raise ConfigError(f"--table: {error}") from error
     typer.echo(named.script(writer=writer, readers=readers or (), deletes_events=events_retention))
+
+
+def _make_erase(component: Component) -> Callable[..., None]:
+    from tidegate_cli.commands import component_command  # noqa: PLC0415 # as below
+
+    time = "A time is ISO 8601, in UTC unless it has a zone; 2h means two hours ago."
+    texts = {
+        "--site": ("site", "ID", "The site whose readings are erased."),
+        "--device": ("device", "NAME", "Only the readings of this device. Unset: all devices of the site."),
+        "--from": ("start", "TIME", f"The start of the period. {time}"),
+        "--to": ("end", "TIME|now", "The end of the period. Readings at this time stay."),
+    }
+    switches = {
+        "--all-time": ("is_all_time", "Erase the whole history, in place of --from and --to."),
+        "--dry-run": ("is_dry_run", "Count what would be deleted, and change nothing."),
+    }
+    own = {}
+    for flag, (name, metavar, words) in texts.items():
+        option = typer.Option(flag, metavar=metavar, help=words)
+        own[flag] = component_command.keyword(name, Annotated[str | None, option], None)
+    for flag, (name, words) in switches.items():
+        own[flag] = component_command.keyword(name, Annotated[bool, typer.Option(flag, help=words)], False)
+    keeping = Keeping(noted_options=(*_WHICH_SINK, *own))
+    own["--yes"] = component_command.keyword("yes", Yes, False)
+    return keeping(component_command.make_function(component, _erase, help_text=ERASE_HELP, own=own))
 
 
 def _make_reload(component: Component) -> Callable[..., None]:
@@ -161,6 +197,13 @@ def _settings(call: ComponentCall) -> PostgresSettings:
     configure_logs(settings)
     assert isinstance(settings, PostgresSettings)
     return settings
+
+
+def _erase(call: ComponentCall, *, yes: bool, is_dry_run: bool, **selection: Any) -> None:
+    from tidegate_cli.commands.sink_erase import erase_readings, scope_of  # noqa: PLC0415 # as above
+
+    scope = scope_of(**selection)
+    erase_readings(_settings(call), scope, yes=yes, is_dry_run=is_dry_run)
 
 
 def _reload(call: ComponentCall, *, accepts_loss: bool) -> None:

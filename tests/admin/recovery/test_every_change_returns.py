@@ -28,7 +28,7 @@ OTHER_COMMANDS = {
     ),
     "returns as metadata": "stream: create alter fix; user: add remove; acl: add remove; reader: add remove repair",
     "the restore names it": "stream: delete move; command: send; core: uninstall; bridge: uninstall",
-    "the restore prints it": "group: reset delete; sink postgres: remap reload retention retry",
+    "the restore prints it": "group: reset delete; sink postgres: erase remap reload retention retry",
     "the other nodes have it, or it is part of the data": (
         "node: add drain; quorum: add remove; cluster: reopen; server: rebalance; server quorum: add remove"
     ),

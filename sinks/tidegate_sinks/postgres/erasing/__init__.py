@@ -1,0 +1,1 @@
+"""Erases the readings of a site or a device for a period."""

@@ -1,0 +1,267 @@
+"""Deletes the rows that a `Scope` selects, in short transactions. Sinks wait while one of them changes rows.
+
+The events go first, so that the sink can't add values from them afterwards. An hour's values and its summaries change
+in one transaction. So an interrupted erase leaves no wrong summary.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from typing import Any, Final
+
+from tidegate_runtime.writes import Write, note_write
+from tidegate_sinks.postgres.database import Connection, Database, fetch, transaction
+from tidegate_sinks.postgres.erasing.scope import (
+    END,
+    IN_PERIOD,
+    IS_EVENT,
+    IS_PROBLEM,
+    PARTIAL_HOURS,
+    Scope,
+    in_whole_hour,
+)
+from tidegate_sinks.postgres.erasing.survey import Survey, check_alone, series_by_field, survey
+from tidegate_sinks.postgres.remapping.remap_scans import chunks
+from tidegate_sinks.postgres.retention.rows import referring_keys
+from tidegate_sinks.postgres.settings import PostgresSettings
+from tidegate_sinks.postgres.tables.locks import SERIES_LOCK, UPKEEP_LOCK
+from tidegate_sinks.postgres.tables.marker import CHOOSE_ANOTHER
+from tidegate_sinks.postgres.tables.packs import if_packed
+from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_sinks.postgres.values.changes import open_hours
+from tidegate_sinks.postgres.values.spans import copy_gaps
+from tidegate_sinks.postgres.values.summaries import delete_empty_series, rebuild_hours
+
+PAGE_EVENTS: Final = 10_000
+"""A page counts the events of all devices, because no index finds those of one."""
+PAGE_ROWS: Final = 500
+"""A transaction takes this many rows of each series from each table, and the rest of their last hour."""
+_PAGE_FIELDS: Final = 20
+
+_LOCK: Final = f"SELECT pg_advisory_xact_lock({UPKEEP_LOCK}); SELECT pg_advisory_xact_lock({SERIES_LOCK})"
+
+
+def _as_text(time: str) -> str:
+    """Python can't represent every time that PostgreSQL can."""
+    return f"to_json({time}) #>> '{{{{}}}}'"
+
+
+# --- events: $5 and $6 are the primary key at which the previous page has ended
+
+_IS_LATER: Final = "event_time >= $5::timestamptz AND (event_time, id) > ($5, $6::text)"
+_NEXT_EVENTS: Final = f"""
+    SELECT {_as_text("event_time")}, id, bool_or({IS_EVENT}) OVER () FROM (
+        SELECT event_time, id, edge, device FROM {{events}} WHERE {_IS_LATER} AND event_time < {END}
+        ORDER BY event_time, id LIMIT $7::integer
+    ) AS page ORDER BY event_time DESC, id DESC LIMIT 1
+"""
+_IS_GONE: Final = "event_time BETWEEN $5 AND $7 AND (event_time, id) IN (TABLE gone)"
+_DELETE_EVENTS: Final = f"""
+    WITH gone AS (
+        DELETE FROM {{events}} WHERE {IS_EVENT} AND {_IS_LATER}
+        AND event_time <= $7::timestamptz AND (event_time, id) <= ($7, $8::text) RETURNING event_time, id
+    ), times AS (DELETE FROM {{times}} WHERE {_IS_GONE}), pending AS (DELETE FROM {{pending}} WHERE {_IS_GONE})
+    SELECT count(*) FROM gone
+"""
+_DELETE_REJECTED: Final = f"DELETE FROM {{rejected}} WHERE {IS_EVENT}"
+_DELETE_PROBLEMS: Final = f"DELETE FROM {{findings}} WHERE {IS_PROBLEM}"
+
+# The same as `is_historical`.
+_IS_HISTORICAL: Final = """topic LIKE 'spBv1.0/%' AND json @? '$.metrics[*].historical'
+    AND NOT json @? '$.metrics[*] ? (!exists(@.historical))'"""
+_HAS_LAST: Final = f"SELECT FROM {{last}} WHERE {IS_EVENT} LIMIT 1"
+_IS_EARLIER: Final = "event_time <= $5::timestamptz AND (event_time, id) < ($5, $6::text)"
+_IS_SUCCESSOR: Final = f"""edge = $1 AND NOT ({IN_PERIOD}) AND ({_IS_HISTORICAL}) IS NOT TRUE
+    AND (device, topic) IN (SELECT device, topic FROM {{last}} WHERE {IS_EVENT})"""
+_PREVIOUS_EVENTS: Final = f"""
+    SELECT {_as_text("event_time")}, id, bool_or({_IS_SUCCESSOR}) OVER () FROM (
+        SELECT * FROM {{events}} WHERE {_IS_EARLIER} ORDER BY event_time DESC, id DESC LIMIT $7::integer
+    ) AS page ORDER BY event_time, id LIMIT 1
+"""
+_CONTENT: Final = "stream, sequence, id, event_time, receive_time, payload, json"
+_REPLACE_LAST: Final = f"""
+    UPDATE {{last}} AS old SET ({_CONTENT}) = ({", ".join(f"new.{name}" for name in _CONTENT.split(", "))}) FROM (
+        SELECT DISTINCT ON (device, topic) * FROM {{events}} WHERE {_IS_SUCCESSOR} AND {_IS_EARLIER}
+        AND event_time >= $7::timestamptz AND (event_time, id) >= ($7, $8::text)
+        ORDER BY device, topic, event_time DESC, receive_time DESC, sequence DESC
+    ) AS new WHERE (old.edge, old.device, old.topic) = (new.edge, new.device, new.topic)
+"""
+_DELETE_LAST: Final = f"DELETE FROM {{last}} WHERE {IS_EVENT}"
+
+# --- values: $1 has the series, and $2 and $3 are the period
+
+_TIME_COLUMNS: Final = {"values": "event_time", "packed": "hour", "hours": "hour", "spans": "hour", "changes": "due"}
+"""In the order of deleting. Removing an hour from the changes stores its summary, if it still has values."""
+
+
+def _in_whole_hours(table: str) -> str:
+    return in_whole_hour(_TIME_COLUMNS[table], "$2::timestamptz", "$3::timestamptz")
+
+
+def _page_end(table: str) -> str:
+    return f"""(
+            SELECT {_TIME_COLUMNS[table]} FROM {{{table}}} WHERE series = wanted AND {_in_whole_hours(table)}
+            ORDER BY 1 OFFSET $4::integer LIMIT 1
+        )"""
+
+
+_PAGE_END: Final = f"""
+    SELECT {_as_text("date_trunc('hour', min(time), 'UTC') + interval '1 hour'")} FROM unnest($1::bigint[]) AS wanted,
+        least({_page_end("values")}, {_page_end("hours")}, {_page_end("spans")}{if_packed(", " + _page_end("packed"))})
+        AS time
+"""
+_SIZES: Final = {"values": "1", "packed": "cardinality(offsets)"}
+_DELETE_WHOLE_HOURS: Final = {
+    table: f"""
+    WITH gone AS (
+        DELETE FROM {{{table}}} WHERE series = ANY($1::bigint[]) AND {_in_whole_hours(table)}
+        RETURNING {_SIZES.get(table, "0")} AS size
+    ) SELECT coalesce(sum(size), 0) FROM gone"""
+    for table in _TIME_COLUMNS
+}
+_DELETE_IN_HOUR: Final = """
+    DELETE FROM {values} WHERE series = ANY($1::bigint[]) AND event_time >= $2 AND event_time < $3
+    AND event_time >= to_timestamp($4::bigint * 3600) AND event_time < to_timestamp($4 * 3600 + 3600)
+"""
+# The span of an hour without a number still ends the values of the sensor's other series.
+_WITHOUT_SPANS: Final = """
+    SELECT id FROM {series} AS s
+    WHERE id = ANY($1::bigint[]) AND (SELECT true FROM {spans} WHERE series = s.id LIMIT 1) IS NULL"""
+
+Progress = Callable[[str, int, int | None], None]
+"""Receives the current activity, the number of rows done, and their total if it is known."""
+
+
+@dataclass(slots=True)
+class Erased:
+    """The numbers of rows that were deleted."""
+
+    events: int = 0
+    rejected: int = 0
+    values: int = 0
+
+
+async def preview(settings: PostgresSettings, scope: Scope) -> Survey:
+    """Count what `erase` would delete. Raises `TidegateError` if the database fails, or if `erase` would."""
+    async with _connected(settings) as connection:
+        return await survey(connection, Schema(settings.table), scope)
+
+
+async def erase(settings: PostgresSettings, scope: Scope, expected: Survey, show: Progress) -> Erased:
+    """Delete the selected rows, and correct the summaries. Raises `TidegateError` if the database fails."""
+    note_write(Write.NOT_REPEATED)
+    async with _connected(settings) as connection:
+        return await _Eraser(connection, Schema(settings.table), scope, expected, show).run()
+
+
+@asynccontextmanager
+async def _connected(settings: PostgresSettings) -> AsyncIterator[Connection]:
+    database = Database(settings)
+    try:
+        async with database.connection() as connection:
+            yield connection
+    finally:
+        await database.close()
+
+
+class _Eraser:
+    def __init__(self, connection: Connection, schema: Schema, scope: Scope, expected: Survey, show: Progress) -> None:
+        self._connection = connection
+        self._schema = schema
+        self._scope = scope
+        self._expected = expected
+        self._show = show
+        self._erased = Erased()
+
+    async def run(self) -> Erased:
+        parameters = self._scope.parameters
+        await self._delete_events()
+        async with self._turn():
+            self._erased.rejected = await self._change(_DELETE_REJECTED, *parameters)
+            await copy_gaps(self._connection, self._schema)  # each rejected event was a gap
+        await self._replace_last()
+        async with transaction(self._connection):
+            fields = await series_by_field(self._connection, self._schema, self._scope)
+        for page in chunks(fields, _PAGE_FIELDS):
+            ids = [one for field in page for one in field]
+            await self._delete_partial_hours(ids)
+            await self._delete_whole_hours(ids)
+        async with self._turn():
+            await self._change(_DELETE_PROBLEMS, *parameters)
+        return self._erased
+
+    @asynccontextmanager
+    async def _turn(self) -> AsyncIterator[None]:
+        """A transaction that no sink overlaps. It has no timeout, because one hour can have any number of values."""
+        async with transaction(self._connection, is_long=True):
+            await self._connection.execute(self._schema.statement(_LOCK))
+            await self._schema.notice_layout(self._connection)
+            await check_alone(self._connection, self._schema)
+            yield
+
+    async def _fetch(self, template: str, *parameters: object) -> list[tuple[Any, ...]]:
+        return await fetch(self._connection, self._schema.statement(template), *parameters)
+
+    async def _change(self, template: str, *parameters: object) -> int:
+        return (await self._connection.execute(self._schema.statement(template), parameters)).rowcount
+
+    async def _read(self, template: str, *more: object) -> list[tuple[Any, ...]]:
+        async with transaction(self._connection):
+            return await self._fetch(template, *self._scope.parameters, *more)
+
+    async def _delete_events(self) -> None:
+        position = [self._scope.parameters[2], ""]
+        while page := await self._read(_NEXT_EVENTS, *position, PAGE_EVENTS):
+            ((*end, has_selected),) = page
+            if has_selected:
+                async with self._turn():
+                    ((count,),) = await self._fetch(_DELETE_EVENTS, *self._scope.parameters, *position, *end)
+                    await self._change(CHOOSE_ANOTHER)
+                self._erased.events += count
+            position = end
+            self._show("Erasing events", self._erased.events, self._expected.events)
+
+    async def _replace_last(self) -> None:
+        """Read the events from the newest one back, until each selected last event has a successor."""
+        position, done = ["infinity", ""], 0
+        while (self._scope.start or self._scope.end) and await self._read(_HAS_LAST):
+            if not (page := await self._read(_PREVIOUS_EVENTS, *position, PAGE_EVENTS)):
+                break
+            ((*end, has_successor),) = page
+            if has_successor:
+                async with self._turn():
+                    await self._change(_REPLACE_LAST, *self._scope.parameters, *position, *end)
+            position = end
+            self._show("Finding the newest remaining events", done := done + PAGE_EVENTS, None)
+        async with self._turn():
+            await self._change(_DELETE_LAST, *self._scope.parameters)
+
+    async def _delete_partial_hours(self, ids: list[int]) -> None:
+        async with self._turn():
+            rows = await self._fetch(PARTIAL_HOURS, *self._scope.parameters, ids)
+            await open_hours(self._connection, self._schema, [row[:2] for row in rows])
+            for hour in {row[1] for row in rows}:
+                self._erased.values += await self._change(_DELETE_IN_HOUR, ids, *self._scope.parameters[2:], hour)
+            await rebuild_hours(self._connection, self._schema, [row[:2] for row in rows if not row[2]])
+            await self._delete_empty_series(ids)
+
+    async def _delete_whole_hours(self, ids: list[int]) -> None:
+        start, end = self._scope.parameters[2:]
+        while start:
+            async with self._turn():
+                ((page_end,),) = await self._fetch(_PAGE_END, ids, start, end, PAGE_ROWS)
+                for table, template in _DELETE_WHOLE_HOURS.items():
+                    if table != "packed" or self._schema.is_packed:
+                        self._erased.values += (await self._fetch(template, ids, start, page_end or end))[0][0]
+                await self._delete_empty_series(ids)
+            start = page_end
+            self._show("Erasing values", self._erased.values, self._expected.values)
+
+    async def _delete_empty_series(self, ids: list[int]) -> None:
+        """A series that a row of the user's refers to stays."""
+        keys = await referring_keys(self._connection, self._schema, "series")
+        is_free = "".join(f" AND {key.is_free}" for key in keys).replace("{", "{{").replace("}", "}}")
+        unused = await self._fetch(_WITHOUT_SPANS + is_free, ids)
+        await delete_empty_series(self._connection, self._schema, [row[0] for row in unused])

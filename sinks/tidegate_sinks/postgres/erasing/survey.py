@@ -1,0 +1,195 @@
+"""Counts what an erase would delete, and finds what would make it fail. It changes nothing."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from tidegate.errors import RefusedError
+from tidegate_sinks.postgres.database import Connection, fetch, transaction
+from tidegate_sinks.postgres.erasing.scope import (
+    END,
+    HAS_NAME,
+    IN_PERIOD,
+    IN_SERIES,
+    IS_EVENT,
+    IS_PROBLEM,
+    PARTIAL_HOURS,
+    START,
+    Scope,
+    in_whole_hour,
+)
+from tidegate_sinks.postgres.retention.rows import referring_keys
+from tidegate_sinks.postgres.tables.marker import Marker, TableLostError
+from tidegate_sinks.postgres.tables.packs import values_in_hour, values_of
+from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_sinks.postgres.value_rows import GOLDEN_RATIO, REPEATS_END
+
+_IN_HOURS: Final = f"{IN_SERIES} AND hour > {START} - interval '1 hour' AND hour < {END}"
+_CHANGED_ROWS: Final = {
+    **dict.fromkeys(("events", "last", "rejected"), IS_EVENT),
+    **dict.fromkeys(("values", "marks"), f"{IN_SERIES} AND {IN_PERIOD}"),
+    **dict.fromkeys(("hours", "spans"), _IN_HOURS),
+    "findings": IS_PROBLEM,
+}
+_READ_MISSING_RIGHTS: Final = """
+    SELECT name, quote_ident(current_user) FROM unnest($1::text[]) AS name WHERE NOT has_table_privilege(name, 'DELETE')
+"""
+_READ_REPAIRS: Final = "SELECT split_part(command, ' ', 1) FROM {repairs} WHERE alive_until > now()"
+_READ_CASCADES: Final = """
+    SELECT DISTINCT conrelid::regclass::text FROM pg_constraint
+    WHERE confrelid = ANY($1::text[]::regclass[]) AND conparentid = 0 AND confdeltype IN ('c', 'n', 'd') ORDER BY 1
+"""
+_IS_KNOWN: Final = " UNION ALL ".join(
+    f"(SELECT FROM {{{table}}} WHERE {HAS_NAME} LIMIT 1)" for table in ("last", "series", "rejected")
+)
+_READ_SERIES: Final = f"SELECT array_agg(id) FROM {{series}} WHERE {HAS_NAME} GROUP BY device, field"
+
+# The key is that of `event_key`. An event without a sequence number is known only by its topic and its receive time.
+_KEY: Final = f"mod((extract(epoch FROM receive_time) * 1000 * {GOLDEN_RATIO} + sequence) * {GOLDEN_RATIO}, {2**63})"
+_VALUE: Final = "stream, topic, coalesce(receive_time, event_time) AS received, v.id"
+# The summaries tell which hours have values that were received with the selected events.
+# A sort puts each value after its event. A join could take quadratic time, because the planner can't estimate its rows.
+_COUNT: Final = f"""
+    WITH chosen_events AS MATERIALIZED (
+        SELECT stream, topic, coalesce(receive_time, event_time) AS received, {_KEY}::bigint AS id
+        FROM {{events}} WHERE {IS_EVENT}
+    ), chosen_values AS (
+        SELECT {_VALUE} FROM {{series}} AS s, LATERAL (
+            SELECT * FROM {values_of("s.id", START, END)} AS v WHERE series = s.id AND {IN_PERIOD} OFFSET 0
+        ) AS v WHERE {HAS_NAME}
+    ), other_values AS (
+        SELECT {_VALUE}, device FROM {{series}} AS s JOIN (
+            SELECT stream, topic, min(received) AS first, max(received) AS last FROM chosen_events GROUP BY 1, 2
+        ) AS topics USING (stream, topic), LATERAL (
+            SELECT hour FROM {{hours}} WHERE series = s.id AND first_received <= last AND last_received >= first
+            UNION SELECT due FROM {{changes}} WHERE series = s.id
+        ) AS h, LATERAL (SELECT * {values_in_hour("s.id", "h.hour")} OFFSET 0) AS v
+        WHERE edge = $1 AND NOT ({IS_EVENT})
+    ), linked AS (
+        SELECT kind, device, coalesce(
+            id - max(id) FILTER (WHERE kind = 'event') OVER w < {REPEATS_END}, bool_or(id IS NULL) OVER w
+        ) AS has_chosen_event FROM (
+            SELECT *, NULL AS device, 'event' AS kind FROM chosen_events
+            UNION ALL SELECT *, NULL, 'value' FROM chosen_values UNION ALL SELECT *, 'other' FROM other_values
+        ) AS found WINDOW w AS (PARTITION BY received, stream COLLATE "C", topic COLLATE "C" ORDER BY id NULLS FIRST)
+    )
+    SELECT count(*) FILTER (WHERE kind = 'event'), (SELECT count(*) FROM {{rejected}} WHERE {IS_EVENT}),
+        (SELECT count(*) FROM {{last}} WHERE {IS_EVENT}), count(*) FILTER (WHERE kind = 'value'), (
+            SELECT count(DISTINCT (series, hour)) FROM (
+                SELECT series, hour FROM {{hours}} UNION ALL SELECT series, hour FROM {{spans}}
+                UNION ALL SELECT series, due FROM {{changes}}
+            ) AS summaries WHERE {IN_SERIES} AND {in_whole_hour("hour")}
+        ), (SELECT count(*) FROM {{findings}} WHERE {IS_PROBLEM}),
+        count(*) FILTER (WHERE kind = 'value' AND NOT has_chosen_event),
+        count(*) FILTER (WHERE kind = 'other' AND has_chosen_event),
+        coalesce(array_agg(DISTINCT device) FILTER (WHERE kind = 'other' AND has_chosen_event), ARRAY[]::text[])
+    FROM linked
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class Survey:
+    """The numbers of rows that a scope selects."""
+
+    events: int
+    rejected: int
+    last: int
+    values: int
+    summaries: int
+    """Those of whole hours."""
+    problems: int
+    values_of_other_events: int
+    """Selected values whose raw events are not selected, or no longer exist."""
+    other_values: int
+    """Values that stay, although their raw events are selected. A closed hour without a number is not searched."""
+    other_devices: list[str]
+    """The devices of `other_values`."""
+    summaries_corrected: int
+    summaries_kept: int
+    """They include selected values, and can't be corrected."""
+    cascades: list[str]
+    """The user's tables whose rows a foreign key may delete or change."""
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether an erase would change nothing."""
+        events = self.events + self.rejected + self.last
+        return not events + self.values + self.summaries + self.summaries_corrected + self.problems
+
+
+async def survey(connection: Connection, schema: Schema, scope: Scope) -> Survey:
+    """Count the selected rows, outside any transaction. It may take long, and holds up no writer.
+
+    Raises:
+        TidegateError: the tables have nothing under the scope's names, or the rows can't be deleted.
+    """
+    statement, parameters = schema.statement, scope.parameters
+    async with transaction(connection, is_long=True):
+        await _check_tables(connection, schema)
+        await check_alone(connection, schema)
+        await _check_keys(connection, schema, scope)
+        (counts,) = await fetch(connection, statement(_COUNT), *parameters)
+        ids = [one for field in await series_by_field(connection, schema, scope) for one in field]
+        partial = await fetch(connection, statement(PARTIAL_HOURS), *parameters, ids)
+        kept = [is_kept for _, _, is_kept, is_affected in partial if is_affected]
+        names = [schema.quoted(relation) for relation in (*_CHANGED_ROWS, "series")]
+        cascades = [row[0] for row in await fetch(connection, statement(_READ_CASCADES), names)]
+        found = Survey(*counts, summaries_corrected=kept.count(False), summaries_kept=sum(kept), cascades=cascades)  # type: ignore[misc]
+        if found.is_empty and not await fetch(connection, statement(_IS_KNOWN), *parameters[:2]):
+            raise RefusedError(
+                f"the tables of {schema.table} have no readings of this {'device' if scope.device else 'site'}",
+                hint=f"compare --site and --device with the columns edge and device of {schema.table}_last and "
+                f"{schema.table}_series",
+            )
+        return found
+
+
+async def series_by_field(connection: Connection, schema: Schema, scope: Scope) -> list[list[int]]:
+    """Return the ids of the selected series. All series of a sensor are in one list."""
+    return [row[0] for row in await fetch(connection, schema.statement(_READ_SERIES), *scope.parameters[:2])]
+
+
+async def check_alone(connection: Connection, schema: Schema) -> None:
+    """Raise if a running command would write erased readings again, or if erasing would hide a lost table."""
+    for (command,) in await fetch(connection, schema.statement(_READ_REPAIRS)):
+        raise RefusedError(
+            f"a {command} is running on {schema.table}, and could bring erased readings back",
+            hint="run this command again after it; one that was killed counts as running for 10 minutes",
+        )
+    if await Marker(schema).is_lost(connection):
+        raise TableLostError(schema.table)
+
+
+async def _check_tables(connection: Connection, schema: Schema) -> None:
+    await schema.is_current(connection)
+    if schema.missing_right:
+        raise RefusedError(
+            f"nothing was erased, because the database role lacks {schema.missing_right}",
+            hint="give --dsn the login of the tables' owner",
+        )
+    if not schema.is_latest:
+        raise RefusedError(
+            f"nothing was erased, because the tables of {schema.table} are missing, or are those of an earlier version",
+            hint="check --table, and start this version's sink first, which upgrades them or logs why it can't",
+        )
+    names = [schema.quoted(name) for name in ("events", "last", *(["packed"] if schema.is_packed else []))]
+    if missing := await fetch(connection, schema.statement(_READ_MISSING_RIGHTS), names):
+        tables, role = ", ".join(row[0] for row in missing), missing[0][1]
+        raise RefusedError(
+            f"nothing was erased, because the database role may not delete from {tables}",
+            hint=f"give --dsn the login of the tables' owner, or have it run: GRANT DELETE ON {tables} TO {role}",
+        )
+
+
+async def _check_keys(connection: Connection, schema: Schema, scope: Scope) -> None:
+    for relation, condition in _CHANGED_ROWS.items():
+        for key in await referring_keys(connection, schema, relation):
+            is_free = key.is_free.replace("{", "{{").replace("}", "}}")
+            template = f"SELECT FROM {{{relation}}} WHERE {condition} AND NOT {is_free} LIMIT 1"
+            if await fetch(connection, schema.statement(template), *scope.parameters):
+                raise RefusedError(
+                    f"nothing was erased, because rows of {key.table} refer to selected rows of "
+                    f"{schema.quoted(relation)}, by the foreign key {key.name}",
+                    hint=f"delete those rows of {key.table} first, or choose another period",
+                )
