@@ -59,13 +59,14 @@ def test_the_postgres_page(server, postgres):
     (server.etc / "postgres.password").write_text(PASSWORD)
     text = page("data/postgres", {"@127.0.0.1/": f"@127.0.0.1:{postgres.port}/", "/etc/tidegate": str(server.etc)})
     text = text.replace("-iu postgres psql sensors", f"psql {postgres.dsn('sensors')}")
-    _, install, psql, remap, retention, schema = programs_of(text, "sh")  # tests/machines runs --create-database
+    # tests/machines runs --create-database, and test_postgres_erase.py runs `erase`.
+    _, install, psql, remap, retention, _, schema = programs_of(text, "sh")
     dsn = postgres.dsn("sensors")
-    report, gaps, problems, _ = programs_of(text, "sql")  # test_queries.py deletes readings
+    report, gaps, problems = programs_of(text, "sql")
     shell(server, f"{install.strip()} --set metrics_listen=127.0.0.1:0")
     wait_until(lambda: row_count(dsn, "readings_fields"), DEADLINE_S, "the reading is in the database")
     printed = [shell(server, psql), shell(server, remap)]
-    *outputs, question = programs_of(text, "text")
+    *outputs, question, _ = programs_of(text, "text")
     assert consequence("values", 36, "1,587") in question  # test_postgres_retention.py answers it at a terminal
     for output, shown in zip(printed, outputs, strict=True):
         assert " ".join(shown.split()) in " ".join(output.split())

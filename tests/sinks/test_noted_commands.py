@@ -6,6 +6,7 @@ import re
 import pytest
 
 from tests.cli.commands.tidegate import tidegate
+from tests.support.postgres import query
 from tidegate_admin.recovery.backup import not_repeated
 from tidegate_sinks.postgres import service
 from tidegate_sinks.postgres.settings import PostgresSettings
@@ -22,7 +23,10 @@ def test_a_repair_is_noted_without_the_databases_password_and_a_dry_run_is_not(c
     asyncio.run(service.run(settings))
 
     shared = f"--core {core.address} --stream {stream}"
-    for command in ("remap --dry-run", "remap --site plant-7", "retry", "reload --accept-loss"):
+    ((site,),) = query(dsn, "SELECT DISTINCT edge FROM readings")
+    erase = f"erase --site {site} --all-time"
+    repairs = "remap --dry-run", "remap --site plant-7", "retry", "reload --accept-loss"
+    for command in (*repairs, f"{erase} --dry-run", f"{erase} --yes"):
         words = f"sink postgres {command} {shared} --group {stream} --dsn {dsn}".split()
         done = tidegate(*words, env={"TIDEGATE_ROOT": str(tmp_path)})
         assert done.returncode == 0, done.stderr
@@ -30,4 +34,5 @@ def test_a_repair_is_noted_without_the_databases_password_and_a_dry_run_is_not(c
         f"remap {shared} --site plant-7",
         f"retry {shared}",
         f"reload {shared} --accept-loss",
+        f"erase {shared} --site {site} --all-time",
     ]

@@ -49,8 +49,8 @@ def received(one, site):
 
 def history(chance):
     """Six hours of two sites. `visitor` sends only in the third and fourth hour, and `leaver` stops there."""
-    events = []
-    for offset, time_s in enumerate(sorted(chance.sample(range(0, 6 * HOUR_S, 10), 500))):
+    events = [sent(0, 0, {"a": 1}, "first")]  # without the first offset, the sink would record a gap
+    for offset, time_s in enumerate(sorted(chance.sample(range(0, 6 * HOUR_S, 10), 500)), 1):
         site, device = chance.choice(("plant-7", "plant-7", "plant-8")), chance.choice(("probe", "tank", "leaver"))
         if device == "leaver" and time_s >= 2 * HOUR_S:
             device = chance.choice(("leaver", "visitor")) if time_s < 4 * HOUR_S else "probe"

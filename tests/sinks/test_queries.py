@@ -182,7 +182,7 @@ async def test_the_released_delete_leaves_the_views_as_if_the_readings_had_never
     ]
     dsn, expected = await database_with(postgres, rows), await database_with(postgres, rows[:1] + rows[3:])
     await keep_up(dsn, compact_history=is_compact)
-    assert not is_compact or query(dsn, "SELECT FROM readings_packed")
+    assert not is_compact or query(dsn, "SELECT hour FROM readings_packed")
     delete = Path(__file__).with_name("released_delete.sql").read_text()
     query(dsn, delete)
     for view in ("fields", "hourly", "current", "periods", *KIND_VIEWS):
