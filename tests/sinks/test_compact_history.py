@@ -16,9 +16,12 @@ import pytest
 from tests.sinks.postgres_rig import expire, keep_up, message, opened, reading, replay, timescale
 from tests.sinks.readings import Feed, Reading, add_gap, event_of
 from tests.sinks.rig import DEADLINE_S, batch_of, copy_to_end, event, sink, tidegate
+from tests.support.markdown import manual, programs_of
 from tests.support.postgres import PASSWORD, query, row_count
 from tests.support.waiting import wait_until
 from tidegate.mappings import TopicMapping, TopicMappings
+from tidegate_runtime.disks.room import Disk
+from tidegate_sinks.disk_watch import DiskWatch
 from tidegate_sinks.postgres.remapping.remap import replace_values
 from tidegate_sinks.postgres.remapping.remap_scans import Selection
 from tidegate_sinks.postgres.retention.confirmation import shorter_retentions
@@ -26,6 +29,7 @@ from tidegate_sinks.postgres.settings import TABLE_NAME_BYTES_MAX, PostgresSetti
 from tidegate_sinks.postgres.tables.definitions import VIEWS
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.upkeep import Upkeep
+from tidegate_sinks.postgres.values.packing import Packing
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres")]
 
@@ -61,10 +65,13 @@ async def fill(dsn, count=12, **settings):
         await target.write(batch_of([reading(n, n, 1000 * (START_S + 1200 * n)) for n in range(count)]))
 
 
+async def no_mappings():
+    return TopicMappings()
+
+
 async def notices_after_upkeep(dsn, **settings):
     async with opened(dsn, **settings) as target:
-        async with aclosing(Upkeep(settings_of(dsn, **settings), packing=target.packing)) as upkeep:
-            query(dsn, "UPDATE readings_state SET scan_time = NULL")  # the scan would ask a core for the mappings
+        async with aclosing(Upkeep(settings_of(dsn, **settings), no_mappings, packing=target.packing)) as upkeep:
             assert await upkeep.run_once()
         return [(one.kind, one.detail) for one in target.notices()]
 
@@ -193,7 +200,7 @@ async def test_late_values_and_deletes_beside_the_packing_are_neither_lost_nor_d
             assert deleted == first // 10 + 1
 
     query(dsn, script())
-    async with opened(dsn) as target, aclosing(Upkeep(settings_of(dsn))) as upkeep:
+    async with opened(dsn) as target, aclosing(Upkeep(settings_of(dsn), no_mappings)) as upkeep:
         writing = asyncio.create_task(write(Feed(target)))
         while not writing.done():
             await upkeep.run_once()
@@ -361,3 +368,27 @@ def test_a_conversion_survives_kills_needs_no_second_copy_and_gives_the_space_ba
     copy_to_end("postgres", core, stream, "--dsn", dsn, "--compact-history")
     assert (query(dsn, checksum), row_count(dsn, "readings_unpacked")) == (expected, 0)
     assert size_bytes() < plain_bytes / 6
+
+
+async def test_the_queries_of_the_manual_run(dsn):
+    now_s = time.time()
+    async with opened(dsn) as target:
+        await Feed(target).write(*(Reading(now_s - hours * HOUR_S, hours) for hours in (24.01, 23.9, 3, 0)))
+    await keep_up(dsn, compact_history=True)
+    period, progress = programs_of(manual("data/compact-history"), "sql")
+    assert [row[-1] for row in query(dsn, period)] == [23.9, 3, 0]
+    assert query(dsn, progress)[0][1].timestamp() == pytest.approx(now_s, abs=0.01)
+
+
+async def test_a_full_disk_stops_both_conversions_and_is_reported(dsn):
+    class FullDisk(DiskWatch):
+        async def _check_disk(self):
+            return Disk("disk", 10**12, 0)
+
+    await fill(dsn)
+    for wanted, packs in ((True, 0), (False, 4)):
+        packing = Packing(wanted)
+        async with aclosing(Upkeep(settings_of(dsn), no_mappings, FullDisk(), packing=packing)) as upkeep:
+            await upkeep.run_once()
+        assert (row_count(dsn, "readings_packed"), "nearly full" in packing.notices()[0].detail) == (packs, True)
+        await keep_up(dsn)

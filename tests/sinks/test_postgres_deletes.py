@@ -4,6 +4,7 @@ import time
 from functools import partial
 from uuid import uuid4
 
+import psycopg
 import pytest
 
 from tests.sinks.postgres_rig import DAY_MS, connected, keep_up, opened, reading
@@ -204,3 +205,22 @@ async def test_no_row_moves_while_anything_would_see_that_even_if_it_is_added_me
     query(dsn, "DROP TABLE notes")
     assert await moves_rows()
     assert numbers(dsn) == list(range(10, 3001, 10))
+
+
+@pytest.mark.parametrize(
+    "held", ["SELECT count(*) FROM readings", "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE; SELECT 1"]
+)
+async def test_no_row_moves_and_no_index_is_built_while_a_transaction_stays_open(dsn, held):
+    def compact(connection, schema):
+        return Compaction(schema, "events", DiskWatch(), has_retention=True).compact(connection)
+
+    files = "SELECT relname, relfilenode, pg_relation_size(oid) FROM pg_class WHERE relname ~ '^readings(_pkey.*)?$'"
+    await store(dsn, [(5, 5)] * 6000)
+    query(dsn, "DELETE FROM readings WHERE sequence % 10 <> 0")
+    before = set(query(dsn, files))
+    with psycopg.connect(dsn) as notebook:
+        notebook.execute(held)
+        await run(dsn, compact)
+        assert set(query(dsn, files)) == before
+    await run(dsn, compact)
+    assert not set(query(dsn, files)) & before

@@ -4,9 +4,10 @@ The sink's interface is at the top, and the rest is grouped by subject:
 
 - `tables/` creates and migrates the tables, and `partitions/` divides them by time.
 - `writing/` stores a batch and its offset in one transaction.
-- `values/` gives each value its series. `values/spans.py` stores the time-weighted summaries of the changed hours.
+- `values/` gives each value its series. `values/spans.py` closes the changed hours, and `values/packing.py` packs them.
 - `losses/` records gaps and completeness.
 - Values are derived, so they can be derived again. `remapping/remap.py` does that for stored events.
+- `erasing/` deletes the readings of a device or a site.
 - Before history is deleted, `retention/guard.py` decides which retention is in force, and whether it works.
 """
 
