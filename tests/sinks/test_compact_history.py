@@ -20,7 +20,7 @@ from tests.support.markdown import manual, programs_of
 from tests.support.postgres import PASSWORD, query, row_count
 from tests.support.waiting import wait_until
 from tidegate.mappings import TopicMapping, TopicMappings
-from tidegate_runtime.disks.room import Disk
+from tidegate_runtime.disks.usage import Disk
 from tidegate_sinks.disk_watch import DiskWatch
 from tidegate_sinks.postgres.remapping.remap import replace_values
 from tidegate_sinks.postgres.remapping.remap_scans import Selection
@@ -383,7 +383,7 @@ async def test_the_queries_of_the_manual_run(dsn):
 async def test_a_full_disk_stops_both_conversions_and_is_reported(dsn):
     class FullDisk(DiskWatch):
         async def _check_disk(self):
-            return Disk("disk", 10**12, 0)
+            return Disk("here", 1, 10**12, 0)
 
     await fill(dsn)
     for wanted, packs in ((True, 0), (False, 4)):

@@ -129,8 +129,8 @@ class Upkeep:
     async def keep_running(self) -> None:
         """Work until cancelled. Summaries and retention take at most a tenth of the time."""
         full_round_s = 0.0
-        # A sink that starts may have a backlog, which comes first. But only summarized values can be deleted.
-        summarizes = self._settings.values_retention_days is not None
+        # A sink that starts may have a backlog, which comes first. But a retention deletes only closed hours.
+        summarizes = bool(self._settings.values_retention_days or self._settings.hourly_retention_days)
         while True:
             await asyncio.sleep(INTERVAL_S)
             if (began_s := time.monotonic()) < full_round_s:

@@ -11,7 +11,8 @@ from tidegate_sinks.postgres.partitions.catalog import read_table
 from tidegate_sinks.postgres.partitions.layout import Partition
 from tidegate_sinks.postgres.retention.guard import Clock
 from tidegate_sinks.postgres.retention.rows import CUTOFF, EVENT_IS_DUE, FAR_FUTURE, HOUR_IS_DUE
-from tidegate_sinks.postgres.tables.packs import if_packed, unpacked
+from tidegate_sinks.postgres.tables.hourly import summary_of
+from tidegate_sinks.postgres.tables.packs import unpacked
 from tidegate_sinks.postgres.tables.schema import Schema
 
 COUNT_TIMEOUT_MS: Final = 10_000
@@ -45,6 +46,13 @@ _IN_PACKS: Final = {
     "TIME": f"SELECT date_trunc('hour', event_time, 'UTC') FROM {_PACKED_VALUES} LIMIT 1",
     "count(*)": f"SELECT count(*) FROM {_PACKED_VALUES}",
 }
+# The view shows a listed hour, so a retention has to ask before it deletes that hour's summary too.
+_LISTED_HOURS: Final = f"""(
+        SELECT hour, summary.last_received FROM (
+            SELECT DISTINCT due AS hour FROM {{changes}} WHERE series = s.id AND due > '-infinity'
+            AND NOT EXISTS (SELECT FROM {{hours}} WHERE series = s.id AND hour = due)
+        ) AS listed, LATERAL ({summary_of("s.id", "listed.hour")}) AS summary
+    ) AS unstored"""
 _PACK_SIZE: Final = "SELECT coalesce(avg(cardinality(offsets)), 0)::float8 FROM (TABLE {packed} LIMIT 1000) AS sample"
 
 
@@ -56,7 +64,7 @@ async def read_clock(connection: Connection, schema: Schema) -> Clock:
 async def oldest_expired_s(connection: Connection, schema: Schema, kind: str, cutoff_s: float) -> float | None:
     """Return the time of the oldest row that has expired by a cutoff, or None if there is no such row."""
     for times in _RANGES:
-        template = _gathered(kind, times, "date_part('epoch', min(found))", "TIME", "ORDER BY 1 LIMIT 1")
+        template = _gathered(schema, kind, times, "date_part('epoch', min(found))", "TIME")
         ((oldest_s,),) = await fetch(connection, schema.statement(template), cutoff_s)
         if oldest_s is not None:
             return float(oldest_s)
@@ -70,7 +78,7 @@ async def read_partitions(connection: Connection, schema: Schema, kind: str) -> 
 
 async def count_expired(connection: Connection, schema: Schema, kind: str, cutoff_s: float) -> str:
     """Return how many rows have expired by a cutoff, as text such as `1,587` or `about 2,000,000`."""
-    past, future = (_gathered(kind, times, "coalesce(sum(found), 0)::bigint", "count(*)") for times in _RANGES)
+    past, future = (_gathered(schema, kind, times, "coalesce(sum(found), 0)::bigint", "count(*)") for times in _RANGES)
     try:
         async with connection.transaction(force_rollback=True):
             await connection.execute(f"SET LOCAL statement_timeout = {COUNT_TIMEOUT_MS}")
@@ -93,11 +101,17 @@ async def _estimate(connection: Connection, schema: Schema, rows: str, cutoff_s:
     return float(explained["Plan"]["Plan Rows"])
 
 
-def _gathered(kind: str, times: str, total: str, each: str, order: str = "") -> str:
+def _gathered(schema: Schema, kind: str, times: str, total: str, each: str) -> str:
     """A query over the expired rows in a range of times. Values and summaries are read by series, as their key is."""
     table, column, is_due = _TABLES[kind]
-    rows = f"SELECT {each} AS found FROM {table} WHERE {is_due.replace('RANGE', times)}"
-    packed = if_packed(f" UNION ALL ({_IN_PACKS[each]})") if (kind, times) == ("values", _RANGES[0]) else ""
-    by_series = f"{{series}} AS s, LATERAL (({rows} AND series = s.id {order}){packed})"
-    source = f"({rows} {order})" if kind == "events" else by_series
+    is_due, order = is_due.replace("RANGE", times), "ORDER BY 1 LIMIT 1" if each == "TIME" else ""
+    if kind == "events":
+        source = f"(SELECT {each} AS found FROM {table} WHERE {is_due} {order})"
+    else:
+        parts = [f"SELECT {each} AS found FROM {table} WHERE {is_due} AND series = s.id {order}"]
+        if kind == "values" and schema.is_packed and times == _RANGES[0]:
+            parts.append(_IN_PACKS[each])
+        elif kind == "hourly" and schema.has.closing:
+            parts.append(f"SELECT {each} FROM {_LISTED_HOURS} WHERE {is_due} {order}")
+        source = f"{{series}} AS s, LATERAL ({' UNION ALL '.join(f'({part})' for part in parts)})"
     return f"SELECT {total} FROM {source} AS expired".replace("TIME", column)
