@@ -5,13 +5,15 @@ from __future__ import annotations
 import math
 import re
 import struct
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import repeat
 from typing import Final
 
 from psycopg.postgres import types
 
 from tidegate import Event
+from tidegate_sinks.postgres.parsed_events import ParsedEvents
 from tidegate_sinks.values import SEQUENCE_MAX, TIME_MS_MAX, json_of, storable_sequence, storable_time_ms
 
 COLUMNS: Final = {
@@ -48,11 +50,10 @@ _length = struct.Struct("!i").pack
 _length_at = struct.Struct("!i").unpack_from
 _array_header = struct.Struct("!iiIii").pack
 _length_and_bigint = struct.Struct("!iq").pack
-_three_bigints_and_length = struct.Struct("!iqiqiqi").pack
 _length_and_version = struct.Struct("!ib").pack
 
-SeriesKey = tuple[str, str, str, str]
-"""Edge, stream, device and topic."""
+Fields = tuple[bytes, ...]
+"""The encoded fields of an event's row, in the order of `COLUMNS`. An array's elements have the same format."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,17 +63,31 @@ class EncodedArray:
     content: bytes
 
 
+def array_of(kind: str, fields: Collection[bytes]) -> EncodedArray:
+    """Encoded fields as an array. It has one dimension, and allows nulls."""
+    return EncodedArray(_array_header(1, 1, types[kind].oid, len(fields), 1) + b"".join(fields))
+
+
+def bigint_array(numbers: Iterable[int]) -> EncodedArray:
+    """Numbers as an array. For a list, psycopg would take five times as long."""
+    return array_of("bigint", list(map(_length_and_bigint, repeat(8), numbers)))
+
+
 def as_arrays(rows: Sequence[bytes], kinds: Mapping[str, str] = COLUMNS) -> list[EncodedArray]:
-    """Encoded rows as one array for each column. An array's elements have the same format as a row's fields."""
-    # One dimension, which allows nulls.
-    columns = [[_array_header(1, 1, types[kind].oid, len(rows), 1)] for kind in kinds.values()]
+    """Encoded rows as one array for each column."""
+    columns: list[list[bytes]] = [[] for _ in kinds]
     for row in rows:
         start = len(_ROW_START)
         for column in columns:
             end = start + 4 + max(_length_at(row, start)[0], 0)
             column.append(row[start:end])
             start = end
-    return [EncodedArray(b"".join(column)) for column in columns]
+    return list(map(array_of, kinds.values(), columns))
+
+
+def event_arrays(rows: Iterable[Fields]) -> list[EncodedArray]:
+    """The fields of one or more events as one array for each column."""
+    return list(map(array_of, COLUMNS.values(), zip(*rows, strict=True)))
 
 
 def as_lists(rows: Iterable[Sequence[object]]) -> list[list[object]]:
@@ -89,62 +104,66 @@ def unnest_of(kinds: Mapping[str, str]) -> str:
 class RowEncoder:
     """Encodes the events of one statement, in one or more calls."""
 
-    def __init__(self, *, with_json: bool = True) -> None:
+    def __init__(self, *, with_json: bool = True, parsed: ParsedEvents | None = None) -> None:
         self.size_bytes = 0
         """The size of all rows so far."""
-        self.groups: list[list[Event]] = []
-        """The events so far, with one list for each edge, stream, device and topic."""
+        self.encoded: list[tuple[Event, Fields]] = []
+        """The events so far."""
         self._with_json = with_json
-        self._series: dict[SeriesKey, tuple[bytes, bytes, list[Event]]] = {}  # four columns, and the start of the ids
+        self._parsed = parsed or ParsedEvents()
+        self._names: dict[tuple[object, ...], tuple[bytes, bytes, bytes, bytes, bytes]] = {}
 
     def encode(self, events: Iterable[Event], bytes_max: float = math.inf) -> list[bytes]:
         """The row of each event. It takes no more events from an iterator once the rows have `bytes_max`."""
         rows: list[bytes] = []
         size_bytes = 0
         for event in events:
-            key = (event.edge, event.stream, event.device, event.topic)
-            beginning, id_start, group = self._series.get(key) or self._add_series(key)
-            group.append(event)
-            sequence, event_ms, receive_ms = event.sequence, event.event_time_ms, event.receive_time_ms
-            payload = event.payload
+            is_json, (origin, position) = self._parsed.keep(event)
+            edge, stream, device, topic, id_start = self._names.get(origin) or self._add_names(origin, event)
+            receive_ms, sequence = position or (0, 0)
+            event_ms, payload = event.event_time_ms, event.payload
             if (
                 id_start
                 and event.__class__ is Event  # a `StoredEvent` has its own id
-                and sequence
-                and receive_ms
-                and sequence <= SEQUENCE_MAX
+                and 0 < sequence <= SEQUENCE_MAX
                 and 0 <= event_ms <= TIME_MS_MAX >= receive_ms
             ):
                 event_id = b"%b%d/%d" % (id_start, sequence, receive_ms)  # `event.id` would parse the headers again
-                event_us, receive_us = event_ms * 1000 - POSTGRES_EPOCH_US, receive_ms * 1000 - POSTGRES_EPOCH_US
-                numbers = _three_bigints_and_length(8, sequence, 8, event_us, 8, receive_us, len(payload))
+                number = _length_and_bigint(8, sequence)
+                event_time = _length_and_bigint(8, event_ms * 1000 - POSTGRES_EPOCH_US)
+                receive_time = _length_and_bigint(8, receive_ms * 1000 - POSTGRES_EPOCH_US)
             else:  # the general and slower form of the same
-                event_id = encoded(event.id)
-                numbers = _bigint(storable_sequence(event)) + time_field(event_ms) + time_field(receive_ms)
-                numbers += _length(len(payload))
-            json = json_of(event) if self._with_json else None
-            if (
-                json is None
-                or (_BACKSLASH in json and _ESCAPED_NUL.search(json))
-                or (_LARGE_EXPONENT.search(json) and _exponent_digits(json) > _EXPONENT_DIGITS_MAX)
-            ):
-                json_start, json = NULL, b""
-            else:
-                json_start = _length_and_version(len(json) + 1, _JSONB_VERSION)
-            row = b"".join((beginning, _length(len(event_id)), event_id, numbers, payload, json_start, json))
-            rows.append(row)
+                event_id, number = encoded(event.id), _bigint(storable_sequence(event))
+                event_time, receive_time = time_field(event_ms), time_field(event.receive_time_ms)
+            json = NULL
+            if self._with_json:
+                json = _jsonb_field(payload if is_json and event.sparkplug_context is None else json_of(event))
+            event_id, payload = _length(len(event_id)) + event_id, _length(len(payload)) + payload
+            fields = edge, stream, device, topic, event_id, number, event_time, receive_time, payload, json
+            self.encoded.append((event, fields))
+            rows.append(row := _ROW_START + b"".join(fields))
             size_bytes += len(row)
             if size_bytes >= bytes_max:
                 break
         self.size_bytes += size_bytes
         return rows
 
-    def _add_series(self, key: SeriesKey) -> tuple[bytes, bytes, list[Event]]:
-        edge, stream = key[:2]
-        beginning = _ROW_START + b"".join(map(text_field, key))
-        self.groups.append([])
-        series = self._series[key] = beginning, encoded(f"{edge}/{stream}/") if edge else b"", self.groups[-1]
-        return series
+    def _add_names(self, origin: tuple[object, ...], event: Event) -> tuple[bytes, bytes, bytes, bytes, bytes]:
+        """Encode the first four columns, and the start of the ids."""
+        edge, stream = text_field(event.edge), text_field(event.stream)
+        id_start = b"%b/%b/" % (edge[4:], stream[4:]) if len(edge) > 4 else b""
+        names = self._names[origin] = edge, stream, text_field(event.device), text_field(event.topic), id_start
+        return names
+
+
+def _jsonb_field(json: bytes | None) -> bytes:
+    if (
+        json is None
+        or (_BACKSLASH in json and _ESCAPED_NUL.search(json))
+        or (_LARGE_EXPONENT.search(json) and _exponent_digits(json) > _EXPONENT_DIGITS_MAX)
+    ):
+        return NULL
+    return _length_and_version(len(json) + 1, _JSONB_VERSION) + json
 
 
 def _exponent_digits(json: bytes) -> float:
@@ -154,7 +173,7 @@ def _exponent_digits(json: bytes) -> float:
 
 def encoded(text: str) -> bytes:
     """A text column can't hold NUL, so it is escaped in the way that the SDK escapes bytes that are not UTF-8."""
-    return text.replace("\0", "\\x00").encode(errors="backslashreplace")
+    return text.replace("\0", "\\x00").encode("utf-8", "backslashreplace")
 
 
 def storable_text(text: str) -> str:
@@ -164,8 +183,7 @@ def storable_text(text: str) -> str:
 
 def text_field(text: str | None) -> bytes:
     """A text as a field of a row."""
-    content = b"" if text is None else encoded(text)
-    return NULL if text is None else _length(len(content)) + content
+    return NULL if text is None else _length(len(content := encoded(text))) + content
 
 
 def time_field(time_ms: int | None) -> bytes:

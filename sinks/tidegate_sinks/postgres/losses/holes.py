@@ -14,10 +14,12 @@ from operator import attrgetter
 from typing import Final
 
 from tidegate import Event, StreamPartition
+from tidegate.event import origin_and_position
 from tidegate_sinks.postgres.database import Connection
+from tidegate_sinks.postgres.rows import array_of, bigint_array, text_field
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.target import Batch, Source
-from tidegate_sinks.values import SEQUENCE_MAX, storable_time_ms
+from tidegate_sinks.values import SEQUENCE_MAX, TIME_MS_MAX
 
 _EDGE_CHARS_MAX: Final = 500
 """A longer name might not fit into an index entry."""
@@ -68,15 +70,23 @@ async def note_sequences(
 ) -> None:
     """Store the holes before the events that this transaction passes. Call it after storing gaps, before the events."""
     for events in _runs(batch, stored):
-        lasts = {(event.stream, event.partition, event.edge): event for event in events}
-        firsts = {(event.stream, event.partition, event.edge): event for event in reversed(events)}
+        keys = [(event.stream, event.partition, event.edge) for event in events]
+        firsts, lasts = dict(zip(reversed(keys), reversed(events), strict=True)), dict(zip(keys, events, strict=True))
+        sources = {
+            (stream, partition): (text_field(source_key(batch.sources[stream], partition)), text_field(stream))
+            for stream, partition in batch.next_offsets
+        }
         rows = [
-            (source_key(batch.sources[stream], partition), stream, edge, *first, *last)
-            for (stream, partition, edge), event in lasts.items()
-            if (first := _position(firsts[stream, partition, edge])) and (last := _position(event))
+            (*sources[key[:2]], text_field(edge), *first, *last)
+            for key, event in lasts.items()
+            if 0 < len(edge := key[2]) <= _EDGE_CHARS_MAX
+            and "\0" not in edge
+            and (last := _position(event))
+            and (first := last if firsts[key] is event else _position(firsts[key]))
         ]
-        if rows:
-            await connection.execute(schema.statement(_NOTE), [*map(list, zip(*rows, strict=True))])
+        if columns := list(zip(*rows, strict=True)):
+            arrays = [*(array_of("text", one) for one in columns[:3]), *map(bigint_array, columns[3:])]
+            await connection.execute(schema.statement(_NOTE), arrays)
 
 
 def _runs(batch: Batch, stored: Mapping[StreamPartition, int]) -> Iterator[Sequence[Event]]:
@@ -92,9 +102,5 @@ def _runs(batch: Batch, stored: Mapping[StreamPartition, int]) -> Iterator[Seque
 
 
 def _position(event: Event) -> tuple[int, int, int] | None:
-    if not 0 < len(event.edge) <= _EDGE_CHARS_MAX or "\0" in event.edge:
-        return None
-    sequence, receive_ms = event.sequence, storable_time_ms(event.receive_time_ms)
-    if sequence is None or receive_ms is None or not 0 < sequence < SEQUENCE_MAX:
-        return None
-    return event.offset, sequence, receive_ms
+    receive_ms, sequence = origin_and_position(event)[1] or (0, 0)
+    return (event.offset, sequence, min(receive_ms, TIME_MS_MAX)) if 0 < sequence < SEQUENCE_MAX else None

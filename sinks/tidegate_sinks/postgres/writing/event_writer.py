@@ -10,7 +10,7 @@ import asyncio
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from itertools import chain, islice, tee
+from itertools import chain
 from typing import Final
 
 import psycopg
@@ -25,8 +25,9 @@ from tidegate_sinks.postgres.database import (
     fetch,
     transaction,
 )
+from tidegate_sinks.postgres.parsed_events import ParsedEvents
 from tidegate_sinks.postgres.partitions.rerouting import insert_anywhere
-from tidegate_sinks.postgres.rows import COPY_HEADER, COPY_TRAILER, RowEncoder, as_arrays
+from tidegate_sinks.postgres.rows import COPY_HEADER, COPY_TRAILER, RowEncoder, as_arrays, event_arrays
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.stored_event import STORED_COLUMNS, as_stored, in_ms
 from tidegate_sinks.postgres.tables.locks import SERIES_LOCK
@@ -42,6 +43,9 @@ _CHUNK_BYTES: Final = 128 * 1024
 
 _STATEMENT_BYTES: Final = 8 * 1024 * 1024
 """A statement takes rows up to about this size, because decoded Sparkplug B can be far larger than its payload."""
+
+_PARSED_VALUES_MAX: Final = 120_000
+"""This many values wait in memory between the rows of their events and their own. They take about 30 MB."""
 
 _COPY_TO_EVENTS: Final = "COPY {events} ({columns}) FROM STDIN (FORMAT binary)"
 _INSERT: Final = "INSERT INTO {events} ({columns}) SELECT * FROM {given_rows}"
@@ -121,17 +125,20 @@ class EventWriter:
             ((reads_back, forbids_copy, *_),) = await fetch(connection, self._schema.statement(_BEGIN_WRITING))
         can_copy = not (self.expects_duplicates or reads_back or forbids_copy)  # COPY can't skip duplicates
         inserted, remaining, stored = 0, iter(events), list(events) if can_copy else []
+        parsed = ParsedEvents(_PARSED_VALUES_MAX if self._schema.has.values else 0)
         for first in remaining:  # each statement takes as many of the remaining events as fit
             rest = chain([first], remaining)
             if can_copy:
-                inserted += await self._copy(connection, rest, with_json=with_json)
+                inserted += await self._copy(connection, rest, parsed, with_json=with_json)
             else:
-                count, held = await self._insert_new(connection, rest, with_json=with_json, reads_back=reads_back)
+                count, held = await self._insert_new(
+                    connection, rest, parsed, with_json=with_json, reads_back=reads_back
+                )
                 inserted += count
                 stored += held
         if self._schema.has.values and stored:
             had_values = await self._write_values(
-                connection, stored, expects_duplicates=not can_copy, is_retry=is_retry
+                connection, stored, parsed, expects_duplicates=not can_copy, is_retry=is_retry
             )
             if not is_retry:
                 await self._marker.move_to(connection, stored[-1])
@@ -141,47 +148,62 @@ class EventWriter:
         return inserted
 
     async def _write_values(
-        self, connection: Connection, events: Sequence[Event], *, expects_duplicates: bool, is_retry: bool = False
+        self,
+        connection: Connection,
+        events: Sequence[Event],
+        parsed: ParsedEvents | None = None,
+        *,
+        expects_duplicates: bool,
+        is_retry: bool = False,
     ) -> bool:
         if too_heavy := self._limit.too_heavy(events, time.monotonic()):
             for event in too_heavy:
                 await record_problem(connection, self._schema, self._settings, event, Problem("limit", _TOO_HEAVY))
             events = [event for event in events if not self._limit.is_too_heavy(event)]
-        return await self._values.write(connection, events, expects_duplicates=expects_duplicates, is_retry=is_retry)
+        return await self._values.write(
+            connection, events, parsed, expects_duplicates=expects_duplicates, is_retry=is_retry
+        )
 
-    async def _copy(self, connection: Connection, events: Iterator[Event], *, with_json: bool) -> int:
-        encoder, count = RowEncoder(with_json=with_json), 0
+    async def _copy(
+        self, connection: Connection, events: Iterator[Event], parsed: ParsedEvents, *, with_json: bool
+    ) -> int:
+        encoder = RowEncoder(with_json=with_json, parsed=parsed)
         async with connection.cursor().copy(self._schema.statement(_COPY_TO_EVENTS)) as copy:
             await copy.write(COPY_HEADER)
             while encoder.size_bytes < _STATEMENT_BYTES and (rows := encoder.encode(events, _CHUNK_BYTES)):
                 await copy.write(b"".join(rows))
                 await asyncio.sleep(0)
-                count += len(rows)
             await copy.write(COPY_TRAILER)
-        await store_last(connection, self._schema, encoder.groups, with_json=with_json)
-        return count
+        await store_last(connection, self._schema, encoder.encoded)
+        return len(encoder.encoded)
 
     async def _insert_new(
-        self, connection: Connection, events: Iterator[Event], *, with_json: bool, reads_back: bool
+        self,
+        connection: Connection,
+        events: Iterator[Event],
+        parsed: ParsedEvents,
+        *,
+        with_json: bool,
+        reads_back: bool,
     ) -> tuple[int, list[Event]]:
         """Insert as many events as fit in a statement. Return how many were new, and those that the table holds."""
-        statement, (events, taken) = self._schema.statement, tee(events)
-        rows = RowEncoder(with_json=with_json).encode(events, _STATEMENT_BYTES)
-        held, arrays = list(islice(taken, len(rows))), as_arrays(rows)
+        statement, encoder = self._schema.statement, RowEncoder(with_json=with_json, parsed=parsed)
+        rows = encoder.encode(events, _STATEMENT_BYTES)
+        held, arrays = [one[0] for one in encoder.encoded], event_arrays(one[1] for one in encoder.encoded)
         if reads_back:
             old_ids = {row[0] for row in await fetch(connection, statement(_READ_ROWS), *arrays)}
             found = await insert_anywhere(connection, self._schema, _INSERT_AND_READ, rows)
             if len(found) < len(rows):  # duplicates, and rows that a trigger has moved to a child table
                 found += await fetch(connection, statement(_READ_ROWS), *arrays)
             held, new_ids = as_stored(held, found), {row[0] for row in found} - old_ids
+            (encoder := RowEncoder(with_json=with_json)).encode(held)
         else:
             new_ids = {row[0] for row in await fetch(connection, statement(_INSERT_NEW), *arrays)}
         if self._schema.has.values and new_ids:  # a replay has brought an event that was set aside before
             await connection.execute(statement(_FORGET_REJECTED), [list(new_ids)])
         for is_replay in (True, False):
-            encoder = RowEncoder(with_json=False)
-            encoder.encode(event for event in held if (event.id in new_ids) != is_replay)
-            await store_last(connection, self._schema, encoder.groups, with_json=with_json, is_replay=is_replay)
+            some = (one for one in encoder.encoded if (one[0].id in new_ids) != is_replay)
+            await store_last(connection, self._schema, some, is_replay=is_replay)
         return len(new_ids), held
 
     async def store_one(self, connection: Connection, event: Event, with_json: bool) -> None:

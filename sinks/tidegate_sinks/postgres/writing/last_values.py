@@ -7,12 +7,13 @@ same, so the stored event holds its place only for a while, and only if both tim
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from tidegate import Event
 from tidegate_sinks.postgres.database import Connection
-from tidegate_sinks.postgres.rows import RowEncoder, as_arrays
+from tidegate_sinks.postgres.rows import Fields, event_arrays
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.values import is_historical
 
@@ -57,28 +58,31 @@ _REFILL_LAST: Final = f"""
 
 
 async def store_last(
-    connection: Connection, schema: Schema, groups: Iterable[list[Event]], *, with_json: bool, is_replay: bool = False
+    connection: Connection, schema: Schema, encoded: Iterable[tuple[Event, Fields]], *, is_replay: bool = False
 ) -> None:
-    """Store the newest event of each of `RowEncoder.groups`. With `is_replay`, the events were stored before."""
-    if rows := RowEncoder(with_json=with_json).encode(_newest(groups)):
-        await connection.execute(schema.statement(_REFILL_LAST if is_replay else UPDATE_LAST), as_arrays(rows))
+    """Store the newest events of `RowEncoder.encoded`. With `is_replay`, the events were stored before."""
+    if rows := list(_newest(encoded)):
+        await connection.execute(schema.statement(_REFILL_LAST if is_replay else UPDATE_LAST), event_arrays(rows))
 
 
-def _newest(groups: Iterable[list[Event]]) -> Iterable[Event]:
-    for group in groups:
-        newest = _newest_of(group)
+def _newest(encoded: Iterable[tuple[Event, Fields]]) -> Iterator[Fields]:
+    groups = defaultdict(list)
+    for one in encoded:
+        groups[one[1][:4]].append(one)  # by edge, stream, device and topic
+    for group in groups.values():
+        newest, fields = _newest_of(group)
         if newest.sparkplug_context is None or not is_historical(newest):
-            yield newest
-        elif current := [event for event in group if not is_historical(event)]:
-            yield _newest_of(current)
+            yield fields
+        elif current := [one for one in group if not is_historical(one[0])]:
+            yield _newest_of(current)[1]
 
 
-def _newest_of(events: Sequence[Event]) -> Event:
-    newest = events[0]
-    for event in events:
+def _newest_of(group: list[tuple[Event, Fields]]) -> tuple[Event, Fields]:
+    newest, newest_fields = group[0]
+    for event, fields in group[1:]:
         if event.event_time_ms > newest.event_time_ms or not (_is_late(event, newest) or _is_resent(event, newest)):
-            newest = event
-    return newest
+            newest, newest_fields = event, fields
+    return newest, newest_fields
 
 
 def _is_resent(event: Event, stored: Event) -> bool:
