@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
+from typing import Final
+
 from tidegate import Event
 from tidegate.event import origin_and_position
 from tidegate.values import PayloadValues, read_values
 
 Headers = tuple[tuple[object, ...], tuple[int, int] | None]
 """The result of `origin_and_position`."""
+
+PARSED_VALUES_MAX: Final = 120_000
+"""This many values may wait in memory between the rows of their events and their own."""
+_STEP_VALUES: Final = 1_000
 
 
 class ParsedEvents:
@@ -19,13 +26,23 @@ class ParsedEvents:
 
     def keep(self, event: Event) -> tuple[bool, Headers]:
         """Return whether the payload is known to be strict JSON, and the headers."""
-        headers = origin_and_position(event)
-        if self._room <= 0:
-            return False, headers
-        read = read_values(event)
-        self._kept[id(event)] = read, headers, event
-        self._room -= len(read.values) + 1
-        return read.is_json, headers
+        if (kept := self._kept.get(id(event))) is None:
+            if self._room <= 0:
+                return False, origin_and_position(event)
+            kept = self._kept[id(event)] = read_values(event), origin_and_position(event), event
+            self._room -= len(kept[0].values) + 1
+        return kept[0].is_json, kept[1]
+
+    def keep_in_steps(self, events: Iterable[Event]) -> Iterator[None]:
+        """Parse events before they are needed, for `overlap`."""
+        step_end = self._room - _STEP_VALUES
+        for event in events:
+            if self._room <= 0:
+                return
+            self.keep(event)
+            if self._room <= step_end:
+                step_end = self._room - _STEP_VALUES
+                yield
 
     def take(self, event: Event) -> tuple[PayloadValues, Headers, Event]:
         """Return the event with its values and headers, and forget them."""

@@ -109,7 +109,7 @@ class RowEncoder:
         """The size of all rows so far."""
         self.encoded: list[tuple[Event, Fields]] = []
         """The events so far."""
-        self._with_json = with_json
+        self.with_json = with_json
         self._parsed = parsed or ParsedEvents()
         self._names: dict[tuple[object, ...], tuple[bytes, bytes, bytes, bytes, bytes]] = {}
 
@@ -136,7 +136,7 @@ class RowEncoder:
                 event_id, number = encoded(event.id), _bigint(storable_sequence(event))
                 event_time, receive_time = time_field(event_ms), time_field(event.receive_time_ms)
             json = NULL
-            if self._with_json:
+            if self.with_json:
                 json = _jsonb_field(payload if is_json and event.sparkplug_context is None else json_of(event))
             event_id, payload = _length(len(event_id)) + event_id, _length(len(payload)) + payload
             fields = edge, stream, device, topic, event_id, number, event_time, receive_time, payload, json

@@ -5,19 +5,24 @@ from __future__ import annotations
 import hashlib
 import math
 import struct
-from collections.abc import Container, Iterable, Mapping, Sequence
+import time
+from collections import defaultdict
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import repeat
 from operator import itemgetter
 from typing import Final, NamedTuple
 
 from tidegate import Event
-from tidegate.event import origin_and_position
 from tidegate.mapping_fields import ALWAYS_MS, Meaning
+from tidegate.mappings import TopicMappings
 from tidegate.sensors import Doubt
 from tidegate.sensors.advisor import Advisor
 from tidegate.sensors.sender import Sender, Sensor, runs_of
-from tidegate.values import PayloadValues, Problem, Value, read_values
+from tidegate.values import PayloadValues, Problem, Value
 from tidegate.values.clocks import Clocks
 from tidegate.values.model import Source
+from tidegate_sinks.postgres.parsed_events import ParsedEvents
 from tidegate_sinks.postgres.rows import NULL, POSTGRES_EPOCH_US, encoded, text_field, time_field
 from tidegate_sinks.postgres.stored_event import StoredEvent
 from tidegate_sinks.postgres.tables.features import Features
@@ -42,6 +47,10 @@ ANY_UNIT: Final = "\0"
 REPEATS_END: Final = 2**16
 """A value's id is its event's key, plus the number of earlier values that have its name. That is less than this."""
 
+_SENDERS_MAX: Final = 100_000
+_SENDER_CHARS_MAX: Final = 500
+_SENDERS_KEPT_S: Final = 3_600.0
+_NO_MEANINGS: Final[Mapping[Meaning | None, int]] = {}
 _ID_MASK: Final = 2**63 - 1
 GOLDEN_RATIO: Final = 0x9E37_79B9_7F4A_7C15
 """An odd multiplier that spreads neighbouring numbers over 64 bits."""
@@ -52,9 +61,12 @@ _start_of_row = struct.Struct("!hiq").pack
 
 Origin = tuple[str, str, str, str]
 """Edge, stream, device and topic."""
+SenderKey = tuple[tuple[object, ...], str, str | None, int, int]
+"""An event's origin, its source, the device and the time of a run of its values, and the `id` of its mappings."""
 
 
-class Known(NamedTuple):
+@dataclass(slots=True)
+class Known:
     """What a catalog remembers of a series' row."""
 
     id: int
@@ -71,7 +83,6 @@ class Sent:
 
     __slots__ = (
         "declared_source",
-        "doubts",
         "identity",
         "is_declared",
         "is_stored",
@@ -96,12 +107,42 @@ class Sent:
         settings = sender.is_own, self.declared_source, sender.device if self.is_stored else ""
         self.identity = hash((sender.edge, event.stream, self.origin[3], sender.parts, settings))
         """The same for all senders whose values go into the same series. A declaration ends what 0.5.0 has joined."""
-        self.doubts: tuple[Doubt, ...] = ()
-        """The advice on what an earlier version has joined."""
 
     def declare(self) -> None:
         """Take from its series that the device is more than a client id."""
         self.is_declared, self.sensor = True, self.sensor._replace(sender=self.sensor.sender._replace(is_own=True))
+
+
+class Senders:
+    """Remembers senders across transactions. Each follows from its event, the mappings and the tables' version alone.
+
+    When it is full, it keeps those that it has for a while. A fleet publishes in turns, so the oldest is due next.
+    """
+
+    def __init__(self) -> None:
+        self._by_key: dict[tuple[object, ...], Sent] = {}
+        self._mappings: TopicMappings | None = None
+        self._has_sources, self._cleared_s = True, time.monotonic()
+
+    def of(self, key: SenderKey, event: Event, read: PayloadValues, *, has_sources: bool) -> Sent:
+        """Return the sender of an event's values."""
+        if event.mappings is not self._mappings or has_sources != self._has_sources:
+            self._by_key, self._mappings, self._has_sources = {}, event.mappings, has_sources
+        origin, _, device, since_ms, _ = key
+        sent = self._by_key.get(short_key := (*origin, key[1], device, since_ms))
+        if sent is not None and sent.source == read.source_fields and event.__class__ is Event:
+            return sent
+        sensor = Sensor.of(Sender.of(event, read, device), event.mappings, since_ms)
+        sender = sensor.sender.under(event.mappings, since_ms)
+        sent = Sent(
+            event, sensor, sender if has_sources else sender._replace(source="", source_id=""), read.source_fields
+        )
+        if len(self._by_key) >= _SENDERS_MAX and time.monotonic() - self._cleared_s > _SENDERS_KEPT_S:
+            self._by_key, self._cleared_s = {}, time.monotonic()
+        size = sum(map(len, (*sensor.sender[:3], event.client_id, event.device, read.source)))
+        if len(self._by_key) < _SENDERS_MAX and size <= _SENDER_CHARS_MAX and not sent.is_stored:
+            self._by_key[short_key] = sent
+        return sent
 
 
 class Series:
@@ -109,10 +150,11 @@ class Series:
 
     __slots__ = (
         "event",
-        "hours",
+        "hour",
         "id",
         "is_only_words",
         "key",
+        "known",
         "meanings",
         "name",
         "origin",
@@ -134,14 +176,16 @@ class Series:
         self.unit = unit
         self.key = hash((sent.identity, name, unit))
         """It stands for the series within this process."""
+        self.known: Known | None = None
+        """Its row. This is only a hint until `SeriesCatalog` has admitted the series."""
         self.id = 0
         """The id in the rows. `SeriesCatalog` finds the right one."""
         self.rows: list[bytes] = []
-        self.hours: set[int] = set()
-        """Those of its values, counted from 1970."""
+        self.hour = -1
+        """That of its last value, counted from 1970."""
         self.points: list[tuple[int, int, int]] = []
-        """The time in ms, the id and the receive time in ms of each number."""
-        self.meanings: dict[Meaning | None, int] = {}
+        """If it has a unit or may be new: the time in ms, the id and the receive time in ms of each number."""
+        self.meanings: Mapping[Meaning | None, int] = _NO_MEANINGS
         """Those of its values that a mapping has read, each with the latest of their times in ms."""
         self.is_only_words = True
         """Whether its values only end earlier ones. It then gets no row of its own in the table of series."""
@@ -166,9 +210,8 @@ class Series:
 
     def move_to(self, series_id: int) -> None:
         """Change the id, also in the rows."""
-        if series_id != self.id:
-            self.id, start = series_id, _start_of_row(len(VALUE_COLUMNS), 8, series_id)
-            self.rows = [start + row[len(start) :] for row in self.rows]
+        self.id, start = series_id, _start_of_row(len(VALUE_COLUMNS), 8, series_id)
+        self.rows = [start + row[len(start) :] for row in self.rows]
 
     def rows_with_sender(self) -> list[bytes]:
         """Return the rows with `SENT_COLUMNS`."""
@@ -182,21 +225,25 @@ class Series:
         return [start + row[len(start) :] + end for row in self.rows]
 
 
+class Memory(NamedTuple):
+    """What a writer remembers from earlier statements."""
+
+    known: Mapping[int, Known]
+    """By the key of a series."""
+    only_words: Container[int]
+    """The keys of the fields that have no series to end."""
+    senders: Senders
+    clocks: Clocks
+    advisor: Advisor
+
+
 class ValueEncoder:
     """Encodes the values of one statement.
 
-    The rows of the series in `known` are collected in `ready`. Any other series keeps its rows, until it is admitted.
-    `only_words` has the keys of the fields that have no series to end.
+    With `streams`, the rows of known series are collected in `ready`. Any other series keeps its rows.
     """
 
-    def __init__(
-        self,
-        known: Mapping[int, Known],
-        only_words: Container[int],
-        clocks: Clocks,
-        advisor: Advisor,
-        has: Features,
-    ) -> None:
+    def __init__(self, memory: Memory, has: Features, *, streams: bool) -> None:
         self.events: list[Event] = []
         self.series: list[Series] = []
         self.ready: list[bytes] = []
@@ -207,50 +254,61 @@ class ValueEncoder:
         self.advice: list[tuple[Event, Doubt]] = []
         self._unadvised: list[tuple[Sent, Event, PayloadValues, tuple[int, int]]] = []
         """The advisor gets these events only after it has seen the series of their topics."""
-        self.count = 0
-        self._known, self._only_words, self._clocks, self._advisor = known, only_words, clocks, advisor
-        self._by_event: dict[tuple[object, ...], tuple[Sent, dict[str, Series], bool]] = {}
+        self._by_hour: defaultdict[int, list[Series]] = defaultdict(list)
+        self._known, self._only_words, self._senders, self._clocks, self._advisor = memory
+        self._streams = streams
+        self._by_event: dict[SenderKey, tuple[Sent, dict[str, Series], bool]] = {}
         """A sender, its series by name, and whether the advisor can take its events at once."""
         self._by_sender: dict[tuple[object, ...], tuple[Sent, dict[str, Series], bool]] = {}
         self._separates_sources, self._has_kinds = has.sources, has.kinds
 
-    def add(self, events: Iterable[Event], count_min: int) -> bool:
-        """Take events from an iterator until there are `count_min` more values. Return False if it ended before."""
-        count_end = self.count + count_min
+    def add(
+        self, events: Iterable[Event], parsed: ParsedEvents, step_values: int, values_max: float = math.inf
+    ) -> Iterator[None]:
+        """Encode events, and yield after every `step_values`. It takes no more events once it has `values_max`."""
+        count, step_end = 0, step_values
         for event in events:
             self.events.append(event)
-            read, (origin, position) = read_values(event), origin_and_position(event)
+            read, (origin, position), _ = parsed.take(event)
             receive_ms, sequence = position or (event.receive_time_ms, event.sequence)
             receive_field = time_field(receive_ms)
             receive_ms = _clamped(event.event_time_ms if receive_ms is None else receive_ms)
             runs = runs_of(event, read.values) if read.is_mapped else ((None, ALWAYS_MS, read.values),)
             for device, since_ms, values in runs:
                 key = origin, read.source_fields[0], device, since_ms, id(event.mappings)
-                sent, fields, is_known = self._by_event.get(key) or self._add_sender(key, event, read, device, since_ms)
+                sent, fields, is_known = self._by_event.get(key) or self._add_sender(key, event, read)
                 if not is_known:
                     self._unadvised.append((sent, event, read, (receive_ms, sequence or 0)))
                 elif doubts := self._advisor.note(sent.sensor, event, read, (receive_ms, sequence or 0)):
                     self.advice += [(event, one) for one in doubts]
                 stamp = _key(event, sent.origin[0], receive_ms, sequence), receive_ms, receive_field
-                self._add_values(sent, fields, event, values, stamp, is_mapped=read.is_mapped)
+                count += self._add_values(sent, fields, event, values, stamp, is_mapped=read.is_mapped)
             if sent.origin[3].startswith("spBv1.0/"):
                 self.sparkplug_keys.append(b"\0\2" + time_field(event.event_time_ms) + text_field(event.id))
             clock = self._clocks.note(event, read) if read.lag_ms else None
             if read.is_mapped or read.problems or clock:
                 self.remarkable.append((event, (*read.problems, clock) if clock else read.problems, read.is_mapped))
-            if self.count >= count_end:
-                return True
-        return False
+            if count >= values_max:
+                return
+            if count >= step_end:
+                step_end = count + step_values
+                yield
+
+    def hours(self) -> list[tuple[int, int]]:
+        """Return each pair of a series' id and an hour that has values, once the series are admitted."""
+        ids = {hour: {one.known.id for one in some if one.known} for hour, some in self._by_hour.items()}
+        return [pair for hour in sorted(ids) for pair in zip(sorted(ids[hour]), repeat(hour))]
 
     def all_advice(self) -> list[tuple[Event, Doubt]]:
         """Return the doubts, once the series are admitted. Of a topic's doubts of one kind, the last counts."""
         for sent, event, read, at in sorted(self._unadvised, key=itemgetter(3)):
             self.advice += [(event, one) for one in self._advisor.note(sent.sensor, event, read, at)]
         self._unadvised.clear()
-        joined = {one.sent: one.event for one in self.series if one.sent.doubts}
-        return self.advice + [(event, one) for sent, event in joined.items() if event for one in sent.doubts]
+        doubts = {one.sent: one.known.doubts for one in self.series if one.known and one.known.doubts}
+        joined = {one.sent: one.event for one in self.series if one.sent in doubts} if doubts else {}
+        return self.advice + [(event, one) for sent, event in joined.items() if event for one in doubts[sent]]
 
-    def _add_values(  # noqa: PLR0912 # hot loop
+    def _add_values(  # noqa: C901, PLR0912 # hot loop
         self,
         sent: Sent,
         fields: dict[str, Series],
@@ -259,9 +317,9 @@ class ValueEncoder:
         stamp: tuple[int, int, bytes],
         *,
         is_mapped: bool,
-    ) -> None:
+    ) -> int:
         event_id, receive_ms, receive_field = stamp
-        good_end = receive_field + NULL + NULL
+        good_end, count = receive_field + NULL + NULL, 0
         for value in values:
             name, number, time_ms, quality, raw, unit, metric = value
             word, is_stray = value.word if is_mapped and value.kind == "state" else None, False
@@ -287,7 +345,7 @@ class ValueEncoder:
             if unit != series.unit:
                 series = self._with_unit(series, unit, event)
             if is_mapped and series.meanings.get(value.meaning, -1) < time_ms:
-                series.meanings[value.meaning] = time_ms
+                series.meanings = {**series.meanings, value.meaning: time_ms}
             time_us = time_ms * 1000 - POSTGRES_EPOCH_US
             end = good_end if word is None else receive_field + NULL + text_field(word)
             if number is None:
@@ -296,23 +354,21 @@ class ValueEncoder:
             else:
                 end = end if self._has_kinds else good_end  # earlier views hide a number that has a text
                 series.rows.append(_start_with_number(7, 8, series.id, 8, time_us, 8, value_id, 8, number) + end)
-                series.points.append((time_ms, value_id, receive_ms))
-            series.hours.add(time_ms // 3_600_000)
+                if unit or not series.id:
+                    series.points.append((time_ms, value_id, receive_ms))
+            if (hour := time_ms // 3_600_000) != series.hour:
+                series.hour = hour
+                self._by_hour[hour].append(series)
             series.is_only_words &= is_stray
-            self.count += 1
+            count += 1
+        return count
 
-    def _add_sender(
-        self, key: tuple[object, ...], event: Event, read: PayloadValues, device: str | None, since_ms: int
-    ) -> tuple[Sent, dict[str, Series], bool]:
+    def _add_sender(self, key: SenderKey, event: Event, read: PayloadValues) -> tuple[Sent, dict[str, Series], bool]:
         """Several keys may lead to one sender, such as two probes that a mapping gives one name."""
-        sensor = Sensor.of(Sender.of(event, read, device), event.mappings, since_ms)
-        sender = sensor.sender.under(event.mappings, since_ms)
-        if not self._separates_sources:
-            sender = sender._replace(source="", source_id="")
-        sent = Sent(event, sensor, sender, read.source_fields)
+        sent = self._senders.of(key, event, read, has_sources=self._separates_sources)
         fields: dict[str, Series] = {}
-        entry = sent, fields, not sent.is_stored and self._advisor.knows(sender.edge, sent.origin[3])
-        entry = self._by_event[key] = self._by_sender.setdefault((sent.origin, sender, sent.identity), entry)
+        entry = sent, fields, not sent.is_stored and self._advisor.knows(sent.origin[0], sent.origin[3])
+        entry = self._by_event[key] = self._by_sender.setdefault((sent.sender, sent.identity), entry)
         return entry
 
     def _with_unit(self, first: Series, unit: str | None, event: Event) -> Series:
@@ -323,9 +379,9 @@ class ValueEncoder:
         return others[unit]
 
     def _add_series(self, series: Series) -> Series:
-        known = self._known.get(series.key)
-        if known and (known.device, known.source) == (series.origin[2], series.source):  # it needs no `sent_by`
-            series.id, series.rows = known.id, self.ready
+        known = series.known = self._known.get(series.key)
+        if known and self._streams and known.device == series.origin[2] and known.source == series.source:
+            series.id, series.rows = known.id, self.ready  # its rows need no `sent_by`
         self.series.append(series)
         return series
 

@@ -30,7 +30,7 @@ from tidegate.sensors.advisor import Advisor
 from tidegate.sensors.doubts import about_joined_to_id
 from tidegate.sensors.sender import WITHOUT_SOURCE
 from tidegate_sinks.postgres.database import Connection, fetch
-from tidegate_sinks.postgres.rows import as_lists, storable_text
+from tidegate_sinks.postgres.rows import as_lists, bigint_array, storable_text
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.value_rows import ANY_UNIT, Known, Origin, Sent, Series, received_ms
@@ -48,12 +48,20 @@ _COLUMNS: Final = {
     2: "id, field, nullif(unit, ''), '', false, nullif(unit, '') IS NULL, '', true, true, true",
 }
 """What a statement selects for a `_Row`, by the version of the tables. A missing column has nothing to learn."""
-_BY_ID: Final = "SELECT COLUMNS FROM {series} WHERE id = ANY($1::bigint[])"
+_HASH_2: Final = "hashtextextended(coalesce(unit, ''), hashtextextended(field, id))"
+_HASH_3: Final = (
+    f"hashtextextended(source, {_HASH_2} # (is_shared::int + 2 * is_unit_open::int + 4 * may_be_mixed::int))"
+)
+_FLAGS_4: Final = "is_declared::int + 2 * is_named::int + 4 * (source_id IS NULL)::int"
+_CHECKSUM: Final = {4: f"hashtextextended(coalesce(source_id, ''), {_HASH_3} # ({_FLAGS_4}))", 3: _HASH_3, 2: _HASH_2}
+"""It covers all of `_COLUMNS`. Each transaction reads it for each series, and the columns would take far longer."""
+_READ_CHECKSUMS: Final = "SELECT array_agg(CHECKSUM) FROM {series} WHERE id = ANY($1::bigint[])"
+_READ_TAKEN: Final = "SELECT id FROM {series} WHERE id = ANY($1::bigint[])"
 _BY_NAME: Final = """
     SELECT number, found.* FROM unnest($1::text[], $2::text[], $3::text[], $4::text[], $5::text[], $6::integer[])
         AS given (e, s, d, t, f, number),
     LATERAL (
-        SELECT COLUMNS FROM {series} WHERE (edge, device, field, stream, topic) = (e, d, f, s, t) OFFSET 0
+        SELECT COLUMNS, CHECKSUM FROM {series} WHERE (edge, device, field, stream, topic) = (e, d, f, s, t) OFFSET 0
     ) AS found
 """
 _READ_SOURCES: Final = """
@@ -119,6 +127,7 @@ class _Row:
     """Whether the device is more than a client id, so that no other client id continues the series."""
     is_named: bool = False
     may_be_mixed: bool = False
+    checksum: int = 0
 
     @property
     def name(self) -> str:
@@ -190,25 +199,25 @@ class SeriesCatalog:
         self._limits = SeriesLimits(schema, settings)
         self._advisor = advisor
 
-    async def admit(self, connection: Connection, all_series: Sequence[Series], findings: Findings) -> dict[int, int]:
-        """Add the series that the table lacks, within the limits. Return the id for the key of each that it has now."""
-        remembered = {one.key: known for one in all_series if (known := self.known.get(one.key))}
-        rows = await self._select(connection, _BY_ID, [known.id for known in remembered.values()]) if remembered else []
-        confirmed = {(row[0], hash(row)) for row in rows}
-        found = {key: known for key, known in remembered.items() if known[:2] in confirmed}
-        if len(found) < len(all_series) and any(one.key not in found for one in all_series):
+    async def admit(self, connection: Connection, all_series: Sequence[Series], findings: Findings) -> None:
+        """Add the series that the table lacks, within the limits. Then `known` is set in each series that it has."""
+        confirmed = await self._checksums(connection, [one.known.id for one in all_series if one.known])
+        if not all(one.known and one.known.checksum in confirmed for one in all_series):
+            found = {one.key: one.known for one in all_series if one.known and one.known.checksum in confirmed}
             await self._look_up(connection, all_series, found, findings)
+            for one in all_series:
+                one.known = found.get(one.key)
         for one in all_series:
-            if known := found.get(one.key):
+            if known := one.known:
                 if known.device != one.origin[2] or known.source != one.source:
                     one.rename(known.device, known.source)
                 if known.is_declared and one.sent.is_stored and not one.sent.is_declared:
                     one.sent.declare()
-                if known.doubts:
-                    one.sent.doubts = known.doubts
         if time.monotonic() - self._only_words_s > _ONLY_WORDS_S or len(self.only_words) > _REMEMBERED_MAX:
             self.only_words, self._only_words_s = set(), time.monotonic()
-        return {key: known.id for key, known in found.items()}
+
+    async def _checksums(self, connection: Connection, ids: Sequence[int]) -> set[int]:
+        return set((await self._select(connection, _READ_CHECKSUMS, bigint_array(ids)))[0][0] or ()) if ids else set()
 
     async def _look_up(
         self, connection: Connection, all_series: Sequence[Series], found: dict[int, Known], findings: Findings
@@ -216,7 +225,11 @@ class SeriesCatalog:
         """Add the series to `found` that were not remembered. Only a change needs the lock, and is then made anew."""
         if len(self.known) > _REMEMBERED_MAX:
             self.known.clear()
-        hosts = {one.sent: Host(*found[one.key][2:5]) for one in all_series if one.key in found}
+        hosts = {
+            one.sent: Host(known.device, known.source, known.doubts)
+            for one in all_series
+            if (known := found.get(one.key))
+        }
         wanted, doubts = await self._wanted(connection, [one for one in all_series if one.key not in found], hosts)
         await self._load_rows(connection, wanted)
         rows = {one: row for one in wanted if (row := one.best_row()) and not one.changes(row)}
@@ -238,7 +251,7 @@ class SeriesCatalog:
             if row.source and not (one.source or series.sent.declared_source):
                 advice = (*advice, about_joined_to_id(series.sent.sender, row.source))
             host = series.origin[2], series.source, advice
-            known = Known(row.id, hash(row.columns()), *host, is_declared=row.is_declared)
+            known = Known(row.id, row.checksum, *host, is_declared=row.is_declared)
             found[series.key] = self.known[series.key] = known
             self.only_words.discard(hash((series.sent.identity, series.name)))
 
@@ -265,8 +278,8 @@ class SeriesCatalog:
         return 4 if has.senders else 3 if has.sources else 2
 
     async def _select(self, connection: Connection, template: str, *parameters: object) -> list[tuple[Any, ...]]:
-        statement = self._schema.statement(template.replace("COLUMNS", _COLUMNS[self._version]))
-        return await fetch(connection, statement, *parameters)
+        template = template.replace("COLUMNS", _COLUMNS[self._version]).replace("CHECKSUM", _CHECKSUM[self._version])
+        return await fetch(connection, self._schema.statement(template), *parameters)
 
     async def _load_rows(self, connection: Connection, wanted: Sequence[_Wanted]) -> None:
         """Give all that have the same origin and name the same list of rows."""
@@ -300,7 +313,7 @@ class SeriesCatalog:
         await self._load_rows(connection, [one for one in wanted + words if one.origin in shared])
         # An earlier value may close the unit of a row that a later one counted on, so any of them may need a new row.
         unsettled = [one.series for one in wanted if (row := one.best_row()) is None or one.changes(row)]
-        taken = {row[0] for row in await self._select(connection, _BY_ID, [one.plain_id for one in unsettled])}
+        taken = {row[0] for row in await self._select(connection, _READ_TAKEN, [one.plain_id for one in unsettled])}
         room = await self._limits.room(connection, unsettled)
         if self._schema.has.sources:
             await self._report_positions(connection, wanted, findings)
@@ -327,7 +340,12 @@ class SeriesCatalog:
             found[one] = row
         found |= {one: row for one in words if (row := one.best_row()) and not one.changes(row)}
         if rows := [(*origin, *row.columns()[:-1]) for origin, row in changed.values()]:
-            await connection.execute(self._schema.statement(_STORE[self._version]), as_lists(rows))
+            stored = await self._select(
+                connection, f"{_STORE[self._version]} RETURNING COLUMNS, CHECKSUM", *as_lists(rows)
+            )
+            checksums = {one[:-1]: one[-1] for one in stored}
+            for _, row in changed.values():  # one that the table holds differently is read again next time
+                row.checksum = checksums.get(row.columns(), 0)
         return found
 
     async def _report_positions(self, connection: Connection, wanted: Sequence[_Wanted], findings: Findings) -> None:

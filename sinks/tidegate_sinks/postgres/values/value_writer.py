@@ -9,7 +9,7 @@ Rows are locked in the order of their keys, so that several sinks don't deadlock
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from typing import Final, NamedTuple
 
@@ -19,10 +19,20 @@ from tidegate import Event
 from tidegate.sensors.advisor import Advisor
 from tidegate.values.clocks import Clocks
 from tidegate_sinks.postgres.database import Connection, fetch
+from tidegate_sinks.postgres.overlap import overlap
+from tidegate_sinks.postgres.parsed_events import ParsedEvents
 from tidegate_sinks.postgres.rows import COPY_HEADER, COPY_TRAILER, as_arrays, unnest_of
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.schema import Schema
-from tidegate_sinks.postgres.value_rows import SENT_COLUMNS, VALUE_COLUMNS, Known, Series, ValueEncoder, received_ms
+from tidegate_sinks.postgres.value_rows import (
+    SENT_COLUMNS,
+    VALUE_COLUMNS,
+    Memory,
+    Senders,
+    Series,
+    ValueEncoder,
+    received_ms,
+)
 from tidegate_sinks.postgres.values.changes import COUNT_RETRIED, HOUR_NUMBER, Hours, list_hours, open_hours
 from tidegate_sinks.postgres.values.earlier_values import read_otherwise, remember_mappings
 from tidegate_sinks.postgres.values.kinds import store_kinds
@@ -30,7 +40,7 @@ from tidegate_sinks.postgres.values.problems import Findings
 from tidegate_sinks.postgres.values.series import SeriesCatalog
 from tidegate_sinks.postgres.values.summaries import mark_parallel
 
-_CHUNK_VALUES: Final = 1_500
+_CHUNK_VALUES: Final = 600
 """Rows are sent in chunks, so that the server inserts one chunk while the sink encodes the next."""
 _STATEMENT_VALUES: Final = 150_000
 
@@ -67,8 +77,6 @@ class _Admitted(NamedTuple):
     """The values of one statement, whose series the table now has."""
 
     encoder: ValueEncoder
-    ids: dict[int, int]
-    """By the key of a series."""
     findings: Findings
 
 
@@ -82,27 +90,40 @@ class ValueWriter:
         self._advisor = Advisor()
         self._catalog = SeriesCatalog(schema, settings, self._advisor)
         self._clocks = Clocks()
+        self._senders = Senders()
 
     async def write(
-        self, connection: Connection, events: Iterable[Event], *, expects_duplicates: bool, is_retry: bool = False
+        self,
+        connection: Connection,
+        events: Iterable[Event],
+        parsed: ParsedEvents | None = None,
+        before: Callable[[], Awaitable[None]] | None = None,
+        *,
+        expects_duplicates: bool,
+        is_retry: bool = False,
     ) -> bool:
         """Store the events' values, and return whether the table had some of them.
 
         Args:
             connection: A connection in a transaction.
             events: The events.
+            parsed: Those of them that were parsed already.
+            before: Runs the caller's pending statements, if it has any. Values are encoded meanwhile.
             expects_duplicates: Without it the faster COPY is used, and a duplicate raises `UniqueViolation`.
             is_retry: The events were set aside, so no hour has counted them.
         """
         await self._notice_upgrade(connection)
-        remaining, had_duplicates = iter(events), False
+        remaining, had_duplicates, parsed = iter(events), False, parsed or ParsedEvents()
         for first in remaining:  # each statement takes as many of the remaining events as fit
-            encoder = self._encoder({} if expects_duplicates else self._catalog.known)
+            encoder = self._encoder(streams=not expects_duplicates)
+            steps = encoder.add(chain([first], remaining), parsed, _CHUNK_VALUES, _STATEMENT_VALUES)
+            if before:
+                await overlap(before(), steps)
             async with connection.transaction() as savepoint:
                 if expects_duplicates:
-                    encoder.add(chain([first], remaining), _STATEMENT_VALUES)
+                    list(steps)
                 else:
-                    await self._copy_while_encoding(connection, encoder, chain([first], remaining))
+                    await self._copy_while_encoding(connection, encoder.ready, steps)
                 admitted = await self._admit(connection, encoder)
                 again = await self._to_encode_again(connection, admitted, expects_duplicates=expects_duplicates)
                 savepoint.force_rollback = again is not None
@@ -115,9 +136,11 @@ class ValueWriter:
             await store_kinds(connection, self._schema, series, is_remap=False)
             await mark_parallel(connection, self._schema, series)
             if expects_duplicates:
-                had_duplicates |= await self._insert_new(connection, series, is_retry=is_retry)
+                had_duplicates |= await self._insert_new(
+                    connection, series, admitted.encoder.hours(), is_retry=is_retry
+                )
             else:
-                await self._copy_rest(connection, series)
+                await self._copy_rest(connection, series, admitted.encoder.hours())
             await self._store_remarks(connection, admitted, may_repeat=expects_duplicates)
         return had_duplicates
 
@@ -150,26 +173,30 @@ class ValueWriter:
             template.replace("COLUMNS", ", ".join(columns)).replace("GIVEN_ROWS", unnest_of(columns))
         )
 
-    def _encoder(self, known: Mapping[int, Known]) -> ValueEncoder:
-        return ValueEncoder(known, self._catalog.only_words, self._clocks, self._advisor, self._schema.has)
+    def _encoder(self, *, streams: bool) -> ValueEncoder:
+        catalog = self._catalog
+        memory = Memory(catalog.known, catalog.only_words, self._senders, self._clocks, self._advisor)
+        return ValueEncoder(memory, self._schema.has, streams=streams)
 
     def _encoded(self, events: Iterable[Event]) -> ValueEncoder:
-        encoder, remaining = self._encoder({}), iter(events)
-        while encoder.add(remaining, _STATEMENT_VALUES):
-            pass
+        encoder = self._encoder(streams=False)
+        list(encoder.add(events, ParsedEvents(), _STATEMENT_VALUES))
         return encoder
 
     async def _admit(self, connection: Connection, encoder: ValueEncoder) -> _Admitted:
         findings = Findings()
-        return _Admitted(encoder, await self._catalog.admit(connection, encoder.series, findings), findings)
+        await self._catalog.admit(connection, encoder.series, findings)
+        return _Admitted(encoder, findings)
 
     async def _to_encode_again(
         self, connection: Connection, admitted: _Admitted, *, expects_duplicates: bool
     ) -> list[Event] | None:
         """If a remembered id was wrong, or some events must be left out, return the events that are to be written."""
-        encoder, ids = admitted.encoder, admitted.ids
+        encoder, ready = admitted.encoder, admitted.encoder.ready
         if not expects_duplicates:
-            if stale := {one.id for one in encoder.series if one.rows is encoder.ready and ids.get(one.key) != one.id}:
+            if stale := {
+                one.id for one in encoder.series if one.rows is ready and not (one.known and one.known.id == one.id)
+            }:
                 self._catalog.forget(stale)
             return encoder.events if stale else None
         rows = [row for one in _with_ids(admitted) for row in one.rows]
@@ -181,39 +208,40 @@ class ValueWriter:
         """One series for each id, with the rows that are not written yet, in `_columns`."""
         merged: dict[int, Series] = {}
         for one in _with_ids(admitted):
-            one.rows = one.rows_with_sender() if one.rows and self._schema.has.senders else list(one.rows)
+            if one.rows and self._schema.has.senders:
+                one.rows = one.rows_with_sender()
             if (first := merged.setdefault(one.id, one)) is not one:
-                first.rows += one.rows
-                first.hours |= one.hours
+                if one.rows:  # `ready` is empty now, and must stay so
+                    first.rows = first.rows or []
+                    first.rows += one.rows
                 first.points += one.points
-                first.meanings |= {key: max(ms, first.meanings.get(key, ms)) for key, ms in one.meanings.items()}
+                later = {key: max(ms, first.meanings.get(key, ms)) for key, ms in one.meanings.items()}
+                first.meanings = {**first.meanings, **later}
         return list(merged.values())
 
-    async def _copy_rest(self, connection: Connection, series: Sequence[Series]) -> None:
+    async def _copy_rest(self, connection: Connection, series: Sequence[Series], hours: Hours) -> None:
         if rows := [row for one in series for row in one.rows]:
             async with connection.cursor().copy(self._with_columns(_COPY, self._columns)) as copy:
                 await copy.write(b"".join([COPY_HEADER, *rows, COPY_TRAILER]))
-        await open_hours(connection, self._schema, hours := _hours_of(series))
+        await open_hours(connection, self._schema, hours)
         await list_hours(connection, self._schema, hours)
 
-    async def _copy_while_encoding(
-        self, connection: Connection, encoder: ValueEncoder, events: Iterator[Event]
-    ) -> None:
-        has_more = True
+    async def _copy_while_encoding(self, connection: Connection, ready: list[bytes], steps: Iterator[None]) -> None:
         async with connection.cursor().copy(self._with_columns(_COPY, VALUE_COLUMNS)) as copy:
             await copy.write(COPY_HEADER)
-            while has_more and encoder.count < _STATEMENT_VALUES:
-                has_more = encoder.add(events, _CHUNK_VALUES)
-                await copy.write(b"".join(encoder.ready))
-                encoder.ready.clear()
+            for _ in chain([None], steps, [None]):
+                await copy.write(b"".join(ready))
+                ready.clear()
                 await asyncio.sleep(0)
             await copy.write(COPY_TRAILER)
 
-    async def _insert_new(self, connection: Connection, series: Sequence[Series], *, is_retry: bool) -> bool:
+    async def _insert_new(
+        self, connection: Connection, series: Sequence[Series], hours: Hours, *, is_retry: bool
+    ) -> bool:
         """Insert the rows that the table lacks. Return whether it had any."""
         if not (rows := [row for one in series for row in one.rows]):
             return False
-        await open_hours(connection, self._schema, _hours_of(series))
+        await open_hours(connection, self._schema, hours)
         statement = self._with_columns(_INSERT_RETRIED if is_retry else _INSERT_NEW, self._columns)
         inserted = await fetch(connection, statement, *as_arrays(rows, self._columns))
         await list_hours(connection, self._schema, [row[:2] for row in inserted])
@@ -237,13 +265,10 @@ class ValueWriter:
         await findings.store(connection, self._schema, self._settings, may_repeat=may_repeat)
 
 
-def _hours_of(series: Iterable[Series]) -> Hours:
-    return [(one.id, hour) for one in series for hour in one.hours]
-
-
 def _with_ids(admitted: _Admitted) -> Iterator[Series]:
     """Yield the series that the table has, each with its right id."""
     for one in admitted.encoder.series:
-        if (series_id := admitted.ids.get(one.key)) is not None:
-            one.move_to(series_id)
+        if one.known:
+            if one.known.id != one.id:
+                one.move_to(one.known.id)
             yield one

@@ -27,7 +27,7 @@ from tidegate_sinks.postgres.database import (
 )
 from tidegate_sinks.postgres.parsed_events import ParsedEvents
 from tidegate_sinks.postgres.partitions.rerouting import insert_anywhere
-from tidegate_sinks.postgres.rows import COPY_HEADER, COPY_TRAILER, RowEncoder, as_arrays, event_arrays
+from tidegate_sinks.postgres.rows import COPY_HEADER, COPY_TRAILER, Fields, RowEncoder, as_arrays, event_arrays
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.stored_event import STORED_COLUMNS, as_stored, in_ms
 from tidegate_sinks.postgres.tables.locks import SERIES_LOCK
@@ -43,9 +43,6 @@ _CHUNK_BYTES: Final = 128 * 1024
 
 _STATEMENT_BYTES: Final = 8 * 1024 * 1024
 """A statement takes rows up to about this size, because decoded Sparkplug B can be far larger than its payload."""
-
-_PARSED_VALUES_MAX: Final = 120_000
-"""This many values wait in memory between the rows of their events and their own. They take about 30 MB."""
 
 _COPY_TO_EVENTS: Final = "COPY {events} ({columns}) FROM STDIN (FORMAT binary)"
 _INSERT: Final = "INSERT INTO {events} ({columns}) SELECT * FROM {given_rows}"
@@ -117,7 +114,13 @@ class EventWriter:
             self.expects_duplicates, self._replayed_up_to_ms = True, newest[0][0]
 
     async def insert(
-        self, connection: Connection, events: Sequence[Event], *, with_json: bool, is_retry: bool = False
+        self,
+        connection: Connection,
+        events: Sequence[Event],
+        parsed: ParsedEvents,
+        *,
+        with_json: bool,
+        is_retry: bool = False,
     ) -> int:
         """Insert the events and values that the tables lack, and return the number of new events."""
         reads_back = forbids_copy = had_values = False
@@ -125,70 +128,56 @@ class EventWriter:
             ((reads_back, forbids_copy, *_),) = await fetch(connection, self._schema.statement(_BEGIN_WRITING))
         can_copy = not (self.expects_duplicates or reads_back or forbids_copy)  # COPY can't skip duplicates
         inserted, remaining, stored = 0, iter(events), list(events) if can_copy else []
-        parsed = ParsedEvents(_PARSED_VALUES_MAX if self._schema.has.values else 0)
+        copied: list[tuple[Event, Fields]] = []
+
+        async def store_copied() -> None:
+            await store_last(connection, self._schema, copied)
+            copied.clear()
+
         for first in remaining:  # each statement takes as many of the remaining events as fit
-            rest = chain([first], remaining)
+            rest, encoder = chain([first], remaining), RowEncoder(with_json=with_json, parsed=parsed)
             if can_copy:
-                inserted += await self._copy(connection, rest, parsed, with_json=with_json)
+                await store_copied()
+                await self._copy(connection, rest, encoder)
+                copied = encoder.encoded
+                inserted += len(copied)
             else:
-                count, held = await self._insert_new(
-                    connection, rest, parsed, with_json=with_json, reads_back=reads_back
-                )
+                count, held = await self._insert_new(connection, rest, encoder, reads_back=reads_back)
                 inserted += count
                 stored += held
         if self._schema.has.values and stored:
-            had_values = await self._write_values(
-                connection, stored, parsed, expects_duplicates=not can_copy, is_retry=is_retry
+            light = await self._without_heavy(connection, stored)
+            had_values = await self._values.write(
+                connection, light, parsed, store_copied, expects_duplicates=not can_copy, is_retry=is_retry
             )
             if not is_retry:
                 await self._marker.move_to(connection, stored[-1])
+        await store_copied()  # unless that has run while the values were encoded
         if not can_copy and events:
             is_old = any(0 < (event.receive_time_ms or 0) <= self._replayed_up_to_ms for event in events)
             self.expects_duplicates = had_values or inserted < len(events) or is_old
         return inserted
 
-    async def _write_values(
-        self,
-        connection: Connection,
-        events: Sequence[Event],
-        parsed: ParsedEvents | None = None,
-        *,
-        expects_duplicates: bool,
-        is_retry: bool = False,
-    ) -> bool:
+    async def _without_heavy(self, connection: Connection, events: Sequence[Event]) -> Sequence[Event]:
         if too_heavy := self._limit.too_heavy(events, time.monotonic()):
             for event in too_heavy:
                 await record_problem(connection, self._schema, self._settings, event, Problem("limit", _TOO_HEAVY))
             events = [event for event in events if not self._limit.is_too_heavy(event)]
-        return await self._values.write(
-            connection, events, parsed, expects_duplicates=expects_duplicates, is_retry=is_retry
-        )
+        return events
 
-    async def _copy(
-        self, connection: Connection, events: Iterator[Event], parsed: ParsedEvents, *, with_json: bool
-    ) -> int:
-        encoder = RowEncoder(with_json=with_json, parsed=parsed)
+    async def _copy(self, connection: Connection, events: Iterator[Event], encoder: RowEncoder) -> None:
         async with connection.cursor().copy(self._schema.statement(_COPY_TO_EVENTS)) as copy:
             await copy.write(COPY_HEADER)
             while encoder.size_bytes < _STATEMENT_BYTES and (rows := encoder.encode(events, _CHUNK_BYTES)):
                 await copy.write(b"".join(rows))
                 await asyncio.sleep(0)
             await copy.write(COPY_TRAILER)
-        await store_last(connection, self._schema, encoder.encoded)
-        return len(encoder.encoded)
 
     async def _insert_new(
-        self,
-        connection: Connection,
-        events: Iterator[Event],
-        parsed: ParsedEvents,
-        *,
-        with_json: bool,
-        reads_back: bool,
+        self, connection: Connection, events: Iterator[Event], encoder: RowEncoder, *, reads_back: bool
     ) -> tuple[int, list[Event]]:
         """Insert as many events as fit in a statement. Return how many were new, and those that the table holds."""
-        statement, encoder = self._schema.statement, RowEncoder(with_json=with_json, parsed=parsed)
-        rows = encoder.encode(events, _STATEMENT_BYTES)
+        statement, rows = self._schema.statement, encoder.encode(events, _STATEMENT_BYTES)
         held, arrays = [one[0] for one in encoder.encoded], event_arrays(one[1] for one in encoder.encoded)
         if reads_back:
             old_ids = {row[0] for row in await fetch(connection, statement(_READ_ROWS), *arrays)}
@@ -196,7 +185,7 @@ class EventWriter:
             if len(found) < len(rows):  # duplicates, and rows that a trigger has moved to a child table
                 found += await fetch(connection, statement(_READ_ROWS), *arrays)
             held, new_ids = as_stored(held, found), {row[0] for row in found} - old_ids
-            (encoder := RowEncoder(with_json=with_json)).encode(held)
+            (encoder := RowEncoder(with_json=encoder.with_json)).encode(held)
         else:
             new_ids = {row[0] for row in await fetch(connection, statement(_INSERT_NEW), *arrays)}
         if self._schema.has.values and new_ids:  # a replay has brought an event that was set aside before
@@ -212,7 +201,9 @@ class EventWriter:
         await insert_anywhere(connection, self._schema, _INSERT, rows)
         await connection.execute(self._schema.statement(UPDATE_LAST), as_arrays(rows))
         if self._schema.has.values:
-            await self._write_values(connection, [event], expects_duplicates=True)
+            await self._values.write(
+                connection, await self._without_heavy(connection, [event]), expects_duplicates=True
+            )
 
     async def blame_values(self, connection: Connection, event: Event) -> None:
         """Leave the event's values out, unless one value alone times out too, as it does in a table that is locked."""

@@ -39,6 +39,8 @@ from tidegate_sinks.postgres.database import (
 from tidegate_sinks.postgres.lease import COUNT_FOR_RELOAD
 from tidegate_sinks.postgres.losses.completeness import withdraw_times
 from tidegate_sinks.postgres.losses.gaps import gaps_before_start, store_gaps
+from tidegate_sinks.postgres.overlap import overlap
+from tidegate_sinks.postgres.parsed_events import PARSED_VALUES_MAX, ParsedEvents
 from tidegate_sinks.postgres.partitions.partitioner import Partitioner
 from tidegate_sinks.postgres.repair import READ_OFFSETS
 from tidegate_sinks.postgres.retention.enforcement import Retention
@@ -370,12 +372,13 @@ class PostgresTarget:
             self._check_offsets(before)
             offsets: Mapping[tuple[str, int], int] = dict((self._offsets | before).items())
             events = [event for event in batch.events if event.offset >= offsets[event.stream, event.partition]]
+            parsed = ParsedEvents(PARSED_VALUES_MAX if self._schema.has.values and rejection is None else 0)
             if self._schema.has.values:
                 if await self._marker.is_lost(connection):
                     raise TableLostError(self._schema.table)
-                await store_gaps(connection, self._schema, batch, before)
+                await overlap(store_gaps(connection, self._schema, batch, before), parsed.keep_in_steps(events))
             if rejection is None:
-                inserted = await self._writer.insert(connection, events, with_json=with_json)
+                inserted = await self._writer.insert(connection, events, parsed, with_json=with_json)
             else:
                 parameters = [*as_arrays(RowEncoder(with_json=with_json).encode(events)), rejection]
                 inserted = (await connection.execute(self._schema.statement(_INSERT_REJECTED), parameters)).rowcount
@@ -418,7 +421,9 @@ class PostgresTarget:
                     rows = await fetch(connection, statement(_TAKE_REJECTED), event_id)
                     events = [StoredEvent.from_row(row, mappings) for row in rows]
                     with_json = all([await self._refusals.is_jsonb(connection, event) for event in events])
-                    inserted = await self._writer.insert(connection, events, with_json=with_json, is_retry=True)
+                    inserted = await self._writer.insert(
+                        connection, events, ParsedEvents(), with_json=with_json, is_retry=True
+                    )
             except psycopg.Error as error:
                 reason = reason_of(about_a_row(error))
                 async with transaction(connection):
