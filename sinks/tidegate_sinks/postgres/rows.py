@@ -189,7 +189,7 @@ def text_field(text: str | None) -> bytes:
 def time_field(time_ms: int | None) -> bytes:
     """A time as a field of a row."""
     time_ms = storable_time_ms(time_ms)
-    return _bigint(None if time_ms is None else time_ms * 1000 - POSTGRES_EPOCH_US)
+    return NULL if time_ms is None else _length_and_bigint(8, time_ms * 1000 - POSTGRES_EPOCH_US)
 
 
 def _bigint(number: int | None) -> bytes:

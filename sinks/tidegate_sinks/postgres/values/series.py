@@ -22,6 +22,7 @@ import time
 from collections import defaultdict
 from collections.abc import Container, Sequence
 from dataclasses import dataclass
+from operator import attrgetter
 from typing import Any, Final
 
 from tidegate.mappings import NO_PLACE
@@ -54,8 +55,8 @@ _HASH_3: Final = (
 )
 _FLAGS_4: Final = "is_declared::int + 2 * is_named::int + 4 * (source_id IS NULL)::int"
 _CHECKSUM: Final = {4: f"hashtextextended(coalesce(source_id, ''), {_HASH_3} # ({_FLAGS_4}))", 3: _HASH_3, 2: _HASH_2}
-"""It covers all of `_COLUMNS`. Each transaction reads it for each series, and the columns would take far longer."""
-_READ_CHECKSUMS: Final = "SELECT array_agg(CHECKSUM) FROM {series} WHERE id = ANY($1::bigint[])"
+"""It covers all of `_COLUMNS`. Each transaction checks it, because reading the columns would take far longer."""
+_FIND_STALE: Final = "SELECT unnest($2::bigint[]) EXCEPT SELECT CHECKSUM FROM {series} WHERE id = ANY($1::bigint[])"
 _READ_TAKEN: Final = "SELECT id FROM {series} WHERE id = ANY($1::bigint[])"
 _BY_NAME: Final = """
     SELECT number, found.* FROM unnest($1::text[], $2::text[], $3::text[], $4::text[], $5::text[], $6::integer[])
@@ -201,9 +202,10 @@ class SeriesCatalog:
 
     async def admit(self, connection: Connection, all_series: Sequence[Series], findings: Findings) -> None:
         """Add the series that the table lacks, within the limits. Then `known` is set in each series that it has."""
-        confirmed = await self._checksums(connection, [one.known.id for one in all_series if one.known])
-        if not all(one.known and one.known.checksum in confirmed for one in all_series):
-            found = {one.key: one.known for one in all_series if one.known and one.known.checksum in confirmed}
+        remembered = [one.known for one in all_series if one.known]
+        stale = await self._stale_checksums(connection, remembered) if remembered else set()
+        if stale or len(remembered) < len(all_series):
+            found = {one.key: one.known for one in all_series if one.known and one.known.checksum not in stale}
             await self._look_up(connection, all_series, found, findings)
             for one in all_series:
                 one.known = found.get(one.key)
@@ -216,8 +218,9 @@ class SeriesCatalog:
         if time.monotonic() - self._only_words_s > _ONLY_WORDS_S or len(self.only_words) > _REMEMBERED_MAX:
             self.only_words, self._only_words_s = set(), time.monotonic()
 
-    async def _checksums(self, connection: Connection, ids: Sequence[int]) -> set[int]:
-        return set((await self._select(connection, _READ_CHECKSUMS, bigint_array(ids)))[0][0] or ()) if ids else set()
+    async def _stale_checksums(self, connection: Connection, remembered: Sequence[Known]) -> set[int]:
+        arrays = (bigint_array(map(attrgetter(name), remembered)) for name in ("id", "checksum"))
+        return {row[0] for row in await self._select(connection, _FIND_STALE, *arrays)}
 
     async def _look_up(
         self, connection: Connection, all_series: Sequence[Series], found: dict[int, Known], findings: Findings
