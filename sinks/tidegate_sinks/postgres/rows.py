@@ -42,6 +42,8 @@ _JSONB_VERSION: Final = 1
 _ESCAPED_NUL: Final = re.compile(rb"(?<!\\)(?:\\\\)*+\\u0000")
 """Valid JSON that jsonb can't store."""
 _LARGE_EXPONENT: Final = re.compile(rb"[eE][-+]?([0-9]{3,})")
+_SHAPE: Final = bytes.maketrans(b"E123456789", b"e000000000")
+"""With this table, a large exponent is ruled out faster than with the pattern."""
 _STRING: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+"')
 _EXPONENT_DIGITS_MAX: Final = 1024 * 1024
 """PostgreSQL prints numbers without exponents. It can't print a row of over 1 GB, so pg_dump would fail on it."""
@@ -160,7 +162,7 @@ def _jsonb_field(json: bytes | None) -> bytes:
     if (
         json is None
         or (_BACKSLASH in json and _ESCAPED_NUL.search(json))
-        or (_LARGE_EXPONENT.search(json) and _exponent_digits(json) > _EXPONENT_DIGITS_MAX)
+        or (b"e000" in json.translate(_SHAPE, b"+-") and _exponent_digits(json) > _EXPONENT_DIGITS_MAX)
     ):
         return NULL
     return _length_and_version(len(json) + 1, _JSONB_VERSION) + json

@@ -51,6 +51,7 @@ _SENDERS_MAX: Final = 100_000
 _SENDER_CHARS_MAX: Final = 500
 _SENDERS_KEPT_S: Final = 3_600.0
 _NO_MEANINGS: Final[Mapping[Meaning | None, int]] = {}
+_NO_QUALITY_OR_TEXT: Final = NULL + NULL
 _ID_MASK: Final = 2**63 - 1
 GOLDEN_RATIO: Final = 0x9E37_79B9_7F4A_7C15
 """An odd multiplier that spreads neighbouring numbers over 64 bits."""
@@ -86,6 +87,7 @@ class Sent:
         "identity",
         "is_declared",
         "is_stored",
+        "key",
         "origin",
         "sender",
         "sensor",
@@ -107,6 +109,8 @@ class Sent:
         settings = sender.is_own, self.declared_source, sender.device if self.is_stored else ""
         self.identity = hash((sender.edge, event.stream, self.origin[3], sender.parts, settings))
         """The same for all senders whose values go into the same series. A declaration ends what 0.5.0 has joined."""
+        self.key = hash((self.identity, sender))
+        """It stands for the sender within this process."""
 
     def declare(self) -> None:
         """Take from its series that the device is more than a client id."""
@@ -120,7 +124,7 @@ class Senders:
     """
 
     def __init__(self) -> None:
-        self._by_key: dict[tuple[object, ...], Sent] = {}
+        self._by_key: dict[SenderKey, Sent] = {}
         self._mappings: TopicMappings | None = None
         self._has_sources, self._cleared_s = True, time.monotonic()
 
@@ -128,10 +132,10 @@ class Senders:
         """Return the sender of an event's values."""
         if event.mappings is not self._mappings or has_sources != self._has_sources:
             self._by_key, self._mappings, self._has_sources = {}, event.mappings, has_sources
-        origin, _, device, since_ms, _ = key
-        sent = self._by_key.get(short_key := (*origin, key[1], device, since_ms))
+        sent = self._by_key.get(key)
         if sent is not None and sent.source == read.source_fields and event.__class__ is Event:
             return sent
+        _, _, device, since_ms, _ = key
         sensor = Sensor.of(Sender.of(event, read, device), event.mappings, since_ms)
         sender = sensor.sender.under(event.mappings, since_ms)
         sent = Sent(
@@ -141,7 +145,7 @@ class Senders:
             self._by_key, self._cleared_s = {}, time.monotonic()
         size = sum(map(len, (*sensor.sender[:3], event.client_id, event.device, read.source)))
         if len(self._by_key) < _SENDERS_MAX and size <= _SENDER_CHARS_MAX and not sent.is_stored:
-            self._by_key[short_key] = sent
+            self._by_key[key] = sent
         return sent
 
 
@@ -259,7 +263,7 @@ class ValueEncoder:
         self._streams = streams
         self._by_event: dict[SenderKey, tuple[Sent, dict[str, Series], bool]] = {}
         """A sender, its series by name, and whether the advisor can take its events at once."""
-        self._by_sender: dict[tuple[object, ...], tuple[Sent, dict[str, Series], bool]] = {}
+        self._by_sender: dict[int, tuple[Sent, dict[str, Series], bool]] = {}
         self._separates_sources, self._has_kinds = has.sources, has.kinds
 
     def add(
@@ -319,7 +323,7 @@ class ValueEncoder:
         is_mapped: bool,
     ) -> int:
         event_id, receive_ms, receive_field = stamp
-        good_end, count = receive_field + NULL + NULL, 0
+        good_end, count, last_ms = receive_field + _NO_QUALITY_OR_TEXT, 0, None
         for value in values:
             name, number, time_ms, quality, raw, unit, metric = value
             word, is_stray = value.word if is_mapped and value.kind == "state" else None, False
@@ -346,7 +350,8 @@ class ValueEncoder:
                 series = self._with_unit(series, unit, event)
             if is_mapped and series.meanings.get(value.meaning, -1) < time_ms:
                 series.meanings = {**series.meanings, value.meaning: time_ms}
-            time_us = time_ms * 1000 - POSTGRES_EPOCH_US
+            if time_ms != last_ms:
+                last_ms, time_us, hour = time_ms, time_ms * 1000 - POSTGRES_EPOCH_US, time_ms // 3_600_000
             end = good_end if word is None else receive_field + NULL + text_field(word)
             if number is None:
                 end = end if quality == "good" else receive_field + text_field(quality) + NULL
@@ -356,7 +361,7 @@ class ValueEncoder:
                 series.rows.append(_start_with_number(7, 8, series.id, 8, time_us, 8, value_id, 8, number) + end)
                 if unit or not series.id:
                     series.points.append((time_ms, value_id, receive_ms))
-            if (hour := time_ms // 3_600_000) != series.hour:
+            if hour != series.hour:
                 series.hour = hour
                 self._by_hour[hour].append(series)
             series.is_only_words &= is_stray
@@ -368,7 +373,7 @@ class ValueEncoder:
         sent = self._senders.of(key, event, read, has_sources=self._separates_sources)
         fields: dict[str, Series] = {}
         entry = sent, fields, not sent.is_stored and self._advisor.knows(sent.origin[0], sent.origin[3])
-        entry = self._by_event[key] = self._by_sender.setdefault((sent.sender, sent.identity), entry)
+        entry = self._by_event[key] = self._by_sender.setdefault(sent.key, entry)
         return entry
 
     def _with_unit(self, first: Series, unit: str | None, event: Event) -> Series:
