@@ -1,0 +1,60 @@
+"""What the PostgreSQL sink keeps in memory, or does ahead of time, never changes the rows."""
+
+import asyncio
+
+import pytest
+
+from tests.sinks.postgres_rig import message, opened, write_each
+from tests.sinks.rig import batch_of
+from tests.support.postgres import query
+from tidegate_sinks.postgres import value_rows
+from tidegate_sinks.postgres.overlap import overlap
+from tidegate_sinks.postgres.values import series
+from tidegate_sinks.postgres.writing import target as target_module
+
+pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres")]
+
+
+async def test_the_checksum_of_a_series_covers_each_column_that_the_catalog_reads(dsn):
+    changes = ["id = 1", "field = 'x'", "unit = 'W'", "source = 's'", "source_id = NULL", "source_id = 's'"]
+    flags = ("is_shared", "is_unit_open", "is_declared", "is_named", "may_be_mixed")
+    changes += [f"{flag} = NOT {flag}" for flag in flags]
+    async with opened(dsn) as target:
+        await target.write(batch_of([message(0, {"c": 1})]))
+    checksums = query(dsn, f"SELECT {series._CHECKSUM[4]} FROM readings_series")
+    for change in changes:
+        checksums += query(dsn, f"UPDATE readings_series SET {change} RETURNING {series._CHECKSUM[4]}")
+    assert len(set(checksums)) == 1 + len(changes)
+
+
+async def test_full_caches_give_the_same_rows(dsn, postgres, monkeypatch):
+    payloads = [{"c": 1, "h": 2}, {"sensor": "s1", "c": 3}, {"c": float("nan")}, 7]
+    events = [message(n, payloads[n % 4], topic=f"t/{n % 8}") for n in range(32)]
+    other = postgres.new_database()
+    for one in (dsn, other):
+        async with opened(one) as target:
+            for start in (0, 16):
+                await target.write(batch_of(events[start : start + 16]))
+        monkeypatch.setattr(target_module, "PARSED_VALUES_MAX", 5)
+        monkeypatch.setattr(value_rows, "_SENDERS_MAX", 2)
+    for table in ("readings", "readings_last", "readings_values", "readings_series"):
+        rows = f"SELECT t::text FROM {table} AS t ORDER BY 1"
+        assert query(dsn, rows) == query(other, rows) != []
+
+
+async def test_an_event_that_the_last_values_refuse_is_set_aside_without_its_values(dsn):
+    async with opened(dsn) as target:
+        await write_each(target, [message(0, {"c": 1})])
+        query(dsn, "ALTER TABLE readings_last ADD CHECK (topic <> 'refused')")
+        await target.write(batch_of([message(1, {"c": 2}, topic="refused"), message(2, {"c": 3})]))
+    assert query(dsn, "SELECT value FROM readings_values ORDER BY 1") == [(1,), (3,)]
+    assert query(dsn, "SELECT topic FROM readings_rejected") == [("refused",)]
+
+
+async def test_overlap_leaves_the_remaining_steps_and_raises_the_error_of_a_step():
+    steps = iter(range(100))
+    await overlap(asyncio.sleep(0), steps)
+    await asyncio.sleep(0)
+    assert list(steps) == list(range(1, 100))
+    with pytest.raises(ZeroDivisionError):
+        await overlap(asyncio.sleep(0), (1 / 0 for _ in range(1)))
