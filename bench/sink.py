@@ -24,7 +24,9 @@ from tests.support.waiting import wait_until
 
 from bench import sink_plain_loader
 from bench.report import Measurement, ratio
-from bench.sink_rig import Sensors, core_and_database, scaled
+from bench.sink_rig import START_S, Sensors, core_and_database, scaled
+
+__all__ = ["LIMIT", "START_S", "flat_reading", "run"]
 
 LIMIT = """\
 The sink decodes events and encodes rows while the server inserts, so its ratio depends on a free core for each. It

@@ -13,9 +13,10 @@ import psycopg
 import pytest
 
 from tests.sinks.postgres_rig import add_trigger, expire, keep_up, opened, reading, replay, write_as_released
-from tests.sinks.rig import batch_of
+from tests.sinks.rig import DEADLINE_S, batch_of
 from tests.support.commits import V0_5_0
 from tests.support.postgres import PASSWORD, query, row_count
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres")]
 
@@ -76,8 +77,8 @@ async def test_an_hour_is_not_closed_while_a_writer_relies_on_its_listing(dsn):
         late = "BEFORE UPDATE ON readings_offsets FOR EACH ROW"  # after the writer has found the hour listed
         add_trigger(dsn, "new.next_offset = 2", late, "PERFORM pg_sleep(1.5)")
         writing = asyncio.create_task(target.write(batch_of([reading(1, 2, START_MS + 1)])))
-        while not query(dsn, "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'"):  # noqa: ASYNC110
-            await asyncio.sleep(0.02)
+        sleeps = "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'"
+        await asyncio.to_thread(wait_until, lambda: query(dsn, sleeps), DEADLINE_S, "the writer pauses")
         await asyncio.gather(writing, asyncio.to_thread(query, dsn, "DELETE FROM readings_changes"))
     assert query(dsn, "SELECT count, sum FROM readings_hours") == [(2, 3)]
 
