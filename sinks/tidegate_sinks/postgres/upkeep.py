@@ -6,7 +6,6 @@ Each step is a transaction that stores its own progress, so ingestion continues,
 from __future__ import annotations
 
 import asyncio
-import math
 import time
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -34,7 +33,7 @@ from tidegate_sinks.postgres.values.earlier_values import DELETE_OLD_MAPPINGS
 from tidegate_sinks.postgres.values.hosts import DELETE_UNUSED_HISTORIES
 from tidegate_sinks.postgres.values.packing import Packing
 from tidegate_sinks.postgres.values.problems import expire_problems
-from tidegate_sinks.postgres.values.spans import READ_ACTIVITY, close_hours, copy_gaps
+from tidegate_sinks.postgres.values.spans import DESCRIBE_GAPS, close_hours, copy_gaps
 from tidegate_sinks.postgres.values.value_writer import ValueWriter
 
 INTERVAL_S: Final = 2.0
@@ -42,8 +41,6 @@ SLOW_INTERVAL_S: Final = 60.0
 """The least time between two rounds of retention, and between two attempts to change a table that is in use."""
 _SHRINK_INTERVAL_S: Final = 86_400.0
 _MAPPINGS_AGE_S_MAX: Final = 2.0
-_QUIET_EVENTS: Final = 2_000
-"""With fewer events in an interval, the database has time to store summaries at once."""
 PAGE_EVENTS: Final = 2_000
 _PAGE_BYTES: Final = 8 * 1024 * 1024
 
@@ -122,20 +119,19 @@ class Upkeep:
         # Packing empties the table of values each hour. Only after a conversion or a backlog is that worth shrinking.
         self._emptied = Compaction(self._schema, "values", self._disk, has_retention=True)
         self._logged_reasons: dict[str, str] = {}
-        self._events_read = -math.inf
         self._copied_gaps: str | None = None
-        self._summaries_due_s = 0.0
 
     async def keep_running(self) -> None:
         """Work until cancelled. Summaries and retention take at most a tenth of the time."""
         full_round_s = 0.0
-        # A sink that starts may have a backlog, which comes first. But a retention deletes only closed hours.
-        summarizes = bool(self._settings.values_retention_days or self._settings.hourly_retention_days)
+        # A sink that starts may have a backlog, which comes first. But only closed hours are deleted or packed.
+        settings = self._settings
+        summarizes = any((settings.values_retention_days, settings.hourly_retention_days, settings.compact_history))
         while True:
             await asyncio.sleep(INTERVAL_S)
             if (began_s := time.monotonic()) < full_round_s:
                 await self._attempt(self._add_values)
-                await self._attempt(self._summarize_if_quiet)
+                await self._attempt(self._follow_gaps)
             elif await self.run_once(summarizes=summarizes):
                 ended_s, summarizes = time.monotonic(), True
                 full_round_s = ended_s + min(max(SLOW_INTERVAL_S, 9 * (ended_s - began_s)), 3600)
@@ -147,7 +143,7 @@ class Upkeep:
         if await self._attempt(self._upgrade) is None:
             return False
         steps = [self._add_trigger, self._set_replica_identities, self._add_values]
-        steps.append(self._summarize if summarizes else self._summarize_if_quiet)
+        steps.append(self._summarize if summarizes else self._follow_gaps)
         for step in (*steps, self._replace_views, self._review_problems):
             await self._attempt(step)
         for name in retention_days_of(self._settings):
@@ -241,30 +237,21 @@ class Upkeep:
         while await self._take_pending(connection):
             pass
 
-    async def _follow_gaps(self, connection: Connection) -> float:
-        """Copy the gaps if they have changed. Return how many events the sinks have read since the last call."""
-        async with turn(connection, self._schema):
-            ((events_read, gaps),) = await fetch(connection, self._statement(READ_ACTIVITY))
-            if gaps != self._copied_gaps:
-                await copy_gaps(connection, self._schema)
-        earlier, self._events_read, self._copied_gaps = self._events_read, float(events_read), gaps
-        return self._events_read - earlier
-
-    async def _summarize_if_quiet(self, connection: Connection) -> None:
-        is_quiet = self._schema.has.spans and await self._follow_gaps(connection) < _QUIET_EVENTS
-        if is_quiet and (began_s := time.monotonic()) >= self._summaries_due_s:
-            await self._close_hours(connection)
-            self._summaries_due_s = began_s + 10 * (time.monotonic() - began_s)
+    async def _follow_gaps(self, connection: Connection) -> None:
+        """Copy the gaps if they have changed."""
+        if self._schema.has.spans:
+            async with turn(connection, self._schema):
+                ((gaps,),) = await fetch(connection, self._statement(DESCRIBE_GAPS))
+                if gaps != self._copied_gaps:
+                    await copy_gaps(connection, self._schema)
+            self._copied_gaps = gaps
 
     async def _summarize(self, connection: Connection) -> None:
         if self._schema.has.spans:
             self._copied_gaps = None
             await self._follow_gaps(connection)
-            await self._close_hours(connection)
-
-    async def _close_hours(self, connection: Connection) -> None:
-        async for _ in close_hours(connection, self._schema):
-            await self._follow_gaps(connection)
+            async for _ in close_hours(connection, self._schema):
+                await self._follow_gaps(connection)
 
     async def _refresh_mappings(self) -> None:
         """Call this outside any transaction. If the core does not answer, no event is read without its mapping."""

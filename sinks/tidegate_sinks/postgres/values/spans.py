@@ -32,11 +32,10 @@ _PAGE_RANGES: Final = 10
 WHERE_WHOLE: Final = "'2101-01-01 00:00Z'"
 """A range of changes with this last hour leaves out the hours that have lost values, so that they keep their means."""
 
-READ_ACTIVITY: Final = """
-    SELECT (SELECT coalesce(sum(next_offset), 0) FROM {offsets}),
-        concat_ws(' ', count(*), count(source), max(to_time), (SELECT count(*) FROM {rejected})) FROM {losses}
+DESCRIBE_GAPS: Final = """
+    SELECT concat_ws(' ', count(*), count(source), max(to_time), (SELECT count(*) FROM {rejected})) FROM {losses}
 """
-"""A number that grows with each event, and a text that changes with nearly every change of the gaps."""
+"""A text that changes with nearly every change of the gaps."""
 
 IS_SUMMARIZED: Final = """(event_time > now() OR NOT EXISTS (
         SELECT FROM {changes} AS c WHERE c.due IN ('-infinity', date_trunc('hour', event_time, 'UTC'))
