@@ -40,6 +40,7 @@ EVENTS = SENSORS.events_in(32 * DAY_S)
 
 _SITE = "edge = 'plant-1' AND field = 'celsius'"
 _SENSOR = f"{_SITE} AND device = 'sensor-5'"
+_BY_HOUR = "compact, from readings_timeline"
 _NARROW = "narrow JOIN narrow_series ON id = series"
 
 
@@ -94,10 +95,18 @@ def run(directory: Path) -> list[Measurement]:
         query(dsn, "CHECKPOINT")
         rows = []
         for name, (ours, narrow) in QUERIES.items():
-            rounds = _times_ms({layout: (one, ours) for layout, one in dsns.items()} | {"narrow": (dsn, narrow)})
+            statements = {layout: (one, ours) for layout, one in dsns.items()} | {"narrow": (dsn, narrow)}
+            if "compact" in dsns and "readings_fields" in ours:
+                statements[_BY_HOUR] = dsns["compact"], _on_the_timeline(ours)
+            rounds = _times_ms(statements)
             short_ms = statistics.median(one["default"] for one in short[name]) if name in short else None
             rows += medians([_rows(name, times_ms, short_ms, notes) for times_ms in rounds])
     return rows
+
+
+def _on_the_timeline(statement: str) -> str:
+    """The same query with a condition on the hour, which skips packs. The periods begin and end with whole hours."""
+    return statement.replace("readings_fields", "readings_timeline").replace("AND event_time", "AND hour")
 
 
 def _produce_earlier_years(core: Core, stream: str) -> None:
@@ -124,8 +133,9 @@ def _rows(
         Measurement(subject=f"{name}: {layout}", value=time_ms, unit="ms", note=notes.get(layout, ""))
         for layout, time_ms in times_ms.items()
     ]
-    if "compact" in times_ms:
-        rows.append(ratio(f"{name}: compact / default", times_ms["compact"], default_ms, "the aim is at most 1"))
+    for layout in ("compact", _BY_HOUR):
+        if layout in times_ms:
+            rows.append(ratio(f"{name}: {layout} / default", times_ms[layout], default_ms, "the aim is at most 1"))
     rows.append(ratio(f"{name}: default / narrow", default_ms, times_ms["narrow"], "the aim is at most 3"))
     if short_ms is not None:
         rows.append(ratio(f"{name}: default / a tenth of the history", default_ms, short_ms, "the aim is about 1"))

@@ -165,25 +165,19 @@ async def test_a_gap_without_a_start_ends_the_value_before_it(dsn):
     assert hours(dsn) == [(1, 3, 2, 600)]
 
 
-async def test_a_running_upkeep_follows_gaps_and_stores_spans_between_its_full_rounds(dsn, monkeypatch):
+async def test_a_running_upkeep_follows_gaps_between_its_full_rounds(dsn, monkeypatch):
     monkeypatch.setattr(upkeep, "INTERVAL_S", 0.05)
     monkeypatch.setattr(upkeep, "SLOW_INTERVAL_S", 3600)
     async with opened(dsn) as target, aclosing(upkeep.Upkeep(PostgresSettings(core=["127.0.0.1:1"], dsn=dsn))) as work:
-        running = asyncio.create_task(work.keep_running())
         await Feed(target).write(Reading(START_S, 1), Reading(START_S + 1800, 2))
-        await asyncio.to_thread(
-            wait_until,
-            lambda: query(dsn, "SELECT covered_ms FROM readings_spans") == [(1_800_000,)],
-            DEADLINE_S,
-            "the upkeep has run",
-        )
-        add_gap(dsn, START_S + 600, START_S + 700)
-        await asyncio.to_thread(
-            wait_until,
-            lambda: query(dsn, "SELECT covered_ms FROM readings_spans") == [(600_000,)],
-            DEADLINE_S,
-            "the upkeep has run",
-        )
+        await work.run_once()
+        assert query(dsn, "SELECT covered_ms FROM readings_spans") == [(1_800_000,)]
+        running = asyncio.create_task(work.keep_running())
+        for covered_s in (1200, 900, 600):  # at most one of these gaps is in time for the first round
+            add_gap(dsn, START_S + covered_s, START_S + covered_s + 100)
+            await asyncio.to_thread(
+                wait_until, lambda s=covered_s: hours(dsn) == [(1, 2, 1, s)], DEADLINE_S, "the view shows the gap"
+            )
         running.cancel()
         await asyncio.wait([running])
 
