@@ -133,9 +133,11 @@ def _rows(
         Measurement(subject=f"{name}: {layout}", value=time_ms, unit="ms", note=notes.get(layout, ""))
         for layout, time_ms in times_ms.items()
     ]
-    for layout in ("compact", _BY_HOUR):
-        if layout in times_ms:
-            rows.append(ratio(f"{name}: {layout} / default", times_ms[layout], default_ms, "the aim is at most 1"))
+    rows += [
+        ratio(f"{name}: {layout} / default", times_ms[layout], default_ms, "the aim is at most 1")
+        for layout in ("compact", _BY_HOUR)
+        if layout in times_ms
+    ]
     rows.append(ratio(f"{name}: default / narrow", default_ms, times_ms["narrow"], "the aim is at most 3"))
     if short_ms is not None:
         rows.append(ratio(f"{name}: default / a tenth of the history", default_ms, short_ms, "the aim is about 1"))
