@@ -192,6 +192,13 @@ async def test_a_long_query_holds_up_no_event_and_a_dropped_partition_is_replace
     assert query(dsn, "SELECT count(*), count(DISTINCT tableoid) FROM readings") == [(3, 3)]
 
 
+@pytest.fixture
+def own_dsn():
+    """A database on a server whose WAL has nothing from autovacuum or from other tests."""
+    with Postgres("-c", "autovacuum=off") as server:
+        yield server.new_database()
+
+
 @contextmanager
 def disturbing_nobody(dsn, wal_bytes_max):
     """Fail if anybody asks in vain for a lock on a table, or if the database writes more WAL."""
@@ -235,7 +242,8 @@ def widen(dsn):
     assert query(dsn, f"SELECT readings_rebuild('readings', {later}, {bounds}, NULL)") == [(True,)]
 
 
-async def test_the_days_of_a_weekend_get_their_partitions_before_a_transaction_is_left_open(dsn):
+async def test_the_days_of_a_weekend_get_their_partitions_before_a_transaction_is_left_open(own_dsn):
+    dsn = own_dsn
     events = history([3, 0, -1, -2, -3])
     await store(dsn, events[:1])
     with long_query(dsn), disturbing_nobody(dsn, 300_000):
@@ -244,7 +252,8 @@ async def test_the_days_of_a_weekend_get_their_partitions_before_a_transaction_i
     assert query(dsn, "SELECT count(DISTINCT tableoid) FROM readings") == [(5,)]
 
 
-async def test_a_wide_partition_waits_for_an_open_transaction_and_is_then_narrowed_without_a_copy(dsn):
+async def test_a_wide_partition_waits_for_an_open_transaction_and_is_then_narrowed_without_a_copy(own_dsn):
+    dsn = own_dsn
     await store(dsn, history([0]))
     widen(dsn)
     for days_ahead, count in ((0, 4000), (2, 4000), (30, 1), (20_000, 1)):
@@ -276,7 +285,8 @@ async def test_no_caller_makes_the_function_copy_many_rows(dsn):
     assert (query(dsn, f"{cut} FROM {source}"), row_count(dsn)) == ([(False,)], 8001)
 
 
-async def test_an_open_transaction_delays_a_drop_or_a_conversion_at_no_cost(dsn):
+async def test_an_open_transaction_delays_a_drop_or_a_conversion_at_no_cost(own_dsn):
+    dsn = own_dsn
     late = [reading(n, n, NOW_MS - 20 * DAY_MS, NOW_MS) for n in range(2, 1000)]
     await store(dsn, [*history([20, 0]), *late])
     await store(dsn, history([1]), table="plain", partition_tables=False)

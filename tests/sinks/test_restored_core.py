@@ -7,7 +7,7 @@ import pytest
 
 from tests.sdk.snapshots import BuiltInSnapshots
 from tests.sinks.parquet_rig import select
-from tests.sinks.postgres_rig import opened, sequences
+from tests.sinks.postgres_rig import keep_up, opened, sequences
 from tests.sinks.rig import batch_of, create_stream, event
 from tests.sinks.rollback_checks import assert_values_once, check_running_sinks, in_files, produce
 from tests.support.postgres import query
@@ -67,9 +67,12 @@ async def test_a_resend_after_retention_counts_nothing_twice_and_sets_no_last_va
     live = event(4, b"4", time_ms=1_700_000_000_004)
     async with opened(dsn) as target:
         await target.write(batch_of(old))
+        await keep_up(dsn)  # retention deletes only the values of closed hours
         for table in deleted:
             query(dsn, f"DELETE FROM {table} WHERE event_time < to_timestamp(1700000000.003)")
         await target.write(batch_of([live, *(replace(one, offset=5 + one.offset) for one in old[:3])]))
     assert query(dsn, "SELECT payload FROM readings_last") == [(b"4",)]
+    assert query(dsn, "SELECT count, mean FROM readings_hourly") == [(5, 2)]
+    await keep_up(dsn)
     assert query(dsn, "SELECT count, sum FROM readings_hours") == [(5, 10)]
     assert query(dsn, "SELECT count(*), count(DISTINCT value) FROM readings_values") == [(5, 5)]
