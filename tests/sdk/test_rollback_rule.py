@@ -263,3 +263,14 @@ def test_a_program_that_crashes_after_a_rewind_and_keeps_its_old_offset_is_rewou
     record = CommitRecord.decode(committed.offset, committed.metadata)
     kept = Claim(Checkpoint(300), "on_assign", is_plain=True)
     assert agreed([*OLD[:100], *["new"] * 250], kept, record=record) == 100
+
+
+def test_stray_bytes_after_a_commits_metadata_do_not_stop_a_consumer():
+    record = CommitRecord(7, delivered=9)
+
+    class Answer:
+        topic, partition, offset, error = *PARTITION, 7, None
+        metadata = property(lambda _: (record.encode(None).encode() + b"\xdf\x7f").decode())
+
+    offsets = GroupOffsets(Mock(committed=Mock(return_value=[Answer()])), Mock(), Mock(), Mock())
+    assert offsets.records([PARTITION]) == {PARTITION: record}

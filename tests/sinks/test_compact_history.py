@@ -13,7 +13,7 @@ from uuid import uuid4
 import psycopg
 import pytest
 
-from tests.sinks.postgres_rig import expire, keep_up, message, opened, reading, replay, timescale
+from tests.sinks.postgres_rig import add_trigger, expire, keep_up, message, opened, reading, replay, timescale
 from tests.sinks.readings import Feed, Reading, add_gap, event_of
 from tests.sinks.rig import DEADLINE_S, batch_of, copy_to_end, event, sink, tidegate
 from tests.support.markdown import manual, programs_of
@@ -63,6 +63,11 @@ async def fill(dsn, count=12, **settings):
     """Store the numbers from 0 on, one every 20 minutes."""
     async with opened(dsn, **settings) as target:
         await target.write(batch_of([reading(n, n, 1000 * (START_S + 1200 * n)) for n in range(count)]))
+
+
+def wait_for_session(dsn, condition):
+    found = f"SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND {condition}"
+    wait_until(lambda: query(dsn, found), DEADLINE_S, f"a session has {condition}")
 
 
 async def no_mappings():
@@ -262,6 +267,7 @@ async def test_the_views_and_grants_of_users_follow_the_name_both_ways(dsn):
             "CREATE TABLE mine (LIKE readings_values, FOREIGN KEY (series, event_time, id) REFERENCES readings_values)",
             "key",
         ),
+        ("CREATE VIEW mine AS SELECT ctid AS place FROM readings_values", "your view mine needs a table"),
         ("ALTER TABLE readings_values ADD note text", "a column of yours"),
         ("ALTER TABLE readings_values ENABLE ROW LEVEL SECURITY", "row-level security"),
         ("CREATE PUBLICATION mine FOR TABLE readings_values", "logical replication"),
@@ -287,6 +293,47 @@ async def test_an_open_transaction_delays_the_switch_but_not_the_packing(dsn):
         await fill(dsn, 12)
         await keep_up(dsn)
         assert (row_count(dsn, "readings_packed"), row_count(dsn, "readings_unpacked")) == (4, 0)
+
+
+async def test_the_switch_waits_for_the_batch_of_a_sink(dsn):
+    await fill(dsn, 3)
+    add_trigger(dsn, "new.sequence = 4", "BEFORE INSERT ON readings FOR EACH ROW", "PERFORM pg_sleep(2)")
+    async with opened(dsn) as target:
+        writing = asyncio.create_task(target.write(batch_of([reading(3, 3, 1000 * START_S + 3)])))
+        await asyncio.to_thread(wait_for_session, dsn, "wait_event = 'PgSleep'")
+        async with await psycopg.AsyncConnection.connect(dsn, cursor_factory=psycopg.AsyncRawCursor) as connection:
+            assert await Schema("readings").switch(connection, is_packed=True) is None
+        await writing
+    assert (query(dsn, IS_VIEW), row_count(dsn, "readings_values")) == ([(True,)], 4)
+
+
+@pytest.mark.parametrize("second", ["UPDATE readings_values SET value = value + 1", "DELETE FROM readings_values"])
+async def test_a_statement_fails_if_another_transaction_has_changed_its_value(dsn, second):
+    await fill(dsn, 3)
+    await keep_up(dsn, compact_history=True)
+    with psycopg.connect(dsn) as first:
+        twice = "UPDATE readings_values SET value = 50 FROM generate_series(1, 2) WHERE value = 1"
+        assert first.execute(twice).rowcount == 1
+        waiting = asyncio.create_task(asyncio.to_thread(query, dsn, f"{second} WHERE value = 1"))
+        await asyncio.to_thread(wait_for_session, dsn, "wait_event_type = 'Lock'")
+    with pytest.raises(psycopg.errors.SerializationFailure):
+        await waiting
+    assert query(dsn, "SELECT value FROM readings_values ORDER BY 1") == [(0,), (2,), (50,)]
+
+
+async def test_a_change_without_triggers_fails_and_does_not_only_report_success(dsn):
+    await fill(dsn, 3)
+    await keep_up(dsn, compact_history=True)
+    replica = f"{dsn}?options=-csession_replication_role%3Dreplica"
+    for statement in (
+        "DELETE FROM readings_values",
+        "UPDATE readings_values SET value = 1",
+        "INSERT INTO readings_values (series, event_time, id, value) VALUES (1, now(), 1, 1)",
+    ):
+        with pytest.raises(psycopg.DataError, match="Compact history needs its trigger"):
+            query(replica, statement)
+    assert query(replica, "SELECT sum(value) FROM readings_values") == [(3,)]
+    assert query(replica, "TABLE readings_fields ORDER BY 1") == query(dsn, "TABLE readings_fields ORDER BY 1")
 
 
 async def test_the_owners_script_switches_for_a_role_that_may_not(dsn):

@@ -248,6 +248,8 @@ async def test_obstacles_are_reported_before_anything_is_deleted(dsn):
         "--site a --from x --to now",
         "--site a --from 1h --to 2h",
         "--site a --device '' --all-time",
+        "--site a --all-time --topic odd/#",
+        "--site a --all-time --stream other",
     ],
 )
 def test_an_unclear_selection_is_refused_without_a_database(words):

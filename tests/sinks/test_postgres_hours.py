@@ -11,6 +11,7 @@ from decimal import Decimal
 
 import psycopg
 import pytest
+from structlog.testing import capture_logs
 
 from tests.sinks.postgres_rig import add_trigger, expire, keep_up, opened, reading, replay, write_as_released
 from tests.sinks.rig import DEADLINE_S, batch_of
@@ -81,6 +82,35 @@ async def test_an_hour_is_not_closed_while_a_writer_relies_on_its_listing(dsn):
         await asyncio.to_thread(wait_until, lambda: query(dsn, sleeps), DEADLINE_S, "the writer pauses")
         await asyncio.gather(writing, asyncio.to_thread(query, dsn, "DELETE FROM readings_changes"))
     assert query(dsn, "SELECT count, sum FROM readings_hours") == [(2, 3)]
+
+
+@pytest.mark.parametrize("is_packed", [False, True])
+async def test_a_users_delete_keeps_the_summaries_of_a_backlog_that_has_just_arrived(dsn, is_packed):
+    events = [reading(n, 2**n, START_MS + n // 4 * HOUR_MS + n) for n in range(6)]
+    async with opened(dsn) as target:
+        await target.write(batch_of(events[:2]))
+        await keep_up(dsn, compact_history=is_packed)
+        await target.write(batch_of(events[2:]))
+    query(dsn, "DELETE FROM readings_values WHERE event_time < now() - interval '7 days'")
+    for _ in ("listed", "closed"):
+        assert query(dsn, HOURLY) == modelled(events)
+        await keep_up(dsn)
+    assert row_count(dsn, "readings_changes") == 0
+
+
+async def test_a_users_open_delete_delays_the_closing_but_no_writer(dsn):
+    events = [reading(n, 2**n, START_MS + n) for n in range(4)]
+    async with opened(dsn) as target:
+        await target.write(batch_of(events[:2]))
+        with psycopg.connect(dsn) as notebook:
+            notebook.execute("DELETE FROM readings_values WHERE false")
+            await target.write(batch_of(events[2:3]))
+            with capture_logs() as logs:
+                await asyncio.wait_for(keep_up(dsn), 25)  # a writer of a past hour would wait for as long
+            assert "summarize" in [one.get("step") for one in logs]
+            await target.write(batch_of(events[3:]))
+    await keep_up(dsn)
+    assert (query(dsn, HOURLY), row_count(dsn, "readings_changes")) == (modelled(events), 0)
 
 
 async def test_a_retried_event_counts_in_an_hour_whose_other_values_are_gone(dsn):

@@ -202,6 +202,11 @@ def _settings(call: ComponentCall) -> PostgresSettings:
 def _erase(call: ComponentCall, *, yes: bool, is_dry_run: bool, **selection: Any) -> None:
     from tidegate_cli.commands.sink_erase import erase_readings, scope_of  # noqa: PLC0415 # as above
 
+    if filters := [f"--{name}" for name in ("topic", "stream") if call.flags.get(name) is not None]:
+        raise ConfigError(
+            f"erase can't select by {' or '.join(filters)}, so nothing was changed",
+            hint="omit the option to erase the readings of all topics and streams, or select them with --device",
+        )
     scope = scope_of(**selection)
     erase_readings(_settings(call), scope, yes=yes, is_dry_run=is_dry_run)
 

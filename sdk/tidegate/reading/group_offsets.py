@@ -73,7 +73,7 @@ class GroupOffsets:
         asked = [TopicPartition(*partition) for partition in partitions]
         answered = self._client.committed(asked, timeout=timeout_s) if asked else []
         return {
-            partition: CommitRecord.decode(offset, answer.metadata)
+            partition: CommitRecord.decode(offset, _metadata_of(answer))
             for answer, (partition, offset) in zip(answered, kafka_errors.offsets_of(answered).items(), strict=True)
             if offset >= 0
         }
@@ -187,3 +187,11 @@ class GroupOffsets:
 def topic_partitions(positions: Mapping[StreamPartition, int]) -> list[TopicPartition]:
     """Convert positions to the form that librdkafka takes."""
     return [TopicPartition(*partition, offset) for partition, offset in positions.items()]
+
+
+def _metadata_of(answer: TopicPartition) -> str | None:
+    """librdkafka sometimes returns stray bytes after the metadata, and another program may have stored any bytes."""
+    try:
+        return answer.metadata
+    except UnicodeDecodeError as error:
+        return error.object[: error.start].decode()

@@ -7,10 +7,15 @@ from contextlib import asynccontextmanager
 from typing import Final
 
 from tidegate_sinks.postgres.database import Connection, fetch, transaction
-from tidegate_sinks.postgres.tables.locks import UPKEEP_LOCK
+from tidegate_sinks.postgres.tables.hourly import AS_UPKEEP
+from tidegate_sinks.postgres.tables.locks import SERIES_LOCK, UPKEEP_LOCK
 from tidegate_sinks.postgres.tables.schema import Schema
 
 PAGE_SERIES: Final = 100
+TAKE_ALL_TURNS: Final = f"""
+    SELECT pg_advisory_xact_lock({UPKEEP_LOCK}); SELECT pg_advisory_xact_lock({SERIES_LOCK}); {AS_UPKEEP}
+"""
+"""Begins a transaction that no sink's writing or upkeep overlaps."""
 
 _NEXT_SERIES: Final = "SELECT id FROM {series} WHERE id > $1::bigint ORDER BY 1 LIMIT $2::integer"
 
@@ -20,7 +25,7 @@ async def turn(connection: Connection, schema: Schema, *, is_long: bool = False)
     """A transaction that no other sink's upkeep overlaps. Whoever queues after it for a lock waits only briefly."""
     async with transaction(connection, is_long=is_long):
         await connection.execute(schema.statement(f"SELECT pg_advisory_xact_lock({UPKEEP_LOCK})"))
-        await connection.execute("SET LOCAL lock_timeout = '2s'")
+        await connection.execute(f"SET LOCAL lock_timeout = '2s'; {AS_UPKEEP}")
         yield
 
 

@@ -26,10 +26,10 @@ from tidegate_sinks.postgres.erasing.survey import Survey, check_alone, series_b
 from tidegate_sinks.postgres.remapping.remap_scans import chunks
 from tidegate_sinks.postgres.retention.rows import referring_keys
 from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_sinks.postgres.tables.locks import SERIES_LOCK, UPKEEP_LOCK
 from tidegate_sinks.postgres.tables.marker import CHOOSE_ANOTHER
 from tidegate_sinks.postgres.tables.packs import if_packed
 from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_sinks.postgres.turns import TAKE_ALL_TURNS
 from tidegate_sinks.postgres.values.changes import open_hours
 from tidegate_sinks.postgres.values.spans import copy_gaps
 from tidegate_sinks.postgres.values.summaries import delete_empty_series, rebuild_hours
@@ -39,8 +39,6 @@ PAGE_EVENTS: Final = 10_000
 PAGE_ROWS: Final = 500
 """A transaction takes this many rows of each series from each table, and the rest of their last hour."""
 _PAGE_FIELDS: Final = 20
-
-_LOCK: Final = f"SELECT pg_advisory_xact_lock({UPKEEP_LOCK}); SELECT pg_advisory_xact_lock({SERIES_LOCK})"
 
 
 def _as_text(time: str) -> str:
@@ -196,7 +194,7 @@ class _Eraser:
     async def _turn(self) -> AsyncIterator[None]:
         """A transaction that no sink overlaps. It has no timeout, because one hour can have any number of values."""
         async with transaction(self._connection, is_long=True):
-            await self._connection.execute(self._schema.statement(_LOCK))
+            await self._connection.execute(self._schema.statement(TAKE_ALL_TURNS))
             await self._schema.notice_layout(self._connection)
             await check_alone(self._connection, self._schema)
             yield

@@ -36,8 +36,8 @@ from tidegate_sinks.postgres.remapping.remap_index import Content, EventEntry, R
 from tidegate_sinks.postgres.remapping.remap_scans import Scans, Selection, chunks, decode_value, value_arrays
 from tidegate_sinks.postgres.rows import POSTGRES_EPOCH_US, as_arrays, unnest_of
 from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_sinks.postgres.tables.locks import SERIES_LOCK, UPKEEP_LOCK
 from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_sinks.postgres.turns import TAKE_ALL_TURNS
 from tidegate_sinks.postgres.value_rows import SENT_COLUMNS
 from tidegate_sinks.postgres.values import summaries
 from tidegate_sinks.postgres.values.changes import open_hours
@@ -53,7 +53,6 @@ _PAGE_SERIES: Final = 1_000
 _NAMED_FIELDS_MAX: Final = 100
 _HOUR_US: Final = 3_600_000_000
 
-_LOCK: Final = f"SELECT pg_advisory_xact_lock({UPKEEP_LOCK}); SELECT pg_advisory_xact_lock({SERIES_LOCK})"
 _DELETE_VALUES: Final = """
     DELETE FROM {values} AS v USING unnest($1::bigint[], $2::timestamptz[], $3::bigint[]) AS given (s, t, i)
     WHERE (v.series, v.event_time, v.id) = (s, t, i) AND v.series = ANY($1)
@@ -252,7 +251,7 @@ class _Round:
     async def _turn(self) -> AsyncIterator[None]:
         """A transaction that no sink's writing or upkeep overlaps."""
         async with transaction(self._connection, rolls_back=self._lease is None):
-            await self._connection.execute(self._schema.statement(_LOCK))
+            await self._connection.execute(self._schema.statement(TAKE_ALL_TURNS))
             await self._schema.notice_layout(self._connection)
             if self._lease is not None:
                 await self._lease.check(self._connection)

@@ -6,6 +6,7 @@ of what is out of date, also when a sink of an earlier version works on it.
 
 A summary outlasts its values. If some of those that it has counted are gone, it is not computed again. It only takes
 the values that were received after its last one. So a replay, which brings deleted values back, counts nothing twice.
+Retention waits until an hour is closed. A user's DELETE can't wait, so a trigger first stores the due summaries.
 
 Each function takes SQL expressions, and returns a template for `Schema.statement`.
 """
@@ -63,13 +64,27 @@ def store_summaries(hours: str) -> str:
 
 
 LOCK_HOURS: Final = f"pg_advisory_xact_lock({HOURS_LOCK})"
+BEGIN_CLOSING: Final = f"SET LOCAL lock_timeout = '5s'; SELECT {LOCK_HOURS}; SET LOCAL lock_timeout = '500ms'"
+"""Writers of past hours queue after this lock. So its holder gives way to a user who has locked one of its rows."""
+LAST_DUE: Final = "now() - interval '66 minutes'"
+"""An hour is due when every transaction has ended that began within it."""
+AS_UPKEEP: Final = "SET LOCAL tidegate.upkeep = on"
+"""Marks a transaction that takes care of the summaries of the values which it deletes."""
 
 _REMOVED: Final = "SELECT DISTINCT series, due AS hour FROM removed WHERE due > '-infinity'"
+_DUE: Final = f"SELECT DISTINCT series, due AS hour FROM {{changes}} WHERE due > '-infinity' AND due <= {LAST_DUE}"
 # A writer that finds an hour listed adds no row. So the lock waits for such writers, and the INSERT sees their values.
+# A user's transaction may last long, and so takes no lock. It lists the hours again, in case it has missed a value.
 _CLOSE: Final = f"""
 BEGIN
-    IF TG_RELID <> {{changes_name}}::regclass THEN
-        RAISE insufficient_privilege USING MESSAGE = 'only the changes of a sink may store its summaries';
+    IF TG_RELID IN (to_regclass({{values_name}}), to_regclass({{all_values_name}})) THEN
+        WITH listed AS (
+            INSERT INTO {{changes}} SELECT hour, series, hour, hour FROM ({_DUE}) AS due ON CONFLICT DO NOTHING
+        ){store_summaries(_DUE)};
+    ELSIF TG_WHEN = 'BEFORE' THEN
+        RETURN NULL;  -- a table of values that has been renamed
+    ELSIF TG_RELID <> {{changes_name}}::regclass THEN
+        RAISE insufficient_privilege USING MESSAGE = 'only the tables of a sink may store its summaries';
     ELSIF EXISTS ({_REMOVED}) THEN
         PERFORM {LOCK_HOURS};{store_summaries(_REMOVED)};
     END IF;
@@ -83,7 +98,19 @@ SET enable_seqscan = off SET jit = off SET extra_float_digits = 1""",
         _CLOSE,
     )
 }
-ADD_CLOSING_TRIGGER: Final = """
-DROP TRIGGER IF EXISTS tidegate_close_hours ON {changes};
-CREATE TRIGGER tidegate_close_hours AFTER DELETE ON {changes}
-REFERENCING OLD TABLE AS removed EXECUTE FUNCTION {closing}()"""
+KEEPING_TRIGGER: Final = "tidegate_keep_summaries"
+
+
+def add_keeping_trigger(relation: str) -> str:
+    """Statements that let a relation of values store the summaries that are due, before a user deletes from it."""
+    return f"""
+DROP TRIGGER IF EXISTS {KEEPING_TRIGGER} ON {relation};
+CREATE TRIGGER {KEEPING_TRIGGER} BEFORE DELETE ON {relation}
+WHEN (pg_trigger_depth() = 0 AND current_setting('tidegate.upkeep', true) IS DISTINCT FROM 'on')
+EXECUTE FUNCTION {{closing}}()"""
+
+
+ADD_CLOSING_TRIGGERS: Final = f"""{add_keeping_trigger("{values}")};
+DROP TRIGGER IF EXISTS tidegate_close_hours ON {{changes}};
+CREATE TRIGGER tidegate_close_hours AFTER DELETE ON {{changes}}
+REFERENCING OLD TABLE AS removed EXECUTE FUNCTION {{closing}}()"""

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from tidegate_sinks.postgres.tables.hourly import KEEPING_TRIGGER, add_keeping_trigger
 from tidegate_sinks.postgres.tables.locks import HOURS_LOCK, SERIES_LOCK
 from tidegate_sinks.postgres.tables.packs import ALL_COLUMNS, PACKED_TABLE, if_packed, received_at, time_at, unpack
 from tidegate_sinks.postgres.tables.partition_functions import is_replicated
@@ -27,7 +28,7 @@ _OBSTACLE: Final = f"""CASE
         WHEN EXISTS (SELECT FROM pg_rewrite WHERE ev_class = former) THEN 'it has a rule'
         WHEN EXISTS (
             SELECT FROM pg_trigger
-            WHERE tgrelid = former AND tgname NOT IN ('tidegate_note_change', 'ts_insert_blocker')
+            WHERE tgrelid = former AND tgname NOT IN ('tidegate_note_change', '{KEEPING_TRIGGER}', 'ts_insert_blocker')
         ) THEN 'it has a trigger or a foreign key of yours, or is being partitioned'
         WHEN EXISTS (
             SELECT FROM pg_attribute WHERE attrelid = former AND attnum > 0 AND NOT attisdropped
@@ -44,16 +45,20 @@ _RENAME_FOR_PLAIN: Final = """EXECUTE format('ALTER VIEW %s RENAME TO tidegate_v
     ALTER TABLE {unpacked} RENAME TO {all_values_bare};"""
 
 # The views' definitions are written down while the former relation has its name, which then means the new one.
+# Only sinks hold the lock on the series, or queue for it. So it is worth waiting for the end of their batches.
 _BEGIN: Final = f"""
 DECLARE
     former regclass := to_regclass({{all_values_name}});
     obstacle text;
+    patience text := current_setting('lock_timeout');
 BEGIN
     PERFORM set_config('tidegate.switch', '', true);
     IF {IS_PACKED} = {if_packed("true", "false")} THEN
         RETURN;
     END IF;
+    SET LOCAL lock_timeout = '30s';
     PERFORM pg_advisory_xact_lock({SERIES_LOCK});
+    PERFORM set_config('lock_timeout', patience, true);
     {if_packed("", "LOCK {all_values};")}
     obstacle := {if_packed(_OBSTACLE, _STILL_PACKED)};
     IF obstacle IS NOT NULL THEN
@@ -114,7 +119,14 @@ BEGIN
         RETURN;
     END IF;
     FOR command IN SELECT jsonb_array_elements_text(switch->'views') LOOP
-        EXECUTE command;
+        BEGIN
+            EXECUTE command;
+        EXCEPTION WHEN undefined_column OR grouping_error OR feature_not_supported THEN
+            RAISE object_in_use USING MESSAGE = format(
+                '%s keeps its layout, because your view %s needs a table: %s',
+                {{all_values_name}}, substring(command FROM 'VIEW (.*?) +(?:WITH|AS) '), SQLERRM
+            );
+        END;
     END LOOP;{if_packed(_FINISH_COMPACT, _FINISH_PLAIN)}
 END"""
 
@@ -124,8 +136,15 @@ def _unpack_hour_of(row: str) -> str:
     return f"{statement};\n    PERFORM set_config('tidegate.unpacking', '', true)"
 
 
-_DELETE_OLD: Final = "DELETE FROM {values} WHERE (series, event_time, id) = (old.series, old.event_time, old.id)"
+def _columns_of(row: str) -> str:
+    return ", ".join(f"{row}.{name}" for name in ALL_COLUMNS.split(", "))
+
+
+_OLD: Final = "{values} WHERE (series, event_time, id) = (old.series, old.event_time, old.id)"
+_DELETE_OLD: Final = f"DELETE FROM {_OLD} AND ({ALL_COLUMNS}) IS NOT DISTINCT FROM ({_columns_of('old')})"
 # The first DELETE waits for a transaction that is packing the value. The lock does that for a new one.
+# A trigger can't test the statement's condition again on a value that another transaction has changed, so it fails.
+# A value that this transaction has changed was matched twice by a join, which a table ignores too.
 _EDIT: Final = f"""
 BEGIN
     IF TG_RELID <> {{all_values_name}}::regclass THEN
@@ -133,27 +152,41 @@ BEGIN
     END IF;
     IF TG_OP <> 'INSERT' THEN
         {_DELETE_OLD};
-        IF NOT FOUND THEN{_unpack_hour_of("old")};
+        IF NOT FOUND THEN
+            IF EXISTS (SELECT FROM {_OLD} AND xmin = pg_current_xact_id()::xid) THEN
+                RETURN NULL;
+            END IF;{_unpack_hour_of("old")};
             {_DELETE_OLD};
         END IF;
         IF NOT FOUND THEN
+            IF EXISTS (SELECT FROM {_OLD}) THEN
+                RAISE serialization_failure USING
+                    MESSAGE = 'another transaction has changed one of these values', HINT = 'Run the statement again.';
+            END IF;
             RETURN NULL;
         ELSIF TG_OP = 'DELETE' THEN
             RETURN old;
         END IF;
     END IF;
     PERFORM pg_advisory_xact_lock_shared({HOURS_LOCK});{_unpack_hour_of("new")};
-    INSERT INTO {{values}} ({ALL_COLUMNS}) VALUES ({", ".join(f"new.{name}" for name in ALL_COLUMNS.split(", "))});
+    INSERT INTO {{values}} ({ALL_COLUMNS}) VALUES ({_columns_of("new")});
     RETURN new;
 END"""
 
+# PostgreSQL skips a view's trigger in the role `replica`, and reports success. So the last column fails in that role,
+# and so does its default. SQL can raise an error only by a cast. Otherwise this is null.
+_REFUSE_REPLICA: Final = """CASE WHEN current_setting('session_replication_role') = 'replica' THEN (
+        'Compact history needs its trigger, which is off while session_replication_role is '
+        || current_setting('session_replication_role')
+    )::integer::text END"""
 _TIME: Final = time_at("r", "e.at")
 # A join can use the keys of both tables only if their UNION has nothing but the tables themselves.
 _VIEW: Final = f"""
 CREATE OR REPLACE VIEW {{all_values}} AS
 SELECT series, coalesce(r.event_time, {_TIME}) AS event_time, coalesce(r.id, e.id) AS id,
     CASE WHEN hour IS NULL THEN r.receive_time ELSE {received_at("r", "e.receive_time", _TIME)} END AS receive_time,
-    {", ".join(f"coalesce(r.{name}, e.{name}) AS {name}" for name in ALL_COLUMNS.split(", ")[4:])}
+    {", ".join(f"coalesce(r.{name}, e.{name}) AS {name}" for name in ALL_COLUMNS.split(", ")[4:-1])},
+    coalesce((SELECT {_REFUSE_REPLICA}), r.sent_as, e.sent_as) AS sent_as
 FROM (
     SELECT {ALL_COLUMNS}, NULL::timestamptz AS hour, ARRAY[0] AS offsets,
         NULL::float8[] AS numbers, NULL::bigint[] AS ids, NULL::timestamptz[] AS receive_times,
@@ -175,6 +208,7 @@ LAYOUT_LITERALS: Final = {"begin_switch": _BEGIN, "end_switch": _END, "editing_b
 BEGIN_SWITCH: Final = "\nDO {begin_switch}"
 END_SWITCH: Final = "\nDO {end_switch}"
 ADD_PACKS: Final = f"""{PACKED_TABLE};{_VIEW};
+ALTER VIEW {{all_values}} ALTER sent_as SET DEFAULT {_REFUSE_REPLICA};{add_keeping_trigger("{all_values}")};
 SELECT set_config('search_path', current_setting('search_path') || ', pg_temp', true);
 CREATE OR REPLACE FUNCTION {{editing}}() RETURNS trigger
 LANGUAGE plpgsql SECURITY DEFINER SET search_path FROM CURRENT SET enable_seqscan = off AS {{editing_body}};

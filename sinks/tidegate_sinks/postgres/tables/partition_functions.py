@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from tidegate_sinks.postgres.tables.hourly import KEEPING_TRIGGER
 from tidegate_sinks.postgres.tables.locks import SERIES_LOCK
 
 PARTITION_NAME: Final = "_(start|[0-9]+)_to_(end|[0-9]+)$"
@@ -53,7 +54,7 @@ def is_replicated(table: str) -> str:
 def reacts_to_deletes(table: str) -> str:
     """Whether a trigger, a foreign key or a rule would miss the rows of a dropped partition. The bit 8 means DELETE."""
     return f"""EXISTS (
-        SELECT FROM pg_trigger WHERE tgrelid = {table} AND tgtype & 8 = 8
+        SELECT FROM pg_trigger WHERE tgrelid = {table} AND tgtype & 8 = 8 AND tgname <> '{KEEPING_TRIGGER}'
         UNION ALL SELECT FROM pg_rewrite WHERE ev_class = {table}
     )"""
 

@@ -28,7 +28,7 @@ from tidegate_sinks.postgres.tables.definitions import (
     VIEWS,
 )
 from tidegate_sinks.postgres.tables.features import VERSION, Features, features_of, lack_of
-from tidegate_sinks.postgres.tables.hourly import ADD_CLOSING_TRIGGER
+from tidegate_sinks.postgres.tables.hourly import ADD_CLOSING_TRIGGERS
 from tidegate_sinks.postgres.tables.kind_definitions import ADD_MARK_TRIGGERS, KIND_TABLES, KIND_VIEWS
 from tidegate_sinks.postgres.tables.layouts import ADD_PACKS, BEGIN_SWITCH, END_SWITCH, IS_PACKED
 from tidegate_sinks.postgres.tables.packs import for_layout
@@ -38,7 +38,7 @@ from tidegate_sinks.postgres.tables.summary_definitions import SUMMARY_UPGRADE, 
 SET_REPLICA_IDENTITIES: Final = "\nDO {set_replica_identities}"
 _MAKE_HYPERTABLE: Final = "\nDO {make_events_hypertable}"
 _MAKE_VALUES_HYPERTABLE: Final = "\nDO {make_values_hypertable}"
-_UPGRADE: Final = (*SUMMARY_UPGRADE, ADD_SENDERS, *ADD_FUNCTIONS, ADD_MARK_TRIGGERS, ADD_CLOSING_TRIGGER)
+_UPGRADE: Final = (*SUMMARY_UPGRADE, ADD_SENDERS, *ADD_FUNCTIONS, ADD_MARK_TRIGGERS, ADD_CLOSING_TRIGGERS)
 _RELATIONS: Final = EVENT_TABLES | ADDED_TABLES | VIEWS
 _READ_BY_USERS: Final = ("events", "last", "rejected", "complete", "series", "values", *VIEWS)
 

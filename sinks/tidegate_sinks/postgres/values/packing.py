@@ -19,12 +19,12 @@ from tidegate_sinks.postgres.database import Connection, fetch, reason_of, trans
 from tidegate_sinks.postgres.partitions.catalog import read_table
 from tidegate_sinks.postgres.partitions.lockers import outwait_lockers
 from tidegate_sinks.postgres.tables.holding import HOUR_VALUES_MAX, point_of
-from tidegate_sinks.postgres.tables.hourly import LOCK_HOURS
+from tidegate_sinks.postgres.tables.hourly import BEGIN_CLOSING, LAST_DUE
 from tidegate_sinks.postgres.tables.packs import pack, unpack
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.turns import series_pages, turn
 from tidegate_sinks.postgres.values.changes import GIVEN_HOURS, UNPACK, Hours, hour_arrays
-from tidegate_sinks.postgres.values.spans import LAST_DUE, PAGE_VALUES, is_closed
+from tidegate_sinks.postgres.values.spans import PAGE_VALUES, is_closed
 
 LAYOUT: Final = "layout"
 """The kind of notice for a setting that can't be applied."""
@@ -56,7 +56,7 @@ _FIND_CLOSED: Final = f"""
     ) AS closed ORDER BY hour, series
 """
 _BEGIN_PACKING: Final = f"""
-    SET LOCAL lock_timeout = '30s'; SELECT {LOCK_HOURS};
+    {BEGIN_CLOSING};
     SET LOCAL enable_seqscan = off; SET LOCAL enable_hashjoin = off; SET LOCAL enable_mergejoin = off
 """
 _PACK: Final = pack(f"SELECT * FROM {GIVEN_HOURS} WHERE {is_closed('given')} OFFSET 0", f"{point_of('v')}, id")
@@ -111,7 +111,8 @@ class Packing:
 async def _switch(connection: Connection, schema: Schema, *, is_packed: bool) -> str:
     """Return what prevents the switch, in whole sentences, or nothing."""
     if not schema.is_latest:
-        return f"compact_history is not applied yet. {schema.upgrade_advice}"
+        option = " Add --compact-history to that command." if is_packed and "--writer" in schema.upgrade_advice else ""
+        return f"compact_history is not applied yet. {schema.upgrade_advice}{option}"
     async with transaction(connection):
         table = await read_table(connection, schema, "values")
     try:

@@ -20,6 +20,7 @@ from tidegate_sinks.postgres.tables.holding import (
     sibling_ids,
     spans_of,
 )
+from tidegate_sinks.postgres.tables.hourly import BEGIN_CLOSING, LAST_DUE
 from tidegate_sinks.postgres.tables.packs import values_in_hour, values_of
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.turns import turn
@@ -132,8 +133,6 @@ _SPLIT_RANGES: Final = f"""
     ) AS hours ON CONFLICT DO NOTHING
 """
 _HAS_RANGES: Final = "SELECT FROM {changes} WHERE due = '-infinity' LIMIT 1"
-LAST_DUE: Final = "now() - interval '66 minutes'"
-"""An hour is due when every transaction has ended that began within it."""
 # The recursion counts the values of one hour after the other, so it reads no more of them than fit into the page.
 _NEXT_PAGE: Final = f"""
     WITH RECURSIVE page (series, due, number, total) AS (
@@ -190,7 +189,7 @@ async def close_hours(connection: Connection, schema: Schema) -> AsyncIterator[N
             async with turn(connection, schema):
                 if not (page := await fetch(connection, statement(_NEXT_PAGE), *position, PAGE_HOURS)):
                     break
-                await connection.execute("SET LOCAL lock_timeout = '30s'")  # only writers of past hours queue after it
+                await connection.execute(statement(BEGIN_CLOSING))
                 # A change after the first statement stays listed, even if the second one has seen its values.
                 for template in (_UNLIST, _STORE_SPANS):
                     await connection.execute(statement(template), hour_arrays(page))
