@@ -8,6 +8,7 @@ from typing import Final
 from tidegate import Event
 from tidegate.event import origin_and_position
 from tidegate.values import PayloadValues, read_values
+from tidegate.values.flat import FlatValues
 
 Headers = tuple[tuple[object, ...], tuple[int, int] | None]
 """The result of `origin_and_position`."""
@@ -30,7 +31,8 @@ class ParsedEvents:
             if self._room <= 0:
                 return False, origin_and_position(event)
             kept = self._kept[id(event)] = read_values(event), origin_and_position(event), event
-            self._room -= len(kept[0].values) + 1
+            # The objects of flat values are built later, when the sink would otherwise wait for PostgreSQL.
+            self._room -= 1 + len(read.numbers if isinstance(read := kept[0], FlatValues) else read.values)
         return kept[0].is_json, kept[1]
 
     def keep_in_steps(self, events: Iterable[Event]) -> Iterator[None]:

@@ -7,7 +7,6 @@ import re
 import struct
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import repeat
 from typing import Final
 
 from psycopg.postgres import types
@@ -51,6 +50,7 @@ _EXPONENT_DIGITS_MAX: Final = 1024 * 1024
 _length = struct.Struct("!i").pack
 _length_at = struct.Struct("!i").unpack_from
 _array_header = struct.Struct("!iiIii").pack
+_bare_bigint = struct.Struct("!q").pack
 _length_and_bigint = struct.Struct("!iq").pack
 _length_and_version = struct.Struct("!ib").pack
 
@@ -72,7 +72,8 @@ def array_of(kind: str, fields: Collection[bytes]) -> EncodedArray:
 
 def bigint_array(numbers: Iterable[int]) -> EncodedArray:
     """Numbers as an array. For a list, psycopg would take five times as long."""
-    return array_of("bigint", list(map(_length_and_bigint, repeat(8), numbers)))
+    parts = [b"", *map(_bare_bigint, numbers)]
+    return EncodedArray(_array_header(1, 0, types["bigint"].oid, len(parts) - 1, 1) + _length(8).join(parts))
 
 
 def as_arrays(rows: Sequence[bytes], kinds: Mapping[str, str] = COLUMNS) -> list[EncodedArray]:

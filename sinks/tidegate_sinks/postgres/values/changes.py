@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import struct
 from collections.abc import Collection, Sequence
 from typing import Final, TypeAlias
 
-from psycopg.postgres import types
-
 from tidegate_sinks.postgres.database import Connection
-from tidegate_sinks.postgres.rows import EncodedArray
+from tidegate_sinks.postgres.rows import EncodedArray, bigint_array
 from tidegate_sinks.postgres.tables.hourly import LOCK_HOURS, RECEIVED, SUMMARY_COLUMNS, TOTALS, added, store_summaries
 from tidegate_sinks.postgres.tables.locks import HOURS_LOCK
 from tidegate_sinks.postgres.tables.packs import unpack
@@ -69,9 +66,4 @@ async def list_hours(connection: Connection, schema: Schema, hours: Hours) -> No
 
 def hour_arrays(hours: Hours) -> Sequence[EncodedArray]:
     """The parameters for `GIVEN_HOURS`."""
-    return [_bigint_array([pair[column] for pair in hours]) for column in (0, 1)]
-
-
-def _bigint_array(numbers: Sequence[int]) -> EncodedArray:
-    header = struct.pack("!iiIii", 1, 0, types["bigint"].oid, len(numbers), 1)
-    return EncodedArray(header + b"\0\0\0\x08".join([b"", *map(struct.Struct("!q").pack, numbers)]))
+    return [bigint_array([pair[column] for pair in hours]) for column in (0, 1)]
