@@ -179,12 +179,11 @@ _REFUSE_REPLICA: Final = """CASE WHEN current_setting('session_replication_role'
         'Compact history needs its trigger, which is off while session_replication_role is '
         || current_setting('session_replication_role')
     )::integer::text END"""
-_TIME: Final = time_at("r", "e.at")
 # A join can use the keys of both tables only if their UNION has nothing but the tables themselves.
 _VIEW: Final = f"""
 CREATE OR REPLACE VIEW {{all_values}} AS
-SELECT series, coalesce(r.event_time, {_TIME}) AS event_time, coalesce(r.id, e.id) AS id,
-    CASE WHEN hour IS NULL THEN r.receive_time ELSE {received_at("r", "e.receive_time", _TIME)} END AS receive_time,
+SELECT series, coalesce(r.event_time, e.at) AS event_time, coalesce(r.id, e.id) AS id,
+    CASE WHEN hour IS NULL THEN r.receive_time ELSE {received_at("r", "e.receive_time", "e.at")} END AS receive_time,
     {", ".join(f"coalesce(r.{name}, e.{name}) AS {name}" for name in ALL_COLUMNS.split(", ")[4:-1])},
     coalesce((SELECT {_REFUSE_REPLICA}), r.sent_as, e.sent_as) AS sent_as
 FROM (
@@ -197,9 +196,9 @@ FROM (
         hour, offsets, numbers, ids, receive_times, bad_qualities, texts, senders, sources
     FROM {{packed}}
 ) AS r, LATERAL (
-    SELECT unnest(offsets) AS at, unnest(ids) AS id, unnest(receive_times) AS receive_time, unnest(numbers) AS value,
-        unnest(bad_qualities) AS bad_quality, unnest(texts) AS text, unnest(senders) AS sent_by,
-        unnest(sources) AS sent_as
+    SELECT {time_at("r", "unnest(offsets)")} AS at, unnest(ids) AS id, unnest(receive_times) AS receive_time,
+        unnest(numbers) AS value, unnest(bad_qualities) AS bad_quality, unnest(texts) AS text,
+        unnest(senders) AS sent_by, unnest(sources) AS sent_as
 ) AS e"""
 
 LAYOUT_LITERALS: Final = {"begin_switch": _BEGIN, "end_switch": _END, "editing_body": _EDIT}

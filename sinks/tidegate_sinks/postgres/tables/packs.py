@@ -60,16 +60,13 @@ def received_at(pack: str, element: str, time: str) -> str:
 
 def unpacked(packs: str, columns: str = VALUE_COLUMNS) -> str:
     """A query for the values of some packs. Beside `ALL_COLUMNS` it can select `hour`, and the pack's `next_time`."""
-    names, time = columns.split(", "), time_at("e", "at")
+    names = columns.split(", ")
     arrays = {name: array for name, array in (_ARRAYS | {"next_time": "offsets[2:]"}).items() if name in names}
-    computed = {
-        "event_time": time,
-        "receive_time": received_at("e", "receive_time", time),
-        "next_time": time_at("e", "next_time"),
-    }
+    computed = {"receive_time": received_at("e", "receive_time", "event_time"), "next_time": time_at("e", "next_time")}
+    # The inner query computes the time, because PostgreSQL would otherwise do that again for each condition on it.
     return f"""
         SELECT {", ".join(f"{computed[name]} AS {name}" if name in computed else name for name in names)} FROM (
-            SELECT series, hour, receive_times, unnest(offsets) AS at,
+            SELECT series, hour, receive_times, {time_at("pack", "unnest(offsets)")} AS event_time,
                 {", ".join(f"unnest({array}) AS {name}" for name, array in arrays.items())}
             FROM {packs} AS pack
         ) AS e"""
