@@ -78,7 +78,8 @@ def run(directory: Path) -> list[Measurement]:
                 empty[layout] = _sizes(dsns[layout])
             case.sensors.produce(core, stream, range(case.messages))
             for layout, options in layouts.items():
-                copy_all(core, stream, dsns[layout], directory, *options)
+                for _ in ("the backlog", "the next day's upkeep, which shrinks the table that packing has emptied"):
+                    copy_all(core, stream, dsns[layout], directory, *options)
                 rows += _rows(case, layout, dsns[layout], empty[layout])
     return rows
 
