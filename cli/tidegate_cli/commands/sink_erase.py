@@ -73,7 +73,7 @@ def _shown(time: datetime) -> str:
 def _consequences(table: str, scope: Scope, found: Survey) -> Iterator[str]:
     devices = "all devices" if scope.device is None else f'the device "{scope.device}"'
     period = f"from {_shown(scope.start)} to before {_shown(scope.end)}" if scope.start and scope.end else "at any time"
-    yield f'Selected in the tables of {table}: {devices} of the site "{scope.site}", {period}.'
+    yield f'Selected in the tables of {table}: {devices} of the site "{scope.site}", on all topics, {period}.'
     if not found.is_empty:
         yield f"  Raw events to delete: {found.events:,}. Rejected events: {found.rejected:,}."
         yield f"  Values to delete: {found.values:,}. Series that become empty are deleted too."
