@@ -27,12 +27,13 @@ def test_a_repair_is_noted_without_the_databases_password_and_a_dry_run_is_not(c
     erase = f"erase --site {site} --all-time"
     repairs = "remap --dry-run", "remap --site plant-7", "retry", "reload --accept-loss"
     for command in (*repairs, f"{erase} --dry-run", f"{erase} --yes"):
-        words = f"sink postgres {command} {shared} --group {stream} --dsn {dsn}".split()
+        source = f"--core {core.address}" if command.startswith("erase") else shared  # it can't select a stream
+        words = f"sink postgres {command} {source} --group {stream} --dsn {dsn}".split()
         done = tidegate(*words, env={"TIDEGATE_ROOT": str(tmp_path)})
         assert done.returncode == 0, done.stderr
     assert re.findall("`sudo tidegate sink postgres (.*)`", (etc / not_repeated.NAME).read_text()) == [
         f"remap {shared} --site plant-7",
         f"retry {shared}",
         f"reload {shared} --accept-loss",
-        f"erase {shared} --site {site} --all-time",
+        f"erase --core {core.address} --site {site} --all-time",
     ]
