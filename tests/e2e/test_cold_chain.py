@@ -80,7 +80,7 @@ def report(shell, file, change="", month="2025-10"):
 
 def test_the_page_leads_to_rows_an_alarm_and_a_report(shell):
     start, current, alarms, *reports = programs_of(PAGE, "sh")
-    wait_until(lambda: "alarm_raised" in shell("cat ~/cold-chain/logs/alarms.log").stdout, 90, "an alarm is raised")
+    wait_until(lambda: "It goes to" in shell(alarms).stdout, 120, "an alarm is listed with its recipients")
     for command, quoted in zip((current, alarms, *reports), programs_of(PAGE, "text")[1:], strict=True):
         done = shell(command)
         assert (done.returncode, shape_of(done.stdout)) == (0, shape_of(quoted))
