@@ -14,7 +14,7 @@ from paho.mqtt.client import CallbackAPIVersion, Client
 
 from tests.containers.engine import ADDRESS
 from tests.containers.kubernetes import DEADLINE_S, NAMESPACE, ROOT, ControlPlane, Pod, helm, rendered
-from tests.support.apache_kafka import ApacheKafka
+from tests.support.apache_kafka import ApacheKafka, kafka_jars
 from tests.support.postgres import Postgres, query, row_count
 from tests.support.waiting import wait_until
 
@@ -209,6 +209,13 @@ def test_on_the_built_in_core_a_site_outlasts_the_pod_and_its_volumes(user):
     user.wait_for_alarm()
 
 
+@pytest.fixture(scope="module")
+def jars():
+    """Get Apache Kafka before `user` enters a network namespace, from which Maven can't download it."""
+    return kafka_jars()
+
+
+@pytest.mark.usefixtures("jars")
 def test_on_apache_kafka_a_reading_reaches_sql_and_raises_an_alarm(user, tmp_path):
     module = "org.apache.kafka.common.security.plain.PlainLoginModule"
     kafka = ApacheKafka(tmp_path, sasl_enabled_mechanisms="PLAIN", broker_session_timeout_ms="60000")
