@@ -14,7 +14,8 @@ from tidegate.values.keys import LAYOUTS
 
 def everything_in(found):
     """As a text, so that 1, 1.0 and True differ, as 0.0 and -0.0 do."""
-    return repr([list(found.raw_items()), *(getattr(found, name) for name in PayloadValues.__annotations__)])
+    columns = list(found.raw_items()), list(map(tuple, found.elements()))
+    return repr([columns, *(getattr(found, name) for name in PayloadValues.__annotations__)])
 
 
 @pytest.mark.parametrize("seed", range(4))

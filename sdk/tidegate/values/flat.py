@@ -7,6 +7,7 @@ This is only a shortcut. It gives exactly what `Reader` gives, or else leaves th
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import repeat
 from typing import Any, Final
 
 from tidegate.event import Event
@@ -14,12 +15,14 @@ from tidegate.values.collector import SET_CLOCK_MS_MIN, TIME_MS_END, new
 from tidegate.values.documents import MORE_THAN_TEXT
 from tidegate.values.identity import free_texts
 from tidegate.values.keys import LAYOUTS
-from tidegate.values.model import LAG_MS_MIN, WHOLE_PAYLOAD, PayloadValues, Value
+from tidegate.values.model import LAG_MS_MIN, WHOLE_PAYLOAD, Elements, PayloadValues, Value
 from tidegate.values.scalars import NUMBER_END, NUMBER_TINY, number_of, time_ms_of
 from tidegate.values.source import doubt_of, source_and_doubt
+from tidegate_wire.sparkplug.message import Quality
 from tidegate_wire.uplink.device_time import SKEW_MS_MAX
 
 _EVENT_TIME_MS_END: Final = TIME_MS_END - SKEW_MS_MAX
+_ALL_GOOD: Final[Iterable[Quality]] = repeat("good")
 
 
 class _LazyValues:
@@ -51,6 +54,11 @@ class FlatValues(PayloadValues):
     def raw_items(self) -> Iterable[tuple[str, Any]]:
         """Return the name and the raw value of each value."""
         return self.members.items()
+
+    def elements(self) -> Iterable[Elements]:
+        """Return the elements of each value, straight from the columns."""
+        members, none = self.members, repeat(None)
+        return zip(members, self.numbers, repeat(self.time_ms), _ALL_GOOD, members.values(), none, none, strict=False)
 
 
 def read_flat(event: Event, document: Any, values_max: int) -> FlatValues | None:

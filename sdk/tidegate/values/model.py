@@ -70,6 +70,10 @@ class Value(NamedTuple):
         return str(raw).lower() if isinstance(raw, bool) or self.number is None else repr(float(raw)).removesuffix(".0")
 
 
+Elements = tuple[str, float | None, int, Quality, Any, str | None, Metric | None]
+"""The elements of a `Value`, for a reader that unpacks them."""
+
+
 class DeviceValue(Value):
     """A value with a device. Programs unpack the seven elements of a value, so the device can't be an eighth."""
 
@@ -135,6 +139,10 @@ class PayloadValues:
     def raw_items(self) -> Iterable[tuple[str, Any]]:
         """Return the name and the raw value of each value."""
         return map(_NAME_AND_RAW, self.values)
+
+    def elements(self) -> Iterable[Elements]:
+        """Return the elements of each value."""
+        return self.values
 
     @property
     def source(self) -> str:

@@ -31,7 +31,7 @@ class ParsedEvents:
             if self._room <= 0:
                 return False, origin_and_position(event)
             kept = self._kept[id(event)] = read_values(event), origin_and_position(event), event
-            # The objects of flat values are built later, when the sink would otherwise wait for PostgreSQL.
+            # Flat values stay columns, so counting them must not build their objects.
             self._room -= 1 + len(read.numbers if isinstance(read := kept[0], FlatValues) else read.values)
         return kept[0].is_json, kept[1]
 

@@ -7,7 +7,7 @@ import math
 import struct
 import time
 from collections import defaultdict
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import repeat
 from operator import itemgetter
@@ -21,7 +21,7 @@ from tidegate.sensors.advisor import Advisor
 from tidegate.sensors.sender import Sender, Sensor, runs_of
 from tidegate.values import PayloadValues, Problem, Value
 from tidegate.values.clocks import Clocks
-from tidegate.values.model import Source
+from tidegate.values.model import Elements, Source
 from tidegate_sinks.postgres.parsed_events import ParsedEvents
 from tidegate_sinks.postgres.rows import NULL, POSTGRES_EPOCH_US, encoded, text_field, time_field
 from tidegate_sinks.postgres.stored_event import StoredEvent
@@ -277,7 +277,7 @@ class ValueEncoder:
             receive_ms, sequence = position or (event.receive_time_ms, event.sequence)
             receive_field = time_field(receive_ms)
             receive_ms = _clamped(event.event_time_ms if receive_ms is None else receive_ms)
-            runs = runs_of(event, read.values) if read.is_mapped else ((None, ALWAYS_MS, read.values),)
+            runs = runs_of(event, read.values) if read.is_mapped else ((None, ALWAYS_MS, read.elements()),)
             for device, since_ms, values in runs:
                 key = origin, read.source_fields[0], device, since_ms, id(event.mappings)
                 sent, fields, is_known = self._by_event.get(key) or self._add_sender(key, event, read)
@@ -317,7 +317,7 @@ class ValueEncoder:
         sent: Sent,
         fields: dict[str, Series],
         event: Event,
-        values: Sequence[Value],
+        values: Iterable[Elements],
         stamp: tuple[int, int, bytes],
         *,
         is_mapped: bool,
@@ -326,13 +326,16 @@ class ValueEncoder:
         good_end, count, last_ms = receive_field + _NO_QUALITY_OR_TEXT, 0, None
         for value in values:
             name, number, time_ms, quality, raw, unit, metric = value
-            word, is_stray = value.word if is_mapped and value.kind == "state" else None, False
+            meaning, word, is_state, is_stray = None, None, False, False
+            if is_mapped and isinstance(value, Value):
+                meaning, is_state = value.meaning, value.kind == "state"
+                word = value.word if is_state else None
             if metric is not None and metric.is_transient:
                 continue
             if number is None and quality == "good" and word is None:
                 if metric is not None and isinstance(raw, str):
                     word = raw[:TEXT_CHARS_MAX]
-                elif (_is_word(raw) or value.kind == "state") and (
+                elif (_is_word(raw) or is_state) and (
                     name in fields or hash((sent.identity, name)) not in self._only_words
                 ):
                     quality, unit, is_stray = "uncertain", None, True
@@ -348,8 +351,8 @@ class ValueEncoder:
                 series.event, series.repeats, value_id = event, 0, event_id
             if unit != series.unit:
                 series = self._with_unit(series, unit, event)
-            if is_mapped and series.meanings.get(value.meaning, -1) < time_ms:
-                series.meanings = {**series.meanings, value.meaning: time_ms}
+            if is_mapped and series.meanings.get(meaning, -1) < time_ms:
+                series.meanings = {**series.meanings, meaning: time_ms}
             if time_ms != last_ms:
                 last_ms, time_us, hour = time_ms, time_ms * 1000 - POSTGRES_EPOCH_US, time_ms // 3_600_000
             end = good_end if word is None else receive_field + NULL + text_field(word)
