@@ -96,10 +96,15 @@ class DiskWatch:
         disk = await self._check_disk()
         return disk is None or disk.free_bytes - size_bytes > self._floor_bytes(disk) * 3 / 4
 
+    @property
+    def spared_bytes(self) -> int:
+        """What other work must leave free: twice the room at which the sink pauses. It is 0 for an unknown disk."""
+        return 2 * self._floor_bytes(self._disk) if self._disk else 0
+
     async def has_room_for(self, size_bytes: float) -> bool:
-        """Whether other work may take this much for good, and leave the sink as much again as it keeps free."""
+        """Whether other work may take this much for good."""
         disk = await self._check_disk()
-        return disk is None or disk.free_bytes - size_bytes > 2 * self._floor_bytes(disk)
+        return disk is None or disk.free_bytes - size_bytes > self.spared_bytes
 
     async def wait_for_room(self, events: int, *, gives_up: bool = False) -> None:
         """Return when a batch of this many events leaves enough free.

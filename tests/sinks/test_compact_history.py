@@ -12,6 +12,7 @@ from uuid import uuid4
 
 import psycopg
 import pytest
+from structlog.testing import capture_logs
 
 from tests.sinks.postgres_rig import add_trigger, expire, keep_up, message, opened, reading, replay, timescale
 from tests.sinks.readings import Feed, Reading, add_gap, event_of
@@ -157,6 +158,31 @@ async def test_every_view_has_the_rows_of_a_plain_database_whatever_happens(post
 async def test_that_holds_for_a_hypertable_of_values_too(dsn):
     with timescale() as hypertables:
         await live_the_same_life(random.Random(0), (dsn, hypertables), partition_tables=True)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("has_trigger", [False, True])
+async def test_a_chunk_with_live_rows_gives_its_space_back_unless_a_users_trigger_would_see_that(has_trigger):
+    checksum = "SELECT count(*), sum(hashtext(t::text)) FROM readings_values AS t"
+    with timescale() as dsn:
+        await fill(dsn, 1, partition_tables=True)
+        query(
+            dsn,
+            f"""INSERT INTO readings_values
+            SELECT id, time, n, CASE WHEN n > 30000 THEN now() END, CASE WHEN n % 2 = 0 THEN n END
+            FROM readings_series, generate_series(1, 30100) AS n,
+                to_timestamp({START_S} + n + (n > 30000)::int * 3600) AS time ORDER BY n""",
+        )
+        query(dsn, script())
+        if has_trigger:
+            add_trigger(dsn, "true", "AFTER INSERT ON readings_unpacked FOR EACH ROW")
+        size = "SELECT hypertable_size('readings_unpacked')"
+        expected, ((before,),) = query(dsn, checksum), query(dsn, size)
+        with capture_logs() as logs:
+            await keep_up(dsn, compact_history=True, partition_tables=True)
+        assert [log for log in logs if log["log_level"] == "warning"] == []
+        assert (query(dsn, checksum), row_count(dsn, "readings_unpacked")) == (expected, 100)
+        assert (row_count(dsn, "readings_changes"), query(dsn, size)[0][0] < before / 10) == (0, not has_trigger)
 
 
 async def test_a_pack_keeps_every_bit_of_any_row(dsn):
@@ -430,7 +456,8 @@ async def test_the_queries_of_the_manual_run(dsn):
 async def test_a_full_disk_stops_both_conversions_and_is_reported(dsn):
     class FullDisk(DiskWatch):
         async def _check_disk(self):
-            return Disk("here", 1, 10**12, 0)
+            self._disk = Disk("here", 1, 10**12, 0)
+            return self._disk
 
     await fill(dsn)
     for wanted, packs in ((True, 0), (False, 4)):
@@ -438,4 +465,5 @@ async def test_a_full_disk_stops_both_conversions_and_is_reported(dsn):
         async with aclosing(Upkeep(settings_of(dsn), no_mappings, FullDisk(), packing=packing)) as upkeep:
             await upkeep.run_once()
         assert (row_count(dsn, "readings_packed"), "nearly full" in packing.notices()[0].detail) == (packs, True)
+        assert packing.notices()[0].detail.endswith("Free some space." if wanted else "another 4,096 MiB free.")
         await keep_up(dsn)

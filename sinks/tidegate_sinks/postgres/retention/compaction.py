@@ -22,8 +22,10 @@ from tidegate_sinks.postgres.partitions.catalog import read_table
 from tidegate_sinks.postgres.partitions.lockers import has_long_transaction
 from tidegate_sinks.postgres.retention import compaction_plan
 from tidegate_sinks.postgres.retention.compaction_plan import PAGE_BYTES, Files
+from tidegate_sinks.postgres.tables.definitions import TRIGGER_NAME
 from tidegate_sinks.postgres.tables.partition_functions import is_replicated, restore_trigger, stored_columns
 from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_sinks.postgres.tables.summary_definitions import NOTING_TRIGGER
 from tidegate_sinks.postgres.turns import turn
 
 _SAMPLED_PAGES: Final = 100
@@ -47,6 +49,11 @@ _SWITCH_TRIGGERS: Final = f"""
     SELECT format('ALTER TABLE %s DISABLE TRIGGER %I', tgrelid::regclass, tgname),
         {restore_trigger("tgrelid::regclass")}
     FROM pg_trigger WHERE tgrelid = $1::oid AND tgconstraint NOT IN (SELECT oid FROM pg_constraint WHERE contype <> 't')
+    AND tgname <> ALL ($2::name[])
+"""
+# TimescaleDB lets nobody disable a chunk's trigger. So the sink's own are silenced by their WHEN conditions instead.
+_BEGIN_MOVING: Final = """
+    SET CONSTRAINTS ALL IMMEDIATE; SET LOCAL tidegate.writes_values = on; SET LOCAL tidegate.unpacking = on
 """
 _READ_INDEXES: Final = """
     SELECT indexrelid::regclass::text, indisvalid FROM pg_index JOIN pg_class ON oid = indexrelid
@@ -134,9 +141,14 @@ class Compaction:
                 files = await self._describe(connection, oid, parent)  # now no column or foreign key can be added
             if not files or not compaction_plan.may_move_rows(files):
                 return False
-            switches = await fetch(connection, self._schema.statement(_SWITCH_TRIGGERS), oid)
+            silenced = [TRIGGER_NAME, *([NOTING_TRIGGER] if self._schema.has.closing else [])]
+            switches = await fetch(connection, self._schema.statement(_SWITCH_TRIGGERS), oid, silenced)
             async with connection.transaction() as savepoint:
-                await connection.execute("; ".join(["SET CONSTRAINTS ALL IMMEDIATE", *(off for off, _ in switches)]))
+                try:
+                    await connection.execute("; ".join([_BEGIN_MOVING, *(off for off, _ in switches)]))
+                except psycopg.errors.FeatureNotSupported:  # a chunk has a trigger that is not the sink's
+                    savepoint.force_rollback = True
+                    return False
                 cursor = await connection.execute(f"""
                     WITH taken AS (
                         DELETE FROM ONLY {files.name} WHERE ctid >= '({pages.start},0)' AND ctid < '({pages.stop},0)'

@@ -16,6 +16,7 @@ from tidegate_sinks.postgres.tables.hourly import KEEPING_TRIGGER, add_keeping_t
 from tidegate_sinks.postgres.tables.locks import HOURS_LOCK, SERIES_LOCK
 from tidegate_sinks.postgres.tables.packs import ALL_COLUMNS, PACKED_TABLE, if_packed, received_at, time_at, unpack
 from tidegate_sinks.postgres.tables.partition_functions import is_replicated
+from tidegate_sinks.postgres.tables.summary_definitions import NOTING_TRIGGER
 
 IS_PACKED: Final = """(to_regclass({packed_name}) IS NOT NULL AND to_regclass({unpacked_name}) IS NOT NULL
         AND EXISTS (SELECT FROM pg_class WHERE oid = to_regclass({all_values_name}) AND relkind = 'v'))"""
@@ -28,7 +29,7 @@ _OBSTACLE: Final = f"""CASE
         WHEN EXISTS (SELECT FROM pg_rewrite WHERE ev_class = former) THEN 'it has a rule'
         WHEN EXISTS (
             SELECT FROM pg_trigger
-            WHERE tgrelid = former AND tgname NOT IN ('tidegate_note_change', '{KEEPING_TRIGGER}', 'ts_insert_blocker')
+            WHERE tgrelid = former AND tgname NOT IN ('{NOTING_TRIGGER}', '{KEEPING_TRIGGER}', 'ts_insert_blocker')
         ) THEN 'it has a trigger or a foreign key of yours, or is being partitioned'
         WHEN EXISTS (
             SELECT FROM pg_attribute WHERE attrelid = former AND attnum > 0 AND NOT attisdropped

@@ -328,6 +328,7 @@ END""",
 }
 """Bodies in PL/pgSQL, which become string literals."""
 
+NOTING_TRIGGER: Final = "tidegate_note_change"
 SUMMARY_UPGRADE: Final = [
     # Writers share this lock, so none of them holds one of the tables while it waits for another.
     "\nSELECT pg_advisory_xact_lock(hashtext('tidegate sink: series'), hashtext({events_name}))",

@@ -68,7 +68,6 @@ _FIND_PACKS: Final = f"""
 _UNPACK_WITHOUT_SERIES: Final = unpack(
     "SELECT series, hour FROM {packed} WHERE NOT EXISTS (SELECT FROM {series} WHERE id = series) LIMIT 100"
 )
-_NO_ROOM: Final = "The sink {} no more values, because the database's disk is nearly full. Free some space."
 _RUN_THE_SCRIPT: Final = "Have the tables' owner run the SQL from `tidegate sink postgres schema --writer ROLE{}`."
 
 _log = structlog.get_logger()
@@ -100,12 +99,19 @@ class Packing:
                 while not self.is_unfinished and await run_pass(connection, schema, disk):
                     self.is_unfinished = time.monotonic() > end_s
             except errors.DiskFull:
-                self.lacks_room, obstacle = True, _NO_ROOM.format("unpacks" if self._wanted is False else "packs")
+                self.lacks_room, obstacle = True, _lack_of_room(disk, unpacks=self._wanted is False)
             if self._wanted is False and not (self.is_unfinished or self.lacks_room):
                 obstacle = await _switch(connection, schema, is_packed=False)
         if obstacle and obstacle != self._obstacle:
             _log.warning("sink_layout_not_changed", reason=obstacle)
         self._obstacle = obstacle
+
+
+def _lack_of_room(disk: DiskWatch, *, unpacks: bool) -> str:
+    start = f"The sink {'unpacks' if unpacks else 'packs'} no more values, because the database's disk is nearly full."
+    if unpacks and disk.spared_bytes:
+        return f"{start} It needs room for the rows, and leaves another {disk.spared_bytes / 2**20:,.0f} MiB free."
+    return f"{start} Free some space."
 
 
 async def _switch(connection: Connection, schema: Schema, *, is_packed: bool) -> str:
@@ -127,6 +133,8 @@ async def _switch(connection: Connection, schema: Schema, *, is_packed: bool) ->
     start = f"compact_history = {str(is_packed).lower()} is not applied"
     if isinstance(error, errors.LockNotAvailable | errors.DeadlockDetected):
         return f"{start}, because a long query or transaction is using the tables. The sink tries again every minute."
+    if isinstance(error, errors.DiskFull):
+        return f"{start}, because the database's disk is full. Free some space."
     if isinstance(error, errors.InsufficientPrivilege):
         return f"{start}: {reason_of(error)}. {_RUN_THE_SCRIPT.format(' --compact-history' if is_packed else '')}"
     needs_detail = isinstance(error, errors.DependentObjectsStillExist)
