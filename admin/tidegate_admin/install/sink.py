@@ -71,7 +71,7 @@ def install_sink(
         check(_draft(sink, given))
     notices += install_reader(sink, given)
     if sink.component == "sink-postgres":
-        notices += offer_retention(sink, given) + offer_compact_history(sink)
+        notices += offer_retention(sink, given) + offer_compact_history(sink, given)
     return notices
 
 

@@ -38,11 +38,12 @@ def offer_retention(sink: Installation, given: Collection[str]) -> list[Notice]:
     return [Notice("note", "\n".join(lines))]
 
 
-def offer_compact_history(sink: Installation) -> list[Notice]:
-    """Return the recommendation, unless the setting is true or false."""
+def offer_compact_history(sink: Installation, given: Collection[str]) -> list[Notice]:
+    """Return the recommendation, unless the setting is true or false. If it was just set, say what happens next."""
     settings = dict(sink.settings())
     if settings["compact_history"] is not None:
-        return []
+        text = "the sink applies compact_history while it runs, and `tidegate status` reports anything that prevents it"
+        return [Notice("note", text)] if "compact_history" in given else []
     text = (
         "compact history is recommended. Values take about a sixth of the space "
         "if sensors send every minute or faster.\n"

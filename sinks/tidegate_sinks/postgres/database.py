@@ -93,6 +93,14 @@ class _ArrayDumper(Dumper):
         return obj.content
 
 
+def _hint_for_outage(error: psycopg.Error) -> str:
+    if isinstance(error, errors.LockNotAvailable | errors.DeadlockDetected):
+        return "look for a long transaction in pg_stat_activity"
+    if isinstance(error, errors.DiskFull):
+        return "free some space on the database's disk"
+    return "check that PostgreSQL is running"
+
+
 class Database:
     """One connection. Its statements run inside `transaction`, and use PostgreSQL's own placeholders: $1, $2."""
 
@@ -127,13 +135,7 @@ class Database:
                 raise TimedOutError(reason_of(error), hint="check PostgreSQL's load, locks and timeouts") from error
             if isinstance(error, _OUTAGES) or connection.closed:
                 await self.close()
-                is_locked = isinstance(error, errors.LockNotAvailable | errors.DeadlockDetected)
-                hint = (
-                    "look for a long transaction in pg_stat_activity"
-                    if is_locked
-                    else "check that PostgreSQL is running"
-                )
-                raise TargetUnavailableError(reason_of(error), hint=hint) from error
+                raise TargetUnavailableError(reason_of(error), hint=_hint_for_outage(error)) from error
             if isinstance(error, psycopg.IntegrityError):
                 hint = "correct the stored rows that violate this constraint, or drop it"
                 raise RefusedError(f"PostgreSQL refused a statement: {reason_of(error)}", hint=hint) from error

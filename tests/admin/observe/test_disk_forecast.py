@@ -210,7 +210,8 @@ def test_a_layout_that_is_not_applied_is_reported_with_the_sinks_own_next_step()
     (group,), detail = snapshot.groups, "compact_history = true is not applied: it has a rule. Change that."
     report = replace(group.sink_reports[0], notices=(SinkNotice("layout", "", "", detail),))
     (found,) = sink_notices(replace(snapshot, groups=(replace(group, sink_reports=(report,)),)))
-    assert (found.text, found.hint) == (f"The postgres sink of group copy keeps its tables' layout: {detail}", "")
+    headline = "The postgres sink of group copy has values that are not in the chosen layout"
+    assert (found.text, found.hint) == (f"{headline}: {detail}", "")
 
 
 def random_server(seed):

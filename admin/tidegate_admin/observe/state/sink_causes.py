@@ -31,7 +31,7 @@ _HEADLINES: Final = {
     "mixed": "has series that may mix sensors",
     "unfinished": "has an unfinished remap",
     "upgrade": "has an unfinished upgrade",
-    "layout": "keeps its tables' layout",
+    "layout": "has values that are not in the chosen layout",
     "replication": "has tables that can't be replicated",
     sink_report.MAPPINGS_UNREAD: "does not apply all mappings",
 }
