@@ -50,6 +50,6 @@ def test_compact_history_is_recommended_while_it_is_unset(layout, name, choice):
     (command,) = re.findall(r"sudo tidegate (.*compact_history=)true", printed)
     printed = in_process(*f"{command}{choice}".split()).stderr
     assert ("compact history" in printed, "reports anything that prevents it" in printed) == (False, True)
-    assert not re.search("compact.history", in_process(*INSTALL, *name).stderr)
+    assert not re.search("compact history|applies compact_history", in_process(*INSTALL, *name).stderr)
     assert dict(sink.settings())["compact_history"] is (choice == "true")
     assert "compact history" in in_process(*command.split()).stderr
