@@ -160,7 +160,7 @@ async def test_that_holds_for_a_hypertable_of_values_too(dsn):
         await live_the_same_life(random.Random(0), (dsn, hypertables), partition_tables=True)
 
 
-@pytest.mark.long
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize("has_trigger", [False, True])
 async def test_a_chunk_with_live_rows_gives_its_space_back_unless_a_users_trigger_would_see_that(has_trigger):
     checksum = "SELECT count(*), sum(hashtext(t::text)) FROM readings_values AS t"

@@ -30,10 +30,11 @@ from tests.sinks.rig import (
 from tests.support.ports import free_port
 from tests.support.postgres import PASSWORD, query, row_count
 from tests.support.waiting import until
+from tidegate_sinks.postgres.database import Database
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.writing.target import PostgresTarget
 from tidegate_sinks.runner import Runner
-from tidegate_sinks.target import NothingAcceptedError, OffsetsRewoundError, Source
+from tidegate_sinks.target import NothingAcceptedError, OffsetsRewoundError, Source, TargetUnavailableError
 
 pytestmark = pytest.mark.peer("postgres")
 
@@ -54,6 +55,17 @@ async def assert_stores_hostile_events(dsn):
 
 async def test_no_payload_name_or_time_stops_the_sink_or_is_lost(dsn):
     await assert_stores_hostile_events(dsn)
+
+
+@pytest.mark.parametrize(
+    ("condition", "advice"),
+    [("disk_full", "free some space"), ("lock_not_available", "long transaction"), ("admin_shutdown", "is running")],
+)
+async def test_the_hint_for_an_outage_fits_its_cause(dsn, condition, advice):
+    with pytest.raises(TargetUnavailableError) as raised:
+        async with Database(PostgresSettings(core=["127.0.0.1:1"], dsn=dsn)).connection() as connection:
+            await connection.execute(f"DO 'BEGIN RAISE {condition}; END'")
+    assert advice in raised.value.hint
 
 
 @pytest.mark.timeout(900)
