@@ -29,6 +29,11 @@ class BridgeSettings(BaseModel):
         description="With listen: HOST:PORT at which edges reach this bridge. Edges learn the addresses of all bridges "
         "that set it, and fail over between them.",
     )
+    spread_sites: bool = Field(
+        default=False,
+        description="Whether each edge chooses its bridge by a hash of its name, among the bridges that set advertise. "
+        "If false, an edge stays with the bridge that it has until that bridge fails.",
+    )
     broker: str | None = Field(
         default=None,
         description="mqtt://HOST:PORT of an MQTT broker that carries the edges' uplinks. Set it instead of listen. Use "
@@ -213,12 +218,12 @@ class BridgeSettings(BaseModel):
     in_flight_bytes_max: int = Field(
         default=64 * 1024 * 1024,
         ge=1_024,
-        description="The most bytes of unacknowledged batches. At this limit the bridge stops reading (backpressure).",
+        description="The most bytes of unacknowledged batches. At this limit the bridge asks edges to wait.",
     )
     in_flight_batches_max: int = Field(
         default=4_096,
         ge=1,
-        description="The most unacknowledged batches. At this limit the bridge stops reading (backpressure).",
+        description="The most unacknowledged batches. At this limit the bridge asks edges to wait.",
     )
     request_timeout_ms: int = Field(
         default=10_000,

@@ -24,6 +24,7 @@ from tidegate_wire.errors import RefusedError, TidegateError
 SHARED_SETTINGS: Final = (
     *("streams", "site_key_streams", "command_channels", "stream_partitions", "edges_without_role", "edge_streams_max"),
     *("site_certificate_days", "batch_bytes_max", "records_bytes_max", "in_flight_bytes_max", "partition_batches_max"),
+    "spread_sites",
 )
 """All bridges have these settings in common, so that an edge is treated in the same way after a failover."""
 
