@@ -13,7 +13,7 @@ from tidegate_runtime.container_volume import lasting_host_name
 from tidegate_runtime.kafka_client.login import Login, with_core_from_properties
 from tidegate_runtime.tls.identity import ClientTls, TlsIdentity, TlsTrust, client_tls
 from tidegate_wire.uplink import commands
-from tidegate_wire.uplink.bridge_list import BridgeAddresses
+from tidegate_wire.uplink.bridge_list import BRIDGES_MAX, BridgeAddresses
 from tidegate_wire.uplink.bridge_report import SITE_KEY_STREAMS_MAX
 
 
@@ -28,6 +28,13 @@ class BridgeSettings(BaseModel):
         examples=["bridge-2.example:8883"],
         description="With listen: HOST:PORT at which edges reach this bridge. Edges learn the addresses of all bridges "
         "that set it, and fail over between them.",
+    )
+    further_ports: tuple[int, ...] = Field(
+        default=(),
+        max_length=BRIDGES_MAX - 1,
+        description="With listen: the uplink ports of further bridges on this machine, to use more cores. This bridge "
+        "starts one process for each port, with its own settings. Their names end in .2, .3 and so on, and their "
+        "metrics ports rise in steps of 100.",
     )
     spread_sites: bool = Field(
         default=False,
@@ -356,6 +363,22 @@ class BridgeSettings(BaseModel):
         ):
             return values | {"core_authorities": values["tls_authorities"], "tls_authorities": None}
         return values
+
+    @model_validator(mode="after")
+    def _check_further_ports(self) -> Self:
+        if not self.further_ports:
+            return self
+        if wrong := [port for port in self.further_ports if not 1_024 <= port <= 65_535]:
+            raise ValueError(f"a further bridge can't listen on port {wrong[0]}: choose ports from 1024 to 65535")
+        if self.listen is None:
+            raise ValueError("further_ports needs listen: bridges that subscribe at a broker have no ports")
+        if self.site_authority and not (self.join or (self.join_listen and Address.parse(self.join_listen).port)):
+            raise ValueError("further_ports needs join, or join_listen with a fixed port, to renew certificates")
+        listens = filter(None, (self.listen, self.join_listen, self.shared_listen, self.metrics_listen))
+        ports = [*self.further_ports, *(Address.parse(one).port for one in listens)]
+        if twice := [port for port in self.further_ports if ports.count(port) > 1]:
+            raise ValueError(f"port {twice[0]} is used twice: give each bridge in further_ports a port of its own")
+        return self
 
     @model_validator(mode="after")
     def _check_together(self) -> Self:

@@ -44,6 +44,7 @@ services:
       TIDEGATE_POSTGRES_HOST: postgres
       TIDEGATE_SETUP_HOST: ${TIDEGATE_HOST:?write the name at which sites reach this server into .env, such as TIDEGATE_HOST=gw.example.com}
       TIDEGATE_SETUP_SITE_PORT: ${TIDEGATE_SITE_PORT:-8883}
+      TIDEGATE_SETUP_BRIDGE_PORTS: ${TIDEGATE_BRIDGE_PORTS:-}
       TIDEGATE_SETUP_READER_PORT: ${TIDEGATE_READER_PORT:-9097}
       TIDEGATE_SETUP_OPERATOR_PORT: ${TIDEGATE_OPERATOR_PORT:-9092}
       TIDEGATE_SETUP_NOTIFY: ${TIDEGATE_NOTIFY:-}
@@ -74,7 +75,10 @@ services:
   bridge:
     <<: *service
     command: [service, bridge]
-    ports: ["${TIDEGATE_SITE_PORT:-8883}:8443"]
+    ports:
+      - "${TIDEGATE_SITE_PORT:-8883}:8443"
+      # One further bridge runs at each of these ports. Compose can't omit an entry, so the default leads nowhere.
+      - "${TIDEGATE_BRIDGE_PORTS:-127.0.0.1:}:${TIDEGATE_BRIDGE_PORTS:-8885}"
 
   sink-postgres:
     <<: *service

@@ -15,6 +15,7 @@ scrape_configs:
       - targets: []
         labels: { edge: plant-7 }
 
+  # With `--bridges N`, add a target for each further bridge: "127.0.0.1:9202", "127.0.0.1:9302" and so on.
   - job_name: tidegate-bridge
     static_configs:
       - targets: ["127.0.0.1:9102"]

@@ -11,7 +11,7 @@ import faulthandler
 import json
 import os
 import socket
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
@@ -31,11 +31,19 @@ EXITED: Final = "exited: "
 
 _is_announced = False
 _receivers: list[Callable[[str], None]] = []
+_obstacles_of_others: list[Callable[[], Sequence[str]]] = []
+_facts_of_others: dict[str, list[str]] = {}
 
 
 def report_to(receiver: Callable[[str], None]) -> None:
     """Give each message for systemd to a function. A container uses this."""
     _receivers.append(receiver)
+
+
+def report_with_others(obstacles: Callable[[], Sequence[str]], *, ready_files: Sequence[Path]) -> None:
+    """Make the service's reports cover the processes that this one starts. The ready file then names theirs."""
+    _obstacles_of_others.append(obstacles)
+    _facts_of_others["further_ready_files"] = list(map(str, ready_files))
 
 
 def announce_ready(path: Path | None, **facts: Any) -> None:
@@ -51,7 +59,7 @@ def announce_ready(path: Path | None, **facts: Any) -> None:
         return
     partial = path.with_name(f"{path.name}.{os.getpid()}.partial")
     try:
-        partial.write_text(json.dumps(facts) + "\n", encoding="utf-8")
+        partial.write_text(json.dumps(facts | _facts_of_others) + "\n", encoding="utf-8")
         partial.replace(path)
     except OSError as error:
         if error.errno not in (errno.ENOSPC, errno.EDQUOT):
@@ -67,7 +75,7 @@ async def report_start(check: Callable[[], Awaitable[Readiness]]) -> None:
     deadline_s = clock_s() + REPORTING_S
     while _receivers or clock_s() < deadline_s:  # a container's setup asks until the service works
         await asyncio.sleep(pause_s := min(1.5 * pause_s, 2.0))
-        if missing := (await check()).missing:
+        if missing := [*(await check()).missing, *(text for others in _obstacles_of_others for text in others())]:
             _set_status(WAITING + "; ".join(missing))
         elif _is_announced:
             _set_status(WORKING)

@@ -1,5 +1,6 @@
 """The Helm chart, with the values of docs/install/kubernetes.md."""
 
+import json
 import re
 import threading
 import time
@@ -17,6 +18,7 @@ from tests.containers.kubernetes import DEADLINE_S, NAMESPACE, ROOT, ControlPlan
 from tests.support.apache_kafka import ApacheKafka, kafka_jars
 from tests.support.postgres import Postgres, query, row_count
 from tests.support.waiting import wait_until
+from tidegate_wire.uplink.bridge_list import BRIDGES_MAX
 
 pytestmark = pytest.mark.timeout(1200)
 
@@ -78,6 +80,12 @@ def test_a_restricted_namespace_admits_the_pod_and_changed_values_replace_it(tmp
         ports = cluster.items("services")[0]["spec"]["ports"]
         assert {one["port"] for one in ports if one["targetPort"] == "sites"} == {443, 8883}
 
+        assert "Open TCP 8885-8886" in cluster.helm("upgrade", VALUES | {"service": moved, "bridges": 3})
+        pod = next_pod()
+        assert variables(pod)["TIDEGATE_SETUP_BRIDGE_PORTS"] == "8885-8886"
+        cluster.request(f"{PODS}/{pod['metadata']['name']}/status", {"status": broken}, "PATCH")
+        wait_until(lambda: routed().get("bridge-3") == 8886, DEADLINE_S, "the Service routes to the third bridge")
+
         cluster.helm("uninstall")
         cluster.helm("install", VALUES | {"service": {"type": "NodePort"}, "kafka": {"secret": "kafka.login"}})
         assert [one["nodePort"] for one in cluster.items("services")[0]["spec"]["ports"]] == [30883]
@@ -110,6 +118,10 @@ def test_settings_stay_text_and_only_admin_has_the_ca_and_the_backups():
         ({"replicas": 2}, "replicas"),
         ({"bridge": {"settings": {"log_level": "info\ncore.node_id=2"}}}, "log_level"),
         ({"service": {"ports": {"sites": 9092}}}, "use a port twice"),
+        ({"bridges": 0}, "a gateway needs one"),
+        ({"bridges": BRIDGES_MAX + 1}, f"list of bridges holds {BRIDGES_MAX}"),
+        ({"bridges": 3, "service": {"ports": {"sites": 8886}}}, "use a port twice"),
+        ({"bridges": 3, "service": {"ports": {"bridges": 8442}}}, "port 8443, which the pod uses"),
         ({"alarms": {"kafkaSecret": "login"}}, "also set kafka.secret"),
         ({"sinks": {"postgres": {"dsn": "postgresql://me:w/et@db/sensors"}}}, "passwordSecret"),
         ({"sinks": {"mqtt": {"settings": {"broker": "mqtts://me:wet@broker"}}}}, "broker_password_file"),
@@ -151,6 +163,13 @@ class Surroundings:
         self.engine.wait_until_healthy("edge")
         wait_until(lambda: logs_in() or time.sleep(1), DEADLINE_S, "the edge has the device's account")
 
+    def wait_for_bridges(self, *names):
+        def states():
+            rows = map(json.loads, re.findall(r"(?m)^{.*", self.pod.tidegate("version", "--all", "--json")))
+            return {row["name"]: row["state"] for row in rows if row["part"] == "bridge"}
+
+        wait_until(states, DEADLINE_S, str(names), every_s=1, holds=dict.fromkeys(names, "online").__eq__)
+
     def warm_a_freezer(self):
         self.sent += 1
         publish.single(f"freezers/{self.sent}", '{"celsius": -3}', qos=1, hostname=ADDRESS, auth=self.login)
@@ -187,9 +206,10 @@ def user(engine, tmp_path):
 
 def test_on_the_built_in_core_a_site_outlasts_the_pod_and_its_volumes(user):
     pod = user.pod
-    pod.start(user.values)
+    pod.start(user.values | {"bridges": 3})
     pod.wait_until_ready()
     user.join()
+    user.wait_for_bridges("bridge-1", "bridge-1.2", "bridge-1.3")
     user.warm_a_freezer()
     user.wait_for_alarm()
     user.wait_for_rows()
@@ -197,8 +217,9 @@ def test_on_the_built_in_core_a_site_outlasts_the_pod_and_its_volumes(user):
 
     pod.delete("tidegate-gateway", "tidegate-ca")
     user.warm_a_freezer()
-    pod.start(user.values)
+    pod.start(user.values | {"bridges": 2})
     assert "is restored" in pod.wait_until_ready()
+    user.wait_for_bridges("bridge-1", "bridge-1.2")
     user.wait_for_alarm()
     user.wait_for_rows()
 
@@ -207,6 +228,7 @@ def test_on_the_built_in_core_a_site_outlasts_the_pod_and_its_volumes(user):
     pod.start(user.values | {"sinks": {}})
     assert "uninstalled tidegate-sink-postgres" in pod.wait_until_ready()
     user.wait_for_alarm()
+    user.wait_for_bridges("bridge-1")
 
 
 @pytest.fixture(scope="module")
@@ -229,10 +251,11 @@ def test_on_apache_kafka_a_reading_reaches_sql_and_raises_an_alarm(user, tmp_pat
         user.pod.secrets[name] = {"client.properties": login, "login": f"password={password}"}
     own = {"kafka": {"secret": "kafka"}, "alarms": VALUES["alarms"] | {"kafkaSecret": "alarms"}}
     with kafka:
-        user.pod.start(user.values | own | {"service": {"type": "NodePort"}})
+        user.pod.start(user.values | own | {"service": {"type": "NodePort"}, "bridges": 2})
         assert "port 30883" in user.pod.wait_until_ready()
         assert "core" not in user.pod.containers
         user.join()
+        user.wait_for_bridges("bridge-1", "bridge-1.2")
         user.warm_a_freezer()
         user.wait_for_alarm()
         user.wait_for_rows()

@@ -25,6 +25,7 @@ pytestmark = pytest.mark.timeout(1800)
 
 PAGE = "install/containers"
 OUTER_PORTS = {"TIDEGATE_SITE_PORT": "443", "TIDEGATE_READER_PORT": "19097", "TIDEGATE_OPERATOR_PORT": "19092"}
+BRIDGE_PORTS = ("18885", "18886")
 
 
 def commands(heading):
@@ -111,12 +112,12 @@ class User:
     def project(self):
         return re.search("COMPOSE_PROJECT_NAME=(.*)", (self.folder / ".env").read_text())[1]
 
-    def open_ports(self, address):
+    def open_ports(self, address, ports=()):
         def is_open(port):
             with self.engine.inside(), socket.socket() as client:
                 return client.connect_ex((address, int(port))) == 0
 
-        return set(filter(is_open, OUTER_PORTS.values()))
+        return set(filter(is_open, ports or OUTER_PORTS.values()))
 
     def check_alarm(self, topic):
         assert self.publish(topic, -3)
@@ -169,6 +170,25 @@ def check_outer_ports(user):
     assert "events" in user.type(f"{laptop} stream list")
 
 
+def check_bridges(user, *names):
+    def states():
+        rows = map(json.loads, user.admin("tidegate version --all --json 2>/dev/null").splitlines())
+        return {row["name"]: row["state"] for row in rows if row["part"] == "bridge"}
+
+    wait_until(states, DEADLINE_S, str(names), every_s=1, holds=dict.fromkeys(names, "online").__eq__)
+    assert user.open_ports(ADDRESS, BRIDGE_PORTS) == set(BRIDGE_PORTS[: len(names) - 1])
+
+
+def check_health_of_further_bridges(user):
+    container = f"{user.project}-bridge-1"
+    check = ("docker", "exec", container, "python", "-IS", "/opt/healthcheck.py", "/dev/shm/ready.json")
+    pid = re.findall(r'"name": "bridge-1.3".*"pid": (\d+)', user.engine.logs(container))[-1]
+    user.engine.docker("exec", container, "sh", "-c", f"kill -STOP {pid}")
+    assert "not serving" in user.engine.run(*check, check=False).stderr
+    user.engine.docker("exec", container, "sh", "-c", f"kill -KILL {pid}")
+    wait_until(lambda: not user.engine.run(*check, check=False).returncode, DEADLINE_S, "it is healthy", every_s=1)
+
+
 def check_failed_setup(user):
     refusal = user.admin("tidegate server setup --notify htp://s3cret@ops", check=False)
     status = " ".join(user.admin("tidegate status").split())
@@ -185,6 +205,7 @@ def let_a_night_pass(user):
 def check_doctor_and_drill(user):
     found = user.admin("tidegate doctor bridge")
     assert ("running bridge: is ready" in found, "admits edges" in found, ": free" in found) == (True, True, False)
+    assert "running bridge-1.3: is ready" in found
     found = user.type("docker compose exec core tidegate doctor core")
     assert ("tidegate-core listens on it" in found, "/backups" in found) == (True, False), found
     refusal = user.admin("tidegate server restore /backups --drill", check=False)
@@ -212,13 +233,16 @@ def test_a_gateway_keeps_every_reading_through_its_whole_life(user, record_prope
     with user.publishing():
         user.check_alarm("freezers/2")
         check_confinement(user)
+        check_bridges(user, "bridge-1")
         check_failed_setup(user)
 
         user.type("docker compose kill", "docker compose down", "docker kill edge", "docker rm edge")
-        user.type(commands("Open the Kafka ports")[0])
+        user.type(commands("Open the Kafka ports")[0], f"echo TIDEGATE_BRIDGE_PORTS={'-'.join(BRIDGE_PORTS)} >> .env")
         user.type(commands("Start the gateway")[-1], *commands("Keep the backups on another disk"))
         user.check_readings()
         check_outer_ports(user)
+        check_bridges(user, "bridge-1", "bridge-1.2", "bridge-1.3")
+        check_health_of_further_bridges(user)
         assert "setup failed" not in user.admin("tidegate status")
 
         user.engine.newer_image("tidegate-server", "9.0.0")
@@ -235,9 +259,10 @@ def test_a_gateway_keeps_every_reading_through_its_whole_life(user, record_prope
         assert "The old CA is retired" in user.type(*commands("Replace the CA"))
         user.check_readings()  # the backup lacks some of these, and is from before the new CA
 
-        user.type("docker compose kill", "docker compose down --volumes")
+        user.type("docker compose kill", "docker compose down --volumes", f"sed -i s/-{BRIDGE_PORTS[1]}$// .env")
         assert "gw.example.com is restored" in user.type(*commands("Restore"))
         user.check_readings()
         assert user.sql("TABLE notes") == "only the dump has this"
         user.check_alarm("freezers/3")
+        check_bridges(user, "bridge-1", "bridge-1.2")
     record_property("readings", len(user.acknowledged))

@@ -57,6 +57,29 @@ def test_a_package_brings_its_licences_and_names_the_package_with_the_other_comm
     assert "sudo apt install tidegate-server" in plant.attempt("sudo tidegate server install --host plant-1").stdout
 
 
+def wait_for_bridges(lab, *further):
+    def states():
+        rows = map(json.loads, lab["server"].run("sudo tidegate version --all --json").splitlines())
+        return {row["name"]: row["state"] for row in rows if row["part"] == "bridge"}
+
+    wanted = dict.fromkeys(("bridge-1", *further), "online")
+    wait_until(states, PATIENCE_S, f"the bridges are {wanted}", every_s=1, holds=wanted.__eq__)
+
+
+def test_the_number_of_bridges_is_raised_and_lowered(lab, pump):
+    """The later tests have two bridges."""
+    server = lab["server"]
+    follow(lab, "operate/several-bridges", "Set the number")
+    wait_for_bridges(lab, "bridge-1.2", "bridge-1.3")
+    assert "running bridge-1.3: is ready" in server.run("sudo tidegate doctor bridge")
+    server.run("sudo systemctl stop tidegate-bridge")
+    assert ":888" not in server.run("ss -ltn")
+    server.run("sudo tidegate server install --bridges 2")
+    wait_for_bridges(lab, "bridge-1.2")
+    assert "further_bridge_failed" not in server.run("sudo journalctl --unit tidegate-bridge")
+    assert_table_is_complete(lab, pump)
+
+
 def test_no_acknowledged_reading_is_lost_when_all_machines_lose_power(lab, pump):
     lab["server"].path("not-flushed").write_text("This is only in the page cache.")
     lab["server"].cut_power()

@@ -18,6 +18,7 @@ from tidegate.kafka_admin.health import check_health
 from tidegate.site_state import BridgeRecord
 from tidegate_admin.cluster.nodes import drain_node
 from tidegate_admin.fleet.sites.registry import SiteRegistry
+from tidegate_admin.install.bridges.plan import is_further_bridge
 from tidegate_admin.notices import Notice
 from tidegate_admin.observe.state.forget import forget_bridges, read_bridges
 from tidegate_admin.observe.state.poller import wall_ms
@@ -62,6 +63,11 @@ def choose_servers(
     return on_host
 
 
+def _with_further(name: str, bridges: Collection[str]) -> list[str]:
+    """Return the bridges that leave with a server. Its first bridge comes last, so that a removal can be repeated."""
+    return sorted((one for one in bridges if one == name or is_further_bridge(one, of=name)), reverse=True)
+
+
 class ServerRemoval:
     """Removes servers. Without the CA's folder, it revokes nothing, and says so."""
 
@@ -95,8 +101,8 @@ class ServerRemoval:
                 self.notices += registry.notices
                 registry.notices.clear()
                 yield f"{name} is revoked"
-            if name in bridges:
-                async for line in self._forget_bridge(admin, name, bridges[name]):
+            for bridge in _with_further(name, bridges):
+                async for line in self._forget_bridge(admin, bridge, bridges[bridge]):
                     yield line
             yield self._last_line(name)
 
@@ -107,7 +113,7 @@ class ServerRemoval:
                 hint="to replace that machine, restore its backup on another: `tidegate manual operate/backup`",
             )
         running = [one for one, record in bridges.items() if record.is_running(wall_ms())]
-        if running == [name]:
+        if name in running and set(running) <= set(_with_further(name, bridges)):
             raise RefusedError(f"{name} is the only bridge that runs; {_UNCHANGED}", hint="start another one first")
         if name in running and name not in self._hosts:
             raise RefusedError(f"bridge {name} is still running", hint="stop it first, or wait 15 s if it has crashed")

@@ -13,6 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from tidegate_admin.install.bridges.plan import METRICS_STEP
 from tidegate_admin.install.installation import Installation
 from tidegate_admin.install.service_manager import is_in_containers
 from tidegate_admin.observe.doctor.checks import make_plan
@@ -147,6 +148,10 @@ def check_ports(
         option = f"--set {prefix}{setting}={Address(address.host, 0)}".removesuffix("0") + "PORT"
         if setting.startswith("listeners["):
             option = f"the setting {prefix}listeners"
+        elif setting.startswith("further_ports["):
+            option = f"--set {prefix}further_ports=PORT,PORT,..., which has one port for each bridge after the first"
+        elif setting.startswith("metrics_listen["):
+            option = f"--set {prefix}metrics_listen=HOST:PORT; each further bridge adds {METRICS_STEP} to that port"
         if state.error == errno.EADDRINUSE and not _is_held_by(installation, state):
             holder = f"process {', '.join(state.holders)}" if state.holders else "another process"
             raise RefusedError(

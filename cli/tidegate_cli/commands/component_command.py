@@ -82,16 +82,26 @@ def run_component(call: ComponentCall) -> None:
     # The Kafka schemas import hypothesis if it is installed, as it is for the tests, which slows the start.
     with extra_required(" ".join(call.component.words), call.component.name), left_out("hypothesis"), compiled_on_use():
         service = importlib.import_module(f"{call.component.package}.service")
+        run = _runner(service.run, call, settings)
     gc.freeze()  # imported objects live forever, so later collections need not scan them
     gc.enable()
     allow_open_files()
     try:
-        run = partial(service.run, run_checks=_run_checks) if call.component.name == "edge" else service.run
         run_until_stopped(_watched(partial(container.run, run) if container else run, settings, call.component))
     except OSError as error:
         if error.errno not in _UNUSABLE or error.filename is None:
             raise
         raise ConfigError(f"{error.filename} can't be used: {error.strerror}", hint=_UNUSABLE[error.errno]) from error
+
+
+def _runner(run: Callable[..., Awaitable[None]], call: ComponentCall, settings: Any) -> Callable[..., Any]:
+    """Add what a component needs from the layers above it."""
+    if call.component.name != "bridge":
+        return partial(run, run_checks=_run_checks) if call.component.name == "edge" else run
+    from tidegate_admin.install.bridges.running import name_in_logs, run_with_further_bridges  # noqa: PLC0415 # only a bridge has its extra
+
+    name_in_logs(settings, call.file)
+    return partial(run_with_further_bridges, run)
 
 
 def _run_checks(state: EdgeState) -> list[dict[str, Any]]:

@@ -97,6 +97,9 @@ def setup(
     site_port: Annotated[int, _port("site")] = 8883,
     reader_port: Annotated[int, _port("reader")] = 9097,
     operator_port: Annotated[int, _port("operator")] = 9092,
+    bridge_ports: Annotated[
+        str, _option("bridge-ports", "Run a further bridge at each of these ports, such as 8885-8887.")
+    ] = "",
     client_properties: Annotated[Path | None, _option("client-properties", "Use this Kafka, and no core node.")] = None,
     create_database: Annotated[
         bool, _option("create-database", "Install the PostgreSQL sink, with a database in the container postgres.")
@@ -120,6 +123,7 @@ def setup(
 ) -> None:
     """Set up, migrate or restore a gateway in containers."""
     _require_container()
+    from tidegate_admin.install.bridges.plan import parse_ports
     from tidegate_admin.install.containers.failure import SetupFailure
     from tidegate_admin.install.containers.setup import Declared, Setup
     from tidegate_admin.install.server.layout import ServerLayout
@@ -133,11 +137,14 @@ def setup(
             raise ConfigError(
                 "the host is empty", hint="give the DNS name or IP address at which sites reach this server"
             )
+        lines = [*os.environ.get(_SET_VARIABLE, "").splitlines(), *(values or ())]
+        if bridge_ports:
+            lines.append(f"bridge.further_ports={','.join(map(str, parse_ports(bridge_ports)))}")
         declared = Declared(
             hosts=hosts,
             ports=OuterPorts(site_port, reader_port, operator_port),
             client_properties=client_properties,
-            settings=_by_service([*os.environ.get(_SET_VARIABLE, "").splitlines(), *(values or ())]),
+            settings=_by_service(lines),
             creates_database=create_database,
             rules=rules,
             notify=notify.split(),
@@ -153,6 +160,8 @@ def setup(
             on_restored=partial(show_restored, layout, wait=0),
         ).run()
     say(f"the gateway at {hosts[0]} is ready; sites connect to port {site_port}, after `tidegate site add NAME`")
+    if bridge_ports:
+        say(f"open TCP {bridge_ports} for sites too, so that they spread over the bridges")
 
 
 def _by_service(lines: list[str]) -> dict[str, dict[str, str]]:

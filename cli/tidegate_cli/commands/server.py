@@ -38,6 +38,7 @@ Examples:
   {sudo}tidegate server install --host gw.example.com
   {sudo}tidegate server install --host gw.example.com --client-properties client.properties
   {sudo}tidegate server install --host gw.example.com --port 443
+  {sudo}tidegate server install --bridges 4
   {sudo}tidegate server install --host iot.example.org --host gw.example.com
 
 Create a certificate authority (CA), and install and start a core node and a bridge with TLS. Only the sites and readers
@@ -105,6 +106,14 @@ def _install(
             "port, and existing sites keep theirs. 0 removes it.",
         ),
     ] = None,
+    bridges: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N",
+            help="Run N bridges, to use more cores. Each further one needs an open port, and the sites spread over "
+            "them. A new server has one, and an installed server keeps its number.",
+        ),
+    ] = None,
     client_properties: Annotated[
         Path | None,
         typer.Option(metavar="PATH", help="Use the Kafka cluster in this file, and install no core node."),
@@ -145,6 +154,7 @@ def _install(
         port=port,
         new_cluster=new_cluster,
         switch_host=switch_host,
+        bridges=bridges,
     )
     show_notices(server.notices)
     if new_cluster:
@@ -189,6 +199,9 @@ def _next_steps(server: Server) -> str:
         for_sites = f"port {server.shared_port} for sites"
         for_sites += "" if server.is_new else f" (earlier sites keep {ports['bridge']})"
     lines += ["", "Next:", f"  Open TCP {for_sites}{for_others}."]
+    if further := server.further_ports:
+        numbers = f"port{'s' if further[1:] else ''} {', '.join(map(str, further))}"
+        lines.append(f"  Open TCP {numbers} for sites too, so that they spread over the {1 + len(further)} bridges.")
     if server.uses_kafka:
         lines.append(f"  Check Kafka:    {as_root('tidegate doctor')}")
     first_steps = [

@@ -8,12 +8,15 @@ imagePullPolicy: IfNotPresent
 imagePullSecrets: []
 # The backup runs at 02:00 in this time zone.
 timeZone: UTC
+# How many bridges run in the container bridge. Each can use one core, and needs a port of the Service.
+bridges: 1
 
 service:
   # LoadBalancer, NodePort, or ClusterIP for a TCP proxy of your own.
   type: LoadBalancer
   # The ports at `host`. The defaults are {sites: 8883, readers: 9097, operators: 9092}.
   # With NodePort, they are the node ports, and the defaults are 30883, 30097 and 30092.
+  # `bridges` is the port of the second bridge, and later ones take the next ports. Its default is 8885, or 30885.
   ports: {}
   # A site keeps the port with which it joined. If you change ports.sites, list the earlier port here.
   formerSitePorts: []

@@ -14,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
+from tidegate_admin.install.bridges.plan import further_bridges
 from tidegate_admin.install.containers.database import wait_for_postgres
 from tidegate_admin.install.installation import shipped
 from tidegate_admin.install.server.layout import ServerLayout
@@ -116,9 +117,10 @@ def _scrape_configuration(layout: ServerLayout) -> dict[str, Any]:
     """Each container has the name of its service. The jobs have the names that the alert rules use."""
     jobs: dict[str, list[str]] = {}
     for name in layout.installed():
-        listen = dict(layout.installation(name).settings())["metrics_listen"]
-        if listen and (address := Address.parse(str(listen))).host in ("0.0.0.0", "::"):
-            jobs.setdefault(f"tidegate-{name.partition('-')[0]}", []).append(f"{name}:{address.port}")
+        settings = dict(layout.installation(name).settings())
+        for listen in (settings["metrics_listen"], *(one.metrics_listen for one in further_bridges(settings))):
+            if listen and (address := Address.parse(str(listen))).host in ("0.0.0.0", "::"):
+                jobs.setdefault(f"tidegate-{name.partition('-')[0]}", []).append(f"{name}:{address.port}")
     return {
         "global": {"scrape_interval": "15s", "evaluation_interval": "15s"},
         "rule_files": ["alerts.yml"],

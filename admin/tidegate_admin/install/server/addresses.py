@@ -145,9 +145,8 @@ def check_addresses(
         *([listens["core"]["listen"]] if "core" in listens else []),
     ]
     check_host(record.hosts[0], *(address.port for address in used_by_this_machine))
+    unlisted = ("metrics_listen", "shared_listen", "further_ports")
     return {
-        name: [
-            address.port for setting, address in addresses.items() if setting not in ("metrics_listen", "shared_listen")
-        ]
+        name: [address.port for setting, address in addresses.items() if not setting.startswith(unlisted)]
         for name, addresses in listens.items()
     }

@@ -26,6 +26,7 @@ from tidegate_admin.install.server.addresses import (
     save_readers_port,
     with_addresses,
 )
+from tidegate_admin.install.server.bridges import about_spreading, with_bridges
 from tidegate_admin.install.server.hosts import HostChange, normalized, with_hosts
 from tidegate_admin.install.server.kafka import check_kafka, copy_properties
 from tidegate_admin.install.server.layout import ServerLayout
@@ -83,6 +84,8 @@ class Server:
     is_new: bool
     uses_kafka: bool
     notices: Sequence[Notice]
+    further_ports: Sequence[int] = ()
+    """The uplink ports of the bridges after the first."""
 
 
 def install_server(
@@ -98,13 +101,15 @@ def install_server(
     new_cluster: bool = False,
     outer_ports: OuterPorts | None = None,
     switch_host: bool = False,
+    bridges: int | None = None,
 ) -> Server:
     """Install a server, or update and restart an installed one. The CA, the data and the settings are kept.
 
     `with_core` adds a core node to a server that uses Kafka. After a move, `use_core` switches the bridge to that node,
     and `client_properties` switches it to Kafka. `port` is one port for all that sites need, and 0 removes it.
     `new_cluster` gives up a cluster that is lost. `outer_ports` are those of a gateway in containers.
-    If one of `hosts` is new, or with `switch_host`, the first becomes the main name.
+    If one of `hosts` is new, or with `switch_host`, the first becomes the main name. `bridges` is how many bridges
+    the server runs from now on.
 
     Raises:
         TidegateError, OSError: the installation failed, and the machine is as it was before. Only an update whose
@@ -131,7 +136,7 @@ def install_server(
     with Rollback() as rollback:
         if client_properties is not None:  # the bridge's settings can't be checked without the copy
             copy_properties(client_properties, layout.client_properties, rollback)
-        texts = _settings_texts(layout, record, services, given, names, switches=switches)
+        texts = _settings_texts(layout, record, services, given, names, switches=switches, bridges=bridges)
         lacks_data = _check_data(layout, record, services, texts, rollback, new_cluster=new_cluster)
         ports = check_addresses(record, services, texts)
         settings = {name: dict(service.parse(texts[name])) for name, service in services.items()}
@@ -157,7 +162,7 @@ def install_server(
         is_restored = (is_new or lacks_data or new_cluster) and bool(CaFolder(layout.pki).sites_with_tokens())
         obstacle = None
         if _start(services, rollback, on_progress):
-            obstacle = admit_sites(layout, join, notices, is_restored=is_restored)
+            obstacle = _admit_at_all_bridges(layout, join, notices, is_restored=is_restored)
         if obstacle and (is_new or names.moves):
             raise _not_admitting(layout, obstacle)
     if obstacle:  # undoing an update would not bring back another machine
@@ -169,7 +174,8 @@ def install_server(
         shared_port=shared.port if shared and not record.outer_ports else None,
         is_new=is_new,
         uses_kafka=record.uses_kafka,
-        notices=[*notices, *names.restart_readers(), *names.notices(hosts)],
+        notices=[*notices, *names.restart_readers(), *names.notices(hosts), *about_spreading(settings["bridge"])],
+        further_ports=settings["bridge"]["further_ports"],
     )
 
 
@@ -181,6 +187,16 @@ def _start(services: Mapping[str, Installation], rollback: Rollback, on_progress
         rollback.start(service)
         on_progress(ServiceStarted(service.unit.stem))
     return True
+
+
+def _admit_at_all_bridges(
+    layout: ServerLayout, join: Address, notices: list[Notice], *, is_restored: bool
+) -> TidegateError | None:
+    """Return the result of `admit_sites`. Raises `TidegateError` if only a further bridge does not work."""
+    obstacle, service = admit_sites(layout, join, notices, is_restored=is_restored), layout.installation("bridge")
+    if not obstacle and dict(service.settings())["further_ports"]:
+        service.confirm_work()
+    return obstacle
 
 
 def _not_admitting(layout: ServerLayout, obstacle: TidegateError) -> TidegateError:
@@ -281,6 +297,7 @@ def _settings_texts(
     names: HostChange,
     *,
     switches: bool,
+    bridges: int | None,
 ) -> dict[str, str]:
     """Existing settings are kept, except the addresses that follow the main name, a changed port or a switch."""
     existing = {name: read_toml(one.config).values if one.config.exists() else {} for name, one in services.items()}
@@ -294,7 +311,7 @@ def _settings_texts(
         if switches and name == "bridge":
             following |= {setting: after[name].get(setting) for setting in _CLUSTER_SETTINGS}
         texts[name] = service.settings_with({**names.settings(name), **following, **given.get(name, {})}, after[name])
-    return texts
+    return texts | {"bridge": with_bridges(layout, record, texts, given.get("bridge", {}), bridges)}
 
 
 def _defaults(layout: ServerLayout, record: ServerRecord, chosen: Settings) -> dict[str, dict[str, str]]:

@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from tidegate_admin.install.bridges.plan import FurtherBridge, further_bridges
 from tidegate_admin.observe.doctor.data_dir import (
     DataDir,
     judge_data_dir,
@@ -21,7 +22,16 @@ from tidegate_admin.observe.doctor.data_dir import (
     measure_data_dir,
     measure_sync,
 )
-from tidegate_admin.observe.doctor.findings import EXIT_SETTINGS, CheckResult, Finding, failed, ok, skipped, warning
+from tidegate_admin.observe.doctor.findings import (
+    EXIT_SETTINGS,
+    EXIT_UNREACHABLE,
+    CheckResult,
+    Finding,
+    failed,
+    ok,
+    skipped,
+    warning,
+)
 from tidegate_admin.observe.doctor.machine import (
     MEMORY_BYTES_BASE,
     OPEN_FILES_BASE,
@@ -53,6 +63,7 @@ from tidegate_runtime.address import Address, AddressError, MqttUrl
 from tidegate_runtime.causes import VOLATILE_STORAGE
 from tidegate_runtime.container import is_container
 from tidegate_runtime.enrolment import ask
+from tidegate_runtime.hints import log_hint
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.proxy import ProxyUrl
 from tidegate_runtime.tls.identity import TlsIdentity, TlsTrust
@@ -108,6 +119,9 @@ def make_plan(component: str | None, settings: Mapping[str, Any], config: Path |
     for number, one in enumerate(further if isinstance(further, list) else []):  # an edge's tables, a core's URLs
         text = one.get("listen") if isinstance(one, dict) else str(one).partition("://")[2]
         listens[f"listeners[{number}]"] = _address(text)
+    for bridge in (bridges := _further_bridges(settings)):
+        listens[f"further_ports[{bridge.number - 2}]"] = bridge.listen
+        listens[f"metrics_listen[{bridge.number}]"] = bridge.metrics_listen
     return Plan(
         component=component,
         settings=settings,
@@ -124,8 +138,15 @@ def make_plan(component: str | None, settings: Mapping[str, Any], config: Path |
         free_bytes_min=_number(settings, "disk_free_bytes_min"),
         backlog_bytes_max=backlog if isinstance(backlog, int) else None,
         open_files=OPEN_FILES_BASE + _number(settings, "connections_max") + _number(settings, "devices"),
-        memory_bytes=_memory_bytes(component, settings),
+        memory_bytes=_memory_bytes(component, settings) * (1 + len(bridges)),
     )
+
+
+def _further_bridges(settings: Mapping[str, Any]) -> list[FurtherBridge]:
+    try:
+        return further_bridges(settings)
+    except (ValueError, TypeError):
+        return []
 
 
 def proxy_in(settings: Mapping[str, Any]) -> ProxyUrl | None:
@@ -376,7 +397,10 @@ def _join(address: str, identity: TlsIdentity, proxy: ProxyUrl | None) -> Findin
 def _running(plan: Plan, *, uplink_answers: bool) -> list[Finding]:
     listen = plan.listens.get("metrics_listen")
     if container := other_container(plan.component, plan.config):
-        return list(container.judge(listen, uplink_answers=uplink_answers))
+        found = list(container.judge(listen, uplink_answers=uplink_answers))
+        if found[0].verdict is CheckResult.OK:
+            found += _running_further(plan, container.address_of, uplink_answers=uplink_answers)
+        return found
     running, found = None, []
     if listen is not None and measure_port("metrics_listen", listen).error == errno.EADDRINUSE:
         running = measure_running(listen)
@@ -384,6 +408,7 @@ def _running(plan: Plan, *, uplink_answers: bool) -> list[Finding]:
         checked = () if plan.data_dir is None else (VOLATILE_STORAGE,)
         name = str(ServiceName.of_config(plan.component or "", plan.config))
         found = list(judge_running(running, component=name, uplink_answers=uplink_answers, checked=checked))
+        found += _running_further(plan, lambda address: address, uplink_answers=uplink_answers)
     elif plan.component == "edge":
         found = [skipped("link", "daily traffic is reported only by a running edge that has metrics_listen")]
     if plan.component == "edge" and plan.data_dir is not None:
@@ -398,6 +423,18 @@ def _running(plan: Plan, *, uplink_answers: bool) -> list[Finding]:
             edge = EdgeSettings.model_validate(own)
             found.append(ok("commits", describe_site_commits(edge)))
     return found
+
+
+def _running_further(plan: Plan, reached: Callable[[Address], Address], *, uplink_answers: bool) -> Iterator[Finding]:
+    """Check the further bridges of a bridge that runs."""
+    log = log_hint("bridge", lines=40)
+    for bridge in _further_bridges(plan.settings):
+        name = bridge.name(str(plan.settings.get("bridge_id") or "bridge"))
+        if running := bridge.metrics_listen and measure_running(reached(bridge.metrics_listen)):
+            findings = judge_running(running, component=name, uplink_answers=uplink_answers, log=log)
+            yield from (one for one in findings if one.check == f"running {name}")
+        else:
+            yield failed(f"running {name}", f"it does not answer at {bridge.metrics_listen}", log, EXIT_UNREACHABLE)
 
 
 def _core(core: str, plan: Plan) -> list[Finding]:

@@ -107,7 +107,7 @@ def judge_port(state: PortState, *, component: str, service: Service | None = No
         return ok(check, ("any free one" if state.address.port == 0 else "free") + only)
     if state.error == errno.EADDRINUSE:
         pids = {int(holder.split()[0]) for holder in state.holders}
-        if service is not None and (pids == {service.pid} if pids else state.users == {service.user}):
+        if service is not None and (all(map(service.has_process, pids)) if pids else state.users == {service.user}):
             return ok(check, f"{service.unit} listens on it")
         how = by_platform(packages="(sudo ss -ltnp)", container="on the host")
         who = ", ".join(state.holders) or f"a process that only root can see {how}"

@@ -29,6 +29,12 @@ class Service:
         """Whether this process runs as neither root nor the service's user."""
         return os.geteuid() not in (0, self.user)
 
+    def has_process(self, pid: int) -> bool:
+        """Whether a process is the service's, or one that the service has started, such as a further bridge."""
+        with suppress(OSError):
+            return pid == self.pid or f"\nPPid:\t{self.pid}\n".encode() in Path(f"/proc/{pid}/status").read_bytes()
+        return False
+
     def limits(self) -> Limits:
         """The resources of the service. The memory that it already uses counts as available to it."""
         free_bytes = measure_limits().memory_bytes

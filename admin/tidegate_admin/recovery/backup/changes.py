@@ -33,6 +33,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
+from tidegate_admin.install.bridges.plan import FILE_PREFIX
 from tidegate_admin.install.server.layout import LEARNED_STATE, ServerLayout
 from tidegate_admin.notices import Notice
 from tidegate_admin.recovery.backup.database.coverage import update_coverage
@@ -248,7 +249,8 @@ def _stamp(tops: list[Path]) -> str:
     for folder, folders, names in (step for top in tops for step in os.walk(top, followlinks=True)):
         folders.sort()
         digest.update(os.fsencode(folder))
-        for name in sorted(set(names) - {LastBackup.NAME, KeptChanges.NAME}):
+        kept = {name for name in names if not name.startswith(FILE_PREFIX)} - {LastBackup.NAME, KeptChanges.NAME}
+        for name in sorted(kept):
             with suppress(FileNotFoundError):
                 status = os.lstat(f"{folder}/{name}")
                 digest.update(ascii((name, status.st_ino, status.st_size, status.st_ctime_ns)).encode())

@@ -9,6 +9,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, Final
 
+from tidegate_admin.install.bridges.plan import FILE_PREFIX
 from tidegate_admin.install.installation import SECRETS
 from tidegate_admin.install.server.layout import LEARNED_STATE, ServerLayout
 from tidegate_admin.notices import Notice
@@ -102,7 +103,7 @@ def _named_files(settings: Mapping[str, Any]) -> Iterator[Path]:
 def _read(root: Path, path: Path, left_out: set[Path], *, kept_links: set[Path]) -> Iterator[Entry]:
     """Yield a path and all below it. Links are followed, except to the CA's key, which was moved away on purpose."""
     name = str(path.relative_to(root))
-    if path in left_out or path.resolve() in left_out:
+    if path in left_out or path.resolve() in left_out or path.name.startswith(FILE_PREFIX):
         return
     with suppress(FileNotFoundError):  # the path does not exist, or was a temporary file
         if path.is_symlink() and (path in kept_links or not path.exists()):

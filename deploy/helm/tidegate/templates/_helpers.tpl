@@ -16,13 +16,36 @@
 {{- if eq .Values.service.type "NodePort" }}
   {{- $ports = dict "sites" 30883 "readers" 30097 "operators" 30092 }}
 {{- end }}
-{{- mergeOverwrite $ports (.Values.service.ports | default dict) | toJson -}}
+{{- omit (mergeOverwrite $ports (.Values.service.ports | default dict)) "bridges" | toJson -}}
+{{- end }}
+
+{{/* The ports of the bridges after the first, as a JSON list. Each is the same inside and outside the pod. */}}
+{{- define "tidegate.furtherPorts" -}}
+{{- $count := kindIs "invalid" .Values.bridges | ternary 1 .Values.bridges | int }}
+{{- if or (lt $count 1) (gt $count 32) }}
+  {{- fail (printf "bridges is %d, but a gateway needs one, and an edge's list of bridges holds 32; give a number from 1 to the node's cores" $count) }}
+{{- end }}
+{{- $first := (.Values.service.ports | default dict).bridges | default (eq .Values.service.type "NodePort" | ternary 30885 8885) | int }}
+{{- untilStep $first (add $first $count -1 | int) 1 | toJson -}}
+{{- end }}
+
+{{/* The same as a range, such as 8885-8887, or an empty text. */}}
+{{- define "tidegate.furtherRange" -}}
+{{- with include "tidegate.furtherPorts" . | fromJsonArray }}{{ list (first .) (last .) | uniq | join "-" }}{{ end -}}
 {{- end }}
 
 {{/* The containers by name, as JSON. Each has its resources, ports, settings and Secrets. */}}
 {{- define "tidegate.containers" -}}
 {{- $values := deepCopy .Values }}
-{{- $all := dict "bridge" (set $values.bridge "ports" (dict "sites" 8443 "metrics-bridge" 9102)) }}
+{{- $bridgePorts := dict "sites" 8443 "metrics-bridge" 9102 }}
+{{- range $index, $port := include "tidegate.furtherPorts" . | fromJsonArray }}
+  {{- $_ := set $bridgePorts (print "bridge-" (add $index 2)) $port }}
+  {{- $_ := set $bridgePorts (print "metrics-br-" (add $index 2)) (add 9202 (mul $index 100)) }}
+  {{- if or (has (int $port) (list 8443 8884)) (and (ge (int $port) 9092) (le (int $port) 9107)) }}
+    {{- fail (printf "a further bridge would get port %v, which the pod uses itself; change service.ports.bridges" $port) }}
+  {{- end }}
+{{- end }}
+{{- $all := dict "bridge" (set $values.bridge "ports" $bridgePorts) }}
 {{- if not $values.kafka.secret }}
   {{- $_ := set $all "core" (set $values.core "ports" (dict "readers" 9097 "operators" 9093 "metrics-core" 9103)) }}
 {{- end }}
@@ -74,6 +97,7 @@
   "BACKUPS" "/backups" "CA_VOLUME" "/var/lib/tidegate-ca" "RULES" "/rules/alarms.toml" "SET" (join "\n" $lines)
 }}
 {{- with .Values.kafka.secret }}{{ $_ := set $options "CLIENT_PROPERTIES" (printf "/secrets/%s/client.properties" .) }}{{ end }}
+{{- with include "tidegate.furtherRange" . }}{{ $_ := set $options "BRIDGE_PORTS" . }}{{ end }}
 {{- toJson $options -}}
 {{- end }}
 

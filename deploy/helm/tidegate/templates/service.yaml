@@ -2,6 +2,9 @@
 {{- $ports := include "tidegate.ports" . | fromJson }}
 {{- if .Values.kafka.secret }}{{ $ports = pick $ports "sites" }}{{ end }}
 {{- range $service.formerSitePorts }}{{ $_ := set $ports (print "sites-" .) (float64 .) }}{{ end }}
+{{- range $index, $port := include "tidegate.furtherPorts" . | fromJsonArray }}
+  {{- $_ := set $ports (print "bridge-" (add $index 2)) $port }}
+{{- end }}
 {{- if ne (len $ports) (values $ports | uniq | len) }}
   {{- fail (printf "service.ports and service.formerSitePorts use a port twice: %s" (toJson $ports)) }}
 {{- end }}
@@ -37,7 +40,7 @@ spec:
     {{- range $name, $port := $ports }}
     - name: {{ $name }}
       port: {{ $port }}
-      targetPort: {{ splitList "-" $name | first }}
+      targetPort: {{ hasPrefix "sites-" $name | ternary "sites" $name }}
       {{- if eq $service.type "NodePort" }}
       nodePort: {{ $port }}
       {{- end }}
