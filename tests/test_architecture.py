@@ -91,6 +91,7 @@ SANS_IO = (
     "edge/tidegate_edge/devices/forwarding.py",
     "edge/tidegate_edge/uplink/chains.py",
     "edge/tidegate_edge/uplink/drain.py",
+    "edge/tidegate_edge/uplink/failover.py",
     "edge/tidegate_edge/uplink/in_flight.py",
     "edge/tidegate_edge/uplink/oversized.py",
     "edge/tidegate_edge/uplink/priorities.py",

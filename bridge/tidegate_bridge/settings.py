@@ -41,6 +41,13 @@ class BridgeSettings(BaseModel):
         description="Whether each edge chooses its bridge by a hash of its name, among the bridges that set advertise. "
         "If false, an edge stays with the bridge that it has until that bridge fails.",
     )
+    spread_window_s: int = Field(
+        default=600,
+        ge=1,
+        le=86_400,
+        description="With spread_sites: an edge that is not at its own bridge moves there at a random time within this "
+        "window. Allow at least a second for every 20 sites that one bridge gets.",
+    )
     broker: str | None = Field(
         default=None,
         description="mqtt://HOST:PORT of an MQTT broker that carries the edges' uplinks. Set it instead of listen. Use "

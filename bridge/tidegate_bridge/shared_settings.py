@@ -21,14 +21,17 @@ from tidegate_runtime.enrolment.renewal import RETRY_S, SERVER_INTERVAL_S, askin
 from tidegate_runtime.files import replace_file
 from tidegate_wire.errors import RefusedError, TidegateError
 
+FOLLOWED_UNLESS_SET: Final = ("spread_sites", "spread_window_s")
+"""A bridge of 0.5.0 does not know these. After its upgrade, its defaults are therefore no operator's choice."""
+
 SHARED_SETTINGS: Final = (
     *("streams", "site_key_streams", "command_channels", "stream_partitions", "edges_without_role", "edge_streams_max"),
     *("site_certificate_days", "batch_bytes_max", "records_bytes_max", "in_flight_bytes_max", "partition_batches_max"),
-    "spread_sites",
+    *FOLLOWED_UNLESS_SET,
 )
 """All bridges have these settings in common, so that an edge is treated in the same way after a failover."""
 
-_RIGHTS: Final = ("streams", "command_channels", "edges_without_role")
+_RIGHTS: Final = ("streams", "command_channels", "edges_without_role", "spread_sites")
 """A difference in these needs attention. `site_key_streams` has a cause of its own, and limits may fit a machine."""
 _ANSWER_S: Final = 3.0
 
@@ -94,6 +97,7 @@ class SharedSettings:
     def _follow(self, values: Mapping[str, Any]) -> None:
         own, given, other = shared_values(self._own), self._own.model_fields_set, f"the bridge at {self._own.join}"
         self._agreed |= {name: own[name] for name in own if name in values and values[name] == own[name]}
+        self._agreed |= {name: own[name] for name in FOLLOWED_UNLESS_SET if name in values and name not in given}
         differing = {name: values[name] for name in own if name in values and values[name] != own[name]}
         followed = {
             name: value

@@ -344,7 +344,8 @@ async def test_an_upgraded_edge_inherits_receipts_and_reports_no_loss_before_the
 async def test_the_pause_grows_after_connections_that_end_soon_after_their_welcome(site, monkeypatch):
     longest_s = []
     monkeypatch.setattr(reconnects, "STEADY_S", TIMEOUT_S)
-    monkeypatch.setattr(uplink, "random", SimpleNamespace(uniform=lambda _, most: longest_s.append(most) or 0))
+    chance = SimpleNamespace(uniform=lambda _, most: longest_s.append(most) or 0, random=lambda: 0.5)
+    monkeypatch.setattr(uplink, "random", chance)
     await site.bridge()
     async with site.edge(reconnect_delay_max_s=3) as edge:
         for count in range(1, 5):

@@ -18,7 +18,7 @@ import structlog
 
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.settings import BridgeSettings
-from tidegate_bridge.shared_settings import SHARED_SETTINGS, shared_values
+from tidegate_bridge.shared_settings import FOLLOWED_UNLESS_SET, SHARED_SETTINGS, shared_values
 from tidegate_bridge.sites.follower import SiteListFollower
 from tidegate_bridge.sites.listener import Answer
 from tidegate_runtime.address import Address
@@ -62,7 +62,7 @@ class Servers:
     async def describe(self) -> Answer:
         """Return what a new machine needs to know about the core and about this bridge."""
         settings, nodes = self._settings, (await self._client.refresh(())).nodes
-        shared = settings.model_fields_set.intersection(SHARED_SETTINGS)
+        shared = settings.model_fields_set.intersection(SHARED_SETTINGS).difference(FOLLOWED_UNLESS_SET)
         return {
             "nodes": {str(node): str(address) for node, address in sorted(nodes.items())},
             "is_built_in": await self._client.is_built_in_core(),

@@ -1,9 +1,13 @@
-"""Reads the addresses of all bridges from `tidegate.bridges`, and sends them to edges, which use them to fail over."""
+"""Reads the addresses of all bridges from `tidegate.bridges`, and sends them to edges, which use them to fail over.
+
+With `spread_sites`, the list also says among which bridges the edges choose (ADR 0091).
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Container, Mapping
+import time
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 import structlog
@@ -16,7 +20,8 @@ from tidegate_bridge.status.edge_roster import EDGES_MAX
 from tidegate_runtime.tls.certificates import REVOKED
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.records import Record
-from tidegate_wire.uplink.bridge_list import BRIDGES_MAX, BridgeAddresses, BridgeList
+from tidegate_wire.uplink.bridge_list import BRIDGES_MAX, BridgeAddresses, BridgeList, Spread
+from tidegate_wire.uplink.bridge_report import INTERVAL_MS, MISSED_REPORTS
 from tidegate_wire.uplink.event import BRIDGES_STREAM
 from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get
 
@@ -51,12 +56,30 @@ def current_bridges(advertised: Mapping[str, Advertisement], revoked: Container[
     return BridgeList(tuple(sorted(list(current)[:BRIDGES_MAX], key=current.__getitem__)))
 
 
+def spread_among(
+    listed: Sequence[BridgeAddresses], own: BridgeAddresses, taking_sites: Iterable[BridgeAddresses], window_s: int
+) -> Spread | None:
+    """Return what the bridge with the addresses `own` tells its edges, or None if the list lacks that bridge."""
+    if own not in listed:
+        return None
+    among = {own, *taking_sites}
+    indexes = tuple(index for index, one in enumerate(listed) if one in among)
+    return Spread(among=indexes, sender=listed.index(own), window_s=window_s)
+
+
 class BridgeDirectory:
     """Follows the bridges' reports. `send(edge, payload)` publishes the list to an edge."""
 
     def __init__(self, client: KafkaClient, send: Callable[[str, bytes], None], settings: BridgeSettings) -> None:
         self._reader = StreamReader(client, BRIDGES_STREAM)
         self._name, self._addresses = settings.name, settings.advertised
+        self._window_s = settings.spread_window_s if settings.spread_sites else None
+        self._missed: dict[str, int] = {}
+        """For each bridge whose last report offers to take sites, how often this bridge has reported since.
+
+        Unlike an age, that needs no clocks that agree, and stands still while the core does.
+        """
+        self._has_read = False
         self._send = send
         self.rotation_step: Callable[[], int] = lambda: 0
         self._advertised: dict[str, Advertisement] = {}
@@ -94,12 +117,21 @@ class BridgeDirectory:
                     self._take(record)
                 except UplinkMessageError as error:
                     self._reader.skips.record(record, str(error))
-        listed = BridgeList(current_bridges(self._with_own_addresses(), REVOKED.until_s).bridges, self.rotation_step())
+        self._has_read = True
+        bridges = current_bridges(self._with_own_addresses(), REVOKED.until_s).bridges
+        listed = BridgeList(bridges, self.rotation_step(), self._spread(bridges))
         if listed.bridges and listed != self._listed:
             self._listed, payload = listed, listed.encode()
-            _log.info("bridges_listed", bridges=[bridge.uplink for bridge in listed.bridges])
+            spread = {"spread_among": [bridges[one].uplink for one in listed.spread.among]} if listed.spread else {}
+            _log.info("bridges_listed", bridges=[bridge.uplink for bridge in bridges], **spread)
             for edge in self._edges:
                 self._send(edge, payload)
+
+    def _spread(self, listed: Sequence[BridgeAddresses]) -> Spread | None:
+        if self._window_s is None:
+            return None
+        running = (self._advertised[name].addresses for name, count in self._missed.items() if count <= MISSED_REPORTS)
+        return spread_among(listed, self._addresses, running, self._window_s)
 
     def _with_own_addresses(self) -> Mapping[str, Advertisement]:
         """Return the advertisements, and take this bridge's own from its settings.
@@ -114,9 +146,15 @@ class BridgeDirectory:
 
     def _take(self, record: Record) -> None:
         name, fields = (record.key or b"").decode(errors="replace"), from_json(record.value or b"{}", "bridge report")
+        if name == self._name and self._has_read:
+            self._missed = {other: count + 1 for other, count in self._missed.items() if count <= MISSED_REPORTS}
+        self._missed.pop(name, None)
         if uplink := get(fields, "uplink_address", str, ""):
             join, shared = (get(fields, key, str, "") for key in ("join_address", "shared_address"))
             addresses = BridgeAddresses(uplink=uplink, join=join, shared=shared)
             self._advertised[name] = Advertisement(addresses, record.timestamp_ms)
+            if fields.get("spread_sites") is True and fields.get("online") and not fields.get("closed_because"):
+                age_ms = 0 if self._has_read else max(0, time.time_ns() // 1_000_000 - record.timestamp_ms)
+                self._missed[name] = age_ms // INTERVAL_MS
         else:
             self._advertised.pop(name, None)

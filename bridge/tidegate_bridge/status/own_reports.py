@@ -46,6 +46,7 @@ class OwnReports:
         self._name = settings.name
         self._is_behind_broker = settings.broker is not None
         self._advertised = settings.advertised
+        self._spread_sites = settings.spread_sites
         self._started_ms = started_ms
         self._stats = stats
         self._sites = sites
@@ -99,6 +100,7 @@ class OwnReports:
             uplink_address=self._advertised.uplink,
             join_address=self._advertised.join,
             shared_address=self._advertised.shared,
+            spread_sites=self._spread_sites,
             site_key_streams=self._site_keys.patterns,
             warnings=self._streams.warnings + self._retention.warnings + self.further_warnings(),
             closed_because=self._sites.closed_because(),

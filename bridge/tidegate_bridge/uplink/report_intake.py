@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from tidegate_bridge.status.edge_reports import EdgeReports, read_edges_report
 from tidegate_bridge.status.report_pacing import Report, ReportPacing
 from tidegate_bridge.status.site_status import SiteStatus
 from tidegate_bridge.status.unchecked_reports import without_claims
 from tidegate_bridge.status.uplink_stats import RefusalLog, UplinkStats
 from tidegate_bridge.uplink.rollback_fence import RollbackFence
+from tidegate_wire.uplink.bridge_list import MOVED
 from tidegate_wire.uplink.messages import UplinkMessageError
 from tidegate_wire.uplink.status_report import STATUS_REPORT_BYTES_MAX
 from tidegate_wire.uplink.topics import UplinkKind
@@ -46,8 +49,18 @@ class ReportIntake:
     def _checked_claims(self, edge: str, report: bytes) -> bytes:
         return without_claims(report) if self._fence.edges.is_held(edge) else report
 
+    def _note_move(self, edge: str) -> None:
+        """Stop counting the edge here, and write nothing: its new bridge has its last will, and gets its reports."""
+        roster = self._edge_reports.roster
+        if (state := roster.state_of(edge)) is not None:
+            roster.note(replace(state.last, online=False), state.heard_s or 0.0)
+            state.has_moved = True
+
     def _read_report(self, report: Report) -> None:
         if report.edge in self._sites.shut_out:  # it was removed while the report waited
+            return
+        if report.payload == MOVED:
+            self._note_move(report.edge)
             return
         try:
             presence = read_edges_report(report.edge, report.payload)

@@ -116,6 +116,12 @@ class Connector:
             raise BrokerUnreachable(str(error) + self._misnamed(error) + self._inspected(error)) from error.__cause__
         return self._last
 
+    async def open_beside(self, address: Address, will: bytes) -> BrokerClient:
+        """As `open`, for a connection that is to replace a working one. A failure says nothing about that one."""
+        self._last = await self._open(address, will)
+        self._v5_again_s = math.inf
+        return self._last
+
     def reached_bridge(self, client: BrokerClient) -> None:
         """Note that no broker is in between. Then only a bad link explains MQTT 3.1.1, which has no deflate."""
         if client.version is ProtocolVersion.V5:

@@ -7,8 +7,9 @@ import random
 import secrets
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 import structlog
 
@@ -42,9 +43,11 @@ from tidegate_edge.uplink.reconnects import Reconnects
 from tidegate_edge.uplink.repairs import Repairs
 from tidegate_edge.uplink.reports import ReportSchedule
 from tidegate_edge.uplink.window import Window
+from tidegate_runtime.address import Address
 from tidegate_runtime.enrolment.renewal import check_soon
 from tidegate_wire.mqtt.errors import ReasonCode
-from tidegate_wire.uplink.bridge_list import BridgeList
+from tidegate_wire.mqtt.states import State
+from tidegate_wire.uplink.bridge_list import MOVED, BridgeList
 from tidegate_wire.uplink.certificate_check import NOTIFICATION, CheckAnswer
 from tidegate_wire.uplink.latest import LATEST_PREFIX
 from tidegate_wire.uplink.messages import DIRECT, Ack, Feature, UplinkMessageError, Welcome
@@ -54,6 +57,9 @@ from tidegate_wire.uplink.topics import ROLL_CALL, UplinkKind, topic
 
 CLOSE_TIMEOUT_S: Final = 2.0
 """The time allowed for the last status report and DISCONNECT at shutdown."""
+
+LEAVE_TIMEOUT_S: Final = 20.0
+"""The time allowed for what is still queued on the old connection when the edge moves to another bridge."""
 
 CLOCK_LOOK_S: Final = 2.0
 """How often the edge checks whether its clock was set."""
@@ -84,6 +90,12 @@ class CommandReceiver(Protocol):
         """
 
 
+class _Connection(NamedTuple):
+    client: BrokerClient
+    bridge: Address
+    session: str
+
+
 class Uplink:
     """Forwards the log's events and the edge's status reports to a bridge, until it is cancelled."""
 
@@ -111,7 +123,8 @@ class Uplink:
             options, self.fast_pings, on_message=self._received, on_lost=self._lost, on_look=self._looked
         )
         self._bridges = KnownBridges(options.data_dir, options.address)
-        self._failover = Failover(options.address, self._bridges.uplinks)
+        self._edge = options.edge
+        self._failover = Failover(options.address, self._bridges.uplinks, self._bridges.ranking(options.edge))
         self._reconnects = Reconnects(self._failover, options.reconnect_delay_max_s)
         self._topics = {kind: topic(options.edge, kind) for kind in UplinkKind}
         self._backlog = Backlog(event_log, options.edge)
@@ -171,6 +184,9 @@ class Uplink:
         self._client: BrokerClient | None = None
         self._connection_lost: str | None = None
         self._session = ""
+        self._moving: asyncio.Task[None] | None = None
+        self._next: _Connection | None = None
+        """The connection to a preferred bridge, from when it is open until it has replaced the current one."""
         self._may_hear_roll_call = True
         event_log.on_commit(self._committed)
 
@@ -192,12 +208,7 @@ class Uplink:
                     self.condition.fails("uplink.unreachable", str(error))
                     self._certificate_checks.failed(error)
                 else:
-                    self._certificate_checks.connected(client, bridge)
-                    self._reconnects.connected(time.monotonic())
-                    was_welcomed = await self._serve(client)
-                    self._reconnects.disconnected(
-                        time.monotonic(), was_welcomed=was_welcomed, was_taken_over=client.was_taken_over
-                    )
+                    await self._serve_and_move(_Connection(client, bridge, self._session))
                 # Full jitter: a thousand edges that lost the same broker do not come back at the same time.
                 await self._pause(random.uniform(0, self._reconnects.end_attempt()))
         finally:
@@ -230,6 +241,51 @@ class Uplink:
 
     # Connecting ------------------------------------------------------------------------------------------------------
 
+    async def _serve_and_move(self, connection: _Connection | None) -> None:
+        """Serve a connection, and each that replaces it, until one is lost."""
+        while connection is not None:
+            client, self.condition.bridge, self._session = connection
+            self._certificate_checks.connected(client, connection.bridge)
+            self._reconnects.connected(time.monotonic())
+            was_welcomed = await self._serve(client)
+            self._reconnects.disconnected(
+                time.monotonic(), was_welcomed=was_welcomed, was_taken_over=client.was_taken_over
+            )
+            connection, self._next = self._next, None
+            if connection is not None:
+                self._reconnects.moved(connection.bridge)
+                if connection.client.mqtt.state is State.CLOSED:
+                    return
+
+    async def _open_next(self, bridges: tuple[Address, ...]) -> None:
+        """Connect to the first of these bridges that accepts, while the current connection goes on working."""
+        for bridge in bridges:
+            session = secrets.token_hex(8)
+            try:
+                client = await self._connector.open_beside(bridge, self._status.will(session).encode())
+            except BrokerUnreachable as error:
+                log.info("uplink.not_moved", address=str(bridge), reason=str(error))
+            else:
+                self._next = _Connection(client, bridge, session)
+                self._lost(f"the edge moves to the bridge at {bridge}")
+                return
+
+    async def _leave(self, client: BrokerClient) -> None:
+        """End the connection without a last will, because the next bridge has one already."""
+        wake, answers = self._inbox.wake, list[ReasonCode]()
+
+        def answered(code: ReasonCode) -> None:
+            answers.append(code)
+            wake.set()
+
+        client.publish(self._topics[UplinkKind.STATUS_REPORT], MOVED, answered, retain=True)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(LEAVE_TIMEOUT_S):
+                while not answers and client.mqtt.state is not State.CLOSED:
+                    wake.clear()
+                    await wake.wait()
+        await client.close(CLOSE_TIMEOUT_S)
+
     async def _serve(self, client: BrokerClient) -> bool:
         """Execute the window's actions until the connection ends. Return whether a bridge answered on it."""
         log.info("uplink.connected", address=str(self.condition.bridge), session=self._session)
@@ -250,18 +306,28 @@ class Uplink:
         if self._sending_latest is not None:
             self._sending_latest.cancel()
             self._sending_latest = None
-        client.abort()
+        if self._moving is not None:
+            self._moving.cancel()
+            self._moving = None
         self._client = None
         self._certificate_checks.disconnected()
         if self._commands is not None:
             self._commands.disconnected()
+        try:
+            if self._next is not None:
+                await self._leave(client)
+        finally:
+            client.abort()
         self._take_inputs(monotonic_ms())  # answers that came with the end
         was_welcomed = self._window.is_welcomed
         self._window.disconnected(monotonic_ms(), may_be_size=client.may_have_refused_size)
         if client.liveness.is_dead and self._backlog.batches:
             self._connector.gave_up_batch()
         self.condition.trouble, self._connection_lost = self._connection_lost, None
-        log.warning("uplink.disconnected", reason=self.condition.trouble)
+        if self._next is None:
+            log.warning("uplink.disconnected", reason=self.condition.trouble)
+        else:
+            log.info("uplink.moved", address=str(self._next.bridge), previous=str(self.condition.bridge))
         return was_welcomed
 
     async def _pause(self, delay_s: float) -> None:
@@ -273,6 +339,8 @@ class Uplink:
     async def _close(self) -> None:
         self._certificate_checks.disconnected()
         await self._inbox.close()
+        if self._next is not None:
+            self._next.client.abort()
         if self._client is not None:
             goodbye = self._reporter.offline(self._session).encode()
             self._client.publish(self._topics[UplinkKind.STATUS_REPORT], goodbye, retain=True)
@@ -348,6 +416,10 @@ class Uplink:
             self.condition.works()
             if self._connector.retries_v5():
                 self._lost("the edge reconnects with MQTT 5, which takes fewer bytes")
+            elif (self._moving is None or self._moving.done()) and (
+                bridges := self._reconnects.begin_move(time.monotonic(), random.random)
+            ):
+                self._moving = self._inbox.spawn(self._open_next(bridges))
 
     def _lost(self, reason: str) -> None:
         if self._connection_lost is None:
@@ -387,8 +459,12 @@ class Uplink:
     def _learn(self, bridges: BridgeList) -> None:
         check_soon(bridges.rotation_step)
         self._certificate_checks.step_announced(bridges.rotation_step)
-        self._bridges.replace(bridges)
-        self._failover.learn(self._bridges.uplinks)
+        if self._next is not None:
+            return  # either bridge may have sent it, and the next one sends its list after the handshake
+        self._bridges.replace(bridges, self.condition.bridge)
+        ranking = self._bridges.ranking(self._edge)
+        self._failover.learn(self._bridges.uplinks, ranking)
+        self._reconnects.learned(ranking, time.monotonic(), random.random)
         self._inbox.spawn(self._bridges.save())
 
     def _acknowledged(self, ack: Ack, now_ms: float) -> None:

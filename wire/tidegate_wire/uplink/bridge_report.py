@@ -96,6 +96,8 @@ class BridgeReport:
     """The host of `advertise` with the port of `join_listen`, or empty unless both are set."""
     shared_address: str = ""
     """The same for `shared_listen`."""
+    spread_sites: bool = False
+    """The setting of that name."""
     site_key_streams: tuple[str, ...] = ()
     """The setting of that name, in which all bridges must agree."""
     warnings: tuple[str, ...] = ()
@@ -150,6 +152,7 @@ class BridgeReport:
             uplink_address=text_in(fields, "uplink_address"),
             join_address=text_in(fields, "join_address"),
             shared_address=text_in(fields, "shared_address"),
+            spread_sites=fields.get("spread_sites") is True,
             site_key_streams=_texts(fields.get("site_key_streams"), SITE_KEY_STREAMS_MAX, NAME_MAX),
             warnings=_texts(fields.get("warnings"), WARNINGS_MAX, WARNING_LENGTH_MAX),
             closed_because=text_in(fields, "closed_because", WARNING_LENGTH_MAX),
