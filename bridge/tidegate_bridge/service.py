@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from tidegate_bridge.sites.enrolment import Sites
 
 _NO_BROKER = "it is not connected to its broker, or the broker refuses its subscription"
+_NOT_ADVERTISED = "it has spread_sites, but no edge can choose it; set advertise to the address at which edges reach it"
 
 _log = structlog.get_logger()
 
@@ -82,7 +83,8 @@ async def _listen(
     )
     service = UplinkService(settings, transport.publish, chance=chance)
     service.sites.closed_because = lambda: gate.closed_because
-    service.own_reports.further_warnings = warnings
+    lacks_address = (_NOT_ADVERTISED,) if settings.spread_sites and settings.advertise is None else ()
+    service.own_reports.further_warnings = lambda: warnings() + lacks_address
     fence = ClusterFence(service.client, cluster_file(settings))
     async with (
         service,
@@ -170,8 +172,8 @@ async def _subscribe(
 async def _certificate_checks(
     sites: Sites | None, service: UplinkService, transport: EndpointTransport
 ) -> AsyncIterator[None]:
-    """Answer certificate checks on the uplink, if this bridge signs certificates and so knows when one is due."""
-    if sites is None or not sites.can_sign:
+    """Answer certificate checks on the uplink, if this bridge has the site list."""
+    if sites is None:
         yield
         return
     checks = service.certificate_checks = CertificateChecks(

@@ -19,6 +19,8 @@ from tidegate_edge.uplink import failover, window
 from tidegate_edge.uplink.known_bridges import KnownBridges
 from tidegate_runtime.address import Address
 from tidegate_wire.uplink.bridge_list import BridgeAddresses, BridgeList
+from tidegate_wire.uplink.bridge_report import BridgeReport
+from tidegate_wire.uplink.event import BRIDGES_STREAM
 from tidegate_wire.uplink.status_report import StatusReport
 
 
@@ -112,6 +114,35 @@ async def test_an_edge_that_does_not_offer_the_feature_gets_no_list(site, bridge
         await bridges(free_port())
         await until(lambda: any(payload.count(b"uplink") == 2 for _, payload in sent))
     assert {edge for edge, _ in sent} == {"plant-7"}
+
+
+def spread_among(site):  # noqa: F811
+    return set(site.said("bridges_listed")[-1].get("spread_among", ())) if site.said("bridges_listed") else set()
+
+
+@pytest.mark.slow
+async def test_only_bridges_that_report_and_spread_take_sites(site, bridges):  # noqa: F811
+    _, own = await bridges(site.port, spread_sites=True)
+    await until(lambda: spread_among(site) == {own})
+    usual = BridgeReport(bridge="", online=True, time_ms=1, spread_sites=True)
+    changes = {"off": {"spread_sites": False}, "stopped": {"online": False}, "closed": {"closed_because": "old list"}}
+
+    async def report():
+        for name, change in (changes | {"up": {}}).items():
+            await site.write(BRIDGES_STREAM, name, replace(usual, uplink_address=f"{name}:1", **change).encode())
+        return spread_among(site)
+
+    await until(report, holds=lambda among: "up:1" in among)
+    await until(lambda: spread_among(site) == {own}, "the bridge that no longer reports takes no sites")
+    listed = site.said("bridges_listed")
+    assert {one for line in listed for one in line["spread_among"]} == {own, "up:1"}
+    assert len(listed[-1]["bridges"]) == 5
+
+
+@pytest.mark.slow
+async def test_a_bridge_that_no_edge_can_choose_warns(site, bridges):  # noqa: F811
+    await site.bridge(spread_sites=True)
+    await site.until_read(BRIDGES_STREAM, lambda values: values and b"set advertise" in values[-1])
 
 
 def test_the_bridge_that_renews_certificates_is_listed_first():

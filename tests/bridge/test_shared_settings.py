@@ -39,3 +39,14 @@ def test_values_that_do_not_fit_change_nothing(start):
     shared.take({"batch_bytes_max": 1_000_000})
     shared.take({"batch_bytes_max": 3_000_000})
     assert (shared.settings.batch_bytes_max, "can't use" in shared.warnings[0]) == (1_000_000, True)
+
+
+def test_spreading_is_followed_by_a_bridge_that_is_upgraded_after_it_was_turned_on(start):
+    start().take({"spread_sites": True, "spread_window_s": 30})
+    assert (start().settings.spread_sites, start().settings.spread_window_s, start().warnings) == (True, 30, ())
+
+
+def test_a_bridge_that_is_set_not_to_spread_is_reported(start):
+    shared = start(spread_sites=False)
+    shared.take({"spread_sites": True})
+    assert (shared.settings.spread_sites, "spread_sites differs" in shared.warnings[0]) == (False, True)

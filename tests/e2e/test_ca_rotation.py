@@ -3,6 +3,7 @@
 import json
 import shutil
 import ssl
+from itertools import count
 from unittest.mock import Mock
 from urllib.request import Request, urlopen
 
@@ -25,6 +26,7 @@ from tidegate_runtime.enrolment.signing import new_key, pem
 from tidegate_runtime.tls.identity import read_certificate
 from tidegate_runtime.tls.rotations import read_steps, steps_file
 from tidegate_wire.errors import UnreachableError
+from tidegate_wire.uplink.bridge_list import ranked
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -162,6 +164,25 @@ def test_two_rotations_lose_no_event_and_a_restore_fails_closed(story, monkeypat
 def backed_up(server):
     state = server.root / "var/lib/tidegate"
     return [server.etc, state / "bridge", state / "bridge-tls", state / "core-tls"]
+
+
+def test_a_site_that_has_moved_to_an_added_bridge_follows_a_rotation_and_reports_each_step(tmp_path):
+    with Story(tmp_path) as story:
+        story.install("--set=bridge.spread_sites=true", "--set=bridge.spread_window_s=2s")
+        add_server(story, added := story.machine("bridge-2"), "bridge")
+        uplinks = [f"127.0.0.1:{added.ports['uplink']}", f"localhost:{story.server.ports['uplink']}"]
+        name = next(name for number in count() if ranked(name := f"plant-{number}", uplinks) == uplinks)
+        site = story.install_site(name)
+        wait_until(lambda: "uplink.moved" in log_of(site, "edge"), PATIENCE_S, "the site is at the added bridge")
+        before = issuer_of(site_certificate(site))
+        story.rotate()
+        story.wait_for_dependents()
+        wait_until(lambda: issuer_of(site_certificate(site)) != before, PATIENCE_S, "the new CA has certified the site")
+        story.rotate("--retire", "--yes")
+        (progress,) = story.server.root.rglob("*.rotation")
+        wait_until(lambda: f"2 {name}\n" in progress.read_text(), PATIENCE_S, "the first bridge knows the last step")
+        story.send(site)
+        story.wait_for_each_reading_once()
 
 
 @pytest.mark.long

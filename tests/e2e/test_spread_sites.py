@@ -167,7 +167,9 @@ def test_an_edge_and_a_bridge_of_the_last_release_work_beside_new_ones(gateway):
     gateway.restart(new_site.name)
     new_site.deliver(20)
     gateway.start(A, B)
-    wait_at(gateway, {new_site: C, old_site: C})
+    witness = site_with_order(gateway, b, a, prefix="witness")
+    witness.start()  # by the time of its move, the other edge could have moved too
+    wait_at(gateway, {new_site: C, old_site: C, witness: B})
     assert len(logged(new_site, "uplink.connected")) == 1
     for site in (new_site, old_site):
         assert site.stored() == site.acknowledged["events"]

@@ -5,10 +5,12 @@ import json
 import select
 import socket
 import subprocess
+from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from tests.support.certificates import tls_options
 from tests.support.gateway import Gateway
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
@@ -51,6 +53,16 @@ def start_edge(gateway, name, join_port, *options, host="127.0.0.1"):
     return gateway.launch(name)
 
 
+def make_due(gateway, name, home):
+    """Let a site join, and give it a certificate that expires in two days."""
+    identity, file = gateway.enrolled(name, home), gateway.pki / "site-authority.pem"
+    starts, ends = read_certificate(identity.certificate).starts, datetime.now(UTC) + timedelta(days=2)
+    due = Signer.read(file, file).certify(
+        name, read_key(identity.key).public_key(), starts=starts, ends=ends, role="edge"
+    )
+    identity.certificate.write_bytes(pem(due))
+
+
 def revoked(home):
     file = home / "revoked.json"
     return set(json.loads(file.read_bytes())) if file.exists() else set()
@@ -80,12 +92,7 @@ def test_revocations_arrive_on_the_uplink_also_after_a_restart_of_the_bridge(gat
 
 
 def test_a_certificate_that_is_due_is_renewed_once_and_revocations_still_arrive(gateway, tmp_path):
-    identity, file = gateway.enrolled("east", tmp_path), gateway.pki / "site-authority.pem"
-    starts, ends = read_certificate(identity.certificate).starts, datetime.now(UTC) + timedelta(days=2)
-    due = Signer.read(file, file).certify(
-        "east", read_key(identity.key).public_key(), starts=starts, ends=ends, role="edge"
-    )
-    identity.certificate.write_bytes(pem(due))
+    make_due(gateway, "east", tmp_path)
     gateway.options["east"] += ["--tls-listen", f"127.0.0.1:{free_port()}"]
     with gateway.launch("east") as edge:
         edge.wait_for_log("certificate_renewed", PATIENCE_S)
@@ -94,13 +101,44 @@ def test_a_certificate_that_is_due_is_renewed_once_and_revocations_still_arrive(
         assert edge.output().count("certificate_renewed") == 1
 
 
-def test_a_bridge_on_another_host_than_the_join_port_gets_no_checks(gateway, tmp_path, join_port):
+@contextmanager
+def added_bridge(gateway, name, role="bridge"):
+    """Run a bridge that lacks the site CA's key, and yield the option that sends an edge to it."""
+    gateway.options[name] += [
+        *("--site-authority", str(gateway.pki / "site-authority.crt"), "--join", gateway.join),
+        *tls_options(gateway.authority.identity(name, role=role)),
+    ]
+    with gateway.launch(name) as bridge:
+        bridge.wait_ready()
+        yield "--uplink", f"mqtts://{gateway.address(name)}"
+
+
+def test_an_added_bridge_on_another_host_answers_checks_and_sends_revocations(gateway, tmp_path, join_port):
     gateway.enrolled("west", tmp_path)
     gateway.registry.revoke("west/boiler", remove=False, force=True)
-    with start_edge(gateway, "west", join_port, host="localhost") as edge:
+    with added_bridge(gateway, "bridge-3") as uplink, start_edge(gateway, "west", join_port, *uplink, host="localhost"):
+        wait_until(lambda: revoked(tmp_path) == {"west/boiler"}, PATIENCE_S, "the first check is answered")
+        gateway.registry.revoke("west/pump", remove=False, force=True)
+        wait_until(lambda: "west/pump" in revoked(tmp_path), PATIENCE_S, "the edge is notified")
+        assert not was_asked(join_port)
+
+
+def test_a_peer_on_another_host_gets_no_checks_without_the_role_of_a_bridge(gateway, tmp_path, join_port):
+    gateway.enrolled("hill", tmp_path)
+    gateway.registry.revoke("hill/boiler", remove=False, force=True)
+    with (
+        added_bridge(gateway, "bridge-4", role="admin") as uplink,
+        start_edge(gateway, "hill", join_port, *uplink, host="localhost") as edge,
+    ):
         edge.wait_for_log("uplink.producer_taken", PATIENCE_S)
         assert was_asked(join_port, within_s=20)
     assert not revoked(tmp_path)
+
+
+def test_an_added_bridge_leaves_a_renewal_that_is_due_to_the_first_one(gateway, tmp_path):
+    make_due(gateway, "dale", tmp_path)
+    with added_bridge(gateway, "bridge-5") as uplink, gateway.launch("dale", *uplink) as edge:
+        edge.wait_for_log("certificate_renewed", PATIENCE_S)
 
 
 @pytest.mark.peer("mosquitto")

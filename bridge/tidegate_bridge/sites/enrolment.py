@@ -188,7 +188,7 @@ class Sites:
 
     async def _check_listed(self, shown: Certificate) -> None:
         """Raise `UnreachableError` if the site list is out of date, which a joined site's certificate may reveal."""
-        if shown.serial.issuer == self._issuer or SITE_CA_NAME.encode() in shown.serial.issuer:
+        if self._has_joined(shown):
             await self._list.note_joined(shown)
             self._gate.check_open()
             await self._restore_claim(shown)
@@ -196,6 +196,9 @@ class Sites:
             if shown.role == "edge" and self._is_unlisted(shown) and len(self._unlisted) < _UNLISTED_MAX:
                 self._unlisted[shown.name or ""] = shown
         self._gate.check_open()
+
+    def _has_joined(self, shown: Certificate) -> bool:
+        return shown.serial.issuer == self._issuer or SITE_CA_NAME.encode() in shown.serial.issuer
 
     def _is_unlisted(self, shown: Certificate) -> bool:
         name, starts_s = shown.name or "", shown.starts.timestamp()
@@ -464,7 +467,12 @@ class Sites:
         await self._check_listed(shown)
         news = self._news_for(shown, check.seen)
         is_in_sync = check.step == self._step == self._progress.steps.get(shown.full_name or "", 0)
-        is_due = self._renewing_signer(shown, x509.load_der_x509_certificate(shown.der)) is not None
+        if self.can_sign:
+            is_due = self._renewing_signer(shown, x509.load_der_x509_certificate(shown.der)) is not None
+        else:
+            is_due = self._concerns_signer(shown)
+            if check.step == self._step and not news:  # so the edge reports each step once to the bridge that signs
+                self._progress.note(shown.full_name or "", self._step)
         return CheckAnswer(
             token=check.token,
             use_join_port=is_due or not is_in_sync,
@@ -472,6 +480,17 @@ class Sites:
             version=self._version_for(check.version),
             **news,
         )
+
+    def _concerns_signer(self, shown: Certificate) -> bool:
+        """Whether the bridge with the key has to see this certificate.
+
+        That bridge renews it when it is old, may replace it during a rotation, and lists it if a restore lost its join.
+        """
+        is_rotating = any(step.introduces for step in self._identity.steps()[-1:])
+        return is_rotating or (self._has_joined(shown) and (self._is_old(shown) or self._is_unlisted(shown)))
+
+    def _is_old(self, shown: Certificate) -> bool:
+        return shown.ends < datetime.now(UTC) + self._lifetime * 2 / 3
 
     def _version_for(self, shown: object) -> str | None:
         """Return the signed version of the site list, if the client keeps one and has another."""
@@ -523,7 +542,7 @@ class Sites:
 
     def _renewing_signer(self, shown: Certificate, certificate: x509.Certificate) -> Signer | None:
         """Return the CA that renews a certificate, or None if no renewal is due."""
-        is_old = shown.ends < datetime.now(UTC) + self._lifetime * 2 / 3
+        is_old = self._is_old(shown)
         if self._own_file is None or not (is_old or len(self._own_file.sites) > 1):
             return None  # finding the issuer costs a signature check, which is a tenth of a TLS handshake
         if (signer := _issuer_among(self._own_file.issuers, certificate)) is None:

@@ -206,7 +206,7 @@ class Uplink:
                     client = await self._connector.open(bridge, self._status.will(self._session).encode())
                 except BrokerUnreachable as error:
                     self.condition.fails("uplink.unreachable", str(error))
-                    self._certificate_checks.failed(error)
+                    self._certificate_checks.failed(error, has_untried=self._failover.has_untried)
                 else:
                     await self._serve_and_move(_Connection(client, bridge, self._session))
                 # Full jitter: a thousand edges that lost the same broker do not come back at the same time.
