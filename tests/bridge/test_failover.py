@@ -17,10 +17,11 @@ from tidegate_bridge.status.edge_roster import EdgeRoster
 from tidegate_bridge.uplink import service
 from tidegate_edge.uplink import failover, window
 from tidegate_edge.uplink.known_bridges import KnownBridges
+from tidegate_edge.uplink.reconnects import Reconnects
 from tidegate_runtime.address import Address
 from tidegate_wire.uplink.bridge_list import BridgeAddresses, BridgeList
 from tidegate_wire.uplink.bridge_report import BridgeReport
-from tidegate_wire.uplink.event import BRIDGES_STREAM
+from tidegate_wire.uplink.event import BRIDGES_STREAM, EDGES_STREAM
 from tidegate_wire.uplink.status_report import StatusReport
 
 
@@ -114,6 +115,27 @@ async def test_an_edge_that_does_not_offer_the_feature_gets_no_list(site, bridge
         await bridges(free_port())
         await until(lambda: any(payload.count(b"uplink") == 2 for _, payload in sent))
     assert {edge for edge, _ in sent} == {"plant-7"}
+
+
+@pytest.mark.slow
+async def test_moves_with_batches_in_flight_duplicate_no_event_and_write_no_last_will(site, bridges, monkeypatch):  # noqa: F811
+    both = {Address.parse((await bridges(port, spread_sites=True))[1]) for port in (site.port, free_port())}
+    async with site.edge() as edge:
+
+        def other_bridge(*_):
+            is_busy = edge.log.stats.events and len(site.said("uplink.moved")) < 12
+            return tuple(both - {edge.uplink.condition.bridge}) if is_busy else ()
+
+        async def moves():
+            await site.publish(edge, 20)
+            return len(site.said("uplink.moved"))
+
+        monkeypatch.setattr(Reconnects, "begin_move", other_bridge)
+        await until(moves, holds=lambda count: count >= 12)
+        await site.all_arrive(edge)
+        reports = await site.until_read(EDGES_STREAM, bool)
+        assert {(one.online, one.twin_address) for one in map(StatusReport.decode, reports)} == {(True, "")}
+        assert not site.said("uplink.disconnected")
 
 
 def spread_among(site):  # noqa: F811
