@@ -28,12 +28,14 @@ from bench import (
     link_bytes,
     memory,
     monitor,
+    overload,
     puback,
     restart,
     sdk,
     sink,
     sink_queries,
     sink_size,
+    spread,
     startup,
     sustained,
     wear,
@@ -47,6 +49,8 @@ BENCHMARKS: Final[dict[str, ModuleType]] = {
         *(kafka, apache_kafka, cluster, cluster_kafka, failover, restart, alarms),
         *(latency, commands, sdk, frames, frame_rate, sink, sink_queries, sink_size, startup, memory, monitor),
         fleet,
+        overload,
+        spread,
         whole_fleet,
     )
 }

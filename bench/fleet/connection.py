@@ -20,6 +20,7 @@ from tidegate_wire.mqtt.packets import (
     PACKET_ID_MAX,
     Connack,
     Connect,
+    Disconnect,
     Packet,
     Pingreq,
     Pingresp,
@@ -61,6 +62,14 @@ class Connection(Link):
     def offers(self) -> tuple[tuple[str, str], ...]:
         """The user properties of the bridge's CONNACK."""
         return self._mqtt.granted.user_properties
+
+    def hand_to(self, owner: Owner) -> None:
+        self._owner, self._lost = owner, owner.lost
+
+    def leave(self) -> None:
+        """Close the connection without a last will."""
+        self._send(Disconnect())
+        self.close()
 
     def close(self) -> None:
         self._mqtt.close()

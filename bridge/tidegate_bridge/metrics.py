@@ -53,8 +53,29 @@ PASSED_OVER: Final = counter(
 PRODUCE_SECONDS: Final = histogram(
     "tidegate_bridge_produce_seconds", "Time from a Produce request to the core's response, which includes the commit."
 )
-IN_FLIGHT_BATCHES: Final = gauge("tidegate_bridge_in_flight_batches", "Batches received and not yet answered.")
+IN_FLIGHT_BATCHES: Final = gauge("tidegate_bridge_in_flight_batches", "Batches on their way to the core.")
 IN_FLIGHT_BYTES: Final = gauge("tidegate_bridge_in_flight_bytes", "Bytes of the batches in flight.")
+WAITING_BATCHES: Final = gauge("tidegate_bridge_waiting_batches", "Batches that wait for room among those in flight.")
+WAITING_BYTES: Final = gauge("tidegate_bridge_waiting_bytes", "Memory of the waiting batches.")
+WAITING_EDGES: Final = gauge(
+    "tidegate_bridge_waiting_edges", "Edges whose batch or handshake has been unanswered for two seconds."
+)
+BUSY_NOTICES: Final = counter("tidegate_bridge_busy_notices_total", "Requests to an edge to wait.")
+CORE_WAIT: Final = gauge(
+    "tidegate_bridge_core_wait_seconds", "How long the oldest batch in flight has waited for the core."
+)
+LOAD: Final = gauge(
+    "tidegate_bridge_load_ratio", "The share of the last 15 seconds in which the bridge had no time to spare."
+)
+CONNECTIONS: Final = gauge("tidegate_bridge_connections", "Open connections of edges.")
+CONNECTIONS_MAX: Final = gauge("tidegate_bridge_connections_max", "The setting connections_max, or 0 behind a broker.")
+WAITING_CONNECTIONS: Final = gauge(
+    "tidegate_bridge_waiting_connections", "Connections that wait for their TLS handshake."
+)
+TURNED_AWAY: Final = counter(
+    "tidegate_bridge_turned_away_connections_total",
+    "Connections that were reset because their TLS handshake could not begin in time. Their edges try again.",
+)
 TRANSPORT_UP: Final = gauge(
     "tidegate_bridge_transport_up", "1 while the bridge listens for edges or is subscribed at the broker."
 )
@@ -267,6 +288,8 @@ METRICS: Final = (
     CORE_CONNECTIONS,
     OPEN_COMMANDS,
     COMMAND_OUTCOMES,
+    *(WAITING_BATCHES, WAITING_BYTES, WAITING_EDGES, BUSY_NOTICES, CORE_WAIT, LOAD),
+    *(CONNECTIONS, CONNECTIONS_MAX, WAITING_CONNECTIONS, TURNED_AWAY),
     EDGES_ONLINE,
     EDGE_ONLINE,
     EDGE_LAST_ONLINE,
@@ -310,6 +333,7 @@ class BridgeMetrics:
         service = self._service
         stats = service.stats
         batches, size_bytes = service.batches.in_flight
+        load, (waiting_batches, waiting_bytes) = service.overload.load(), service.batches.waiting
         return [
             BATCHES.of(stats.batches),
             STORED_BATCHES.of(stats.stored),
@@ -321,6 +345,16 @@ class BridgeMetrics:
             PRODUCE_SECONDS.of(service.own_reports.produce_seconds),
             IN_FLIGHT_BATCHES.of(batches),
             IN_FLIGHT_BYTES.of(size_bytes),
+            WAITING_BATCHES.of(waiting_batches),
+            WAITING_BYTES.of(waiting_bytes),
+            WAITING_EDGES.of(load.waiting_edges),
+            BUSY_NOTICES.of(stats.busy_notices),
+            CORE_WAIT.of(load.core_wait_ms / 1000),
+            LOAD.of(load.recent_percent / 100),
+            CONNECTIONS.of(load.connections),
+            CONNECTIONS_MAX.of(load.connections_max),
+            WAITING_CONNECTIONS.of(load.waiting_connections),
+            TURNED_AWAY.of(service.overload.connections().turned_away),
             TRANSPORT_UP.of(self._transport.is_up),
             CORE_CONNECTIONS.of(service.core_connections),
             OPEN_COMMANDS.by({stage.name.lower(): count for stage, count in service.downlink.count_open().items()}),

@@ -82,6 +82,7 @@ async def _listen(
         deflates=settings.uplink_deflate,
     )
     service = UplinkService(settings, transport.publish, chance=chance)
+    service.batches.is_connected, service.overload.connections = transport.is_connected, transport.connections
     service.sites.closed_because = lambda: gate.closed_because
     lacks_address = (_NOT_ADVERTISED,) if settings.spread_sites and settings.advertise is None else ()
     service.own_reports.further_warnings = lambda: warnings() + lacks_address

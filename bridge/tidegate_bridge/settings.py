@@ -248,8 +248,7 @@ class BridgeSettings(BaseModel):
         default=30_000,
         ge=0,
         description="How long the bridge retries a batch that the core can't store. After that, it asks the edge to "
-        "send "
-        "the batch again.",
+        "send the batch again. If the core gives no answer at all, it keeps the batch of an edge that waits.",
     )
     bridge_id: str | None = Field(
         default=None,

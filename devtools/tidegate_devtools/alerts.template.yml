@@ -218,9 +218,28 @@ groups:
             edges. Other errors (message_too_large, stream_not_allowed) mean that the settings of edge, bridge and core
             don't match. First: look for `batch_refused` in the bridge's log. It names the edge and the reason.
 
+      - alert: TidegateBridgeBusy
+        expr: avg_over_time(tidegate_bridge_load_ratio[5m]) > @{BRIDGE_LOAD_MAX}
+        for: 10m
+        annotations:
+          summary: "{{ $labels.instance }} is busy for {{ $value | humanizePercentage }} of its time"
+          description: >-
+            A bridge works on one CPU core, and needs spare time to admit its sites after an outage. No event is lost.
+            First: add a bridge on a free core, and set `spread_sites = true`.
+
+      - alert: TidegateBridgeNearlyFull
+        expr: tidegate_bridge_connections / (tidegate_bridge_connections_max > 0) > @{BRIDGE_CONNECTIONS_USED_MAX}
+        for: 10m
+        annotations:
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its connections"
+          description: >-
+            At `connections_max`, the bridge refuses further sites, which keep their events. First: add a bridge, or
+            raise that setting if the bridge has CPU time and memory to spare.
+
       - alert: TidegateProduceSlow
         expr: >-
           histogram_quantile(0.99, sum by (instance, le) (rate(tidegate_bridge_produce_seconds_bucket[5m]))) > @{PRODUCE_P99_MS_MAX:s}
+          unless on (instance) avg_over_time(tidegate_bridge_load_ratio[5m]) > @{BRIDGE_LOAD_MAX}
           unless on (instance) tidegate_bridge_core_connections == 0
           unless on () (tidegate:core_down or tidegate:leaderless_partitions or tidegate_core_failed_partitions > 0)
         for: 5m

@@ -244,6 +244,49 @@ tests:
         eval_time: 20m
         exp_samples: [{ labels: '{}', value: 1 }]
 
+  - name: a busy bridge is not taken for a slow core
+    interval: 1m
+    input_series:
+      - series: 'tidegate_bridge_produce_seconds_bucket{instance="bridge:9102", le="1.0"}'
+        values: 0+500x30
+      - series: 'tidegate_bridge_produce_seconds_bucket{instance="bridge:9102", le="5.0"}'
+        values: 0+1000x30
+      - series: 'tidegate_bridge_produce_seconds_bucket{instance="bridge:9102", le="+Inf"}'
+        values: 0+1000x30
+      - series: 'tidegate_bridge_load_ratio{instance="bridge:9102"}'
+        values: 0.95x30
+      - series: 'tidegate_bridge_load_ratio{instance="after-a-storm:9102"}'
+        values: 0.5x10 1x5 0.5x15
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="TidegateBridgeBusy", instance="bridge:9102", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{ labels: '{}', value: 1 }]
+      - expr: count(max_over_time(ALERTS{alertname="TidegateBridgeBusy", instance=~"after.*", alertstate="firing"}[30m]))
+        eval_time: 30m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="TidegateProduceSlow", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: []
+
+  - name: a bridge is nearly full, and one behind a broker has no limit
+    interval: 1m
+    input_series:
+      - series: 'tidegate_bridge_connections{instance="bridge:9102"}'
+        values: 11000x30
+      - series: 'tidegate_bridge_connections_max{instance="bridge:9102"}'
+        values: 12000x30
+      - series: 'tidegate_bridge_connections{instance="behind:9102"}'
+        values: 0x30
+      - series: 'tidegate_bridge_connections_max{instance="behind:9102"}'
+        values: 0x30
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="TidegateBridgeNearlyFull", instance="bridge:9102", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{ labels: '{}', value: 1 }]
+      - expr: count(ALERTS{alertname="TidegateBridgeNearlyFull", instance="behind:9102", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: []
+
   - name: one produce in a thousand takes seconds
     interval: 1m
     input_series:

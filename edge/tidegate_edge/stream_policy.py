@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from typing import Final, Literal, NamedTuple
 
+from tidegate_wire.uplink import messages
+
 WhenFull = Literal["refuse", "drop_oldest"]
 
-PRIORITY_DEFAULT: Final = 5
-PRIORITY_MAX: Final = 9
+PRIORITY_DEFAULT: Final = messages.PRIORITY_DEFAULT
+PRIORITY_MAX: Final = messages.PRIORITY_MAX
 KEEP_DELIVERED_S_DEFAULT: Final = 3 * 86_400
 
 

@@ -86,6 +86,12 @@ CHECK_PENDING_MS: Final = _MINUTE_MS
 """A check of receipts is part of every handshake. It needs attention if it takes longer than this."""
 FIRST_BRIDGE_REPORT_MS: Final = INTERVAL_MS + 2_000
 """How long a reader waits for the first report of a bridge that may have just started."""
+BRIDGE_LOAD_MAX: Final = 0.8
+"""The share of its time for which a bridge may be busy. It needs the rest to admit the sites after an outage."""
+BRIDGE_CONNECTIONS_USED_MAX: Final = 0.9
+"""The share of `connections_max`."""
+CORE_WAIT_MS: Final = 3_000
+"""A batch that has waited this long for the core needs attention. Electing a leader takes less."""
 SINK_STUCK_MS: Final = 2 * _MINUTE_MS
 """For how long a sink may neither finish a batch nor report."""
 SINK_GAPS_MS: Final = _DAY_MS
@@ -303,6 +309,8 @@ BRIDGE_WITHOUT_BROKER: Final = Cause("no broker", _CRITICAL, ("BridgeWithoutEdge
 BRIDGE_CLOSED: Final = Cause("closed", _CRITICAL, ("BridgeRefusesSites",))
 EDGE_REFUSED: Final = Cause("refuses", _CRITICAL, ("EdgeRefused",))
 BATCHES_REFUSED: Final = Cause("batches refused", _WARNING, ("BatchesRefused",))
+BRIDGE_BUSY: Final = Cause("busy", _WARNING, ("BridgeBusy",))
+BRIDGE_NEARLY_FULL: Final = Cause("connections", _WARNING, ("BridgeNearlyFull",))
 KEYS_DIFFER: Final = Cause("keys differ", _WARNING)
 BRIDGE_WARNING: Final = Cause("retention", _WARNING)
 

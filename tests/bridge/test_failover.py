@@ -10,6 +10,7 @@ from tests.bridge.fake_edge import FakeEdge
 from tests.bridge.real_site import site  # noqa: F401 # a fixture
 from tests.support.ports import free_port
 from tests.support.waiting import until  # a fixture
+from tidegate_bridge.kafka.dispatcher import Dispatcher
 from tidegate_bridge.settings import BridgeSettings
 from tidegate_bridge.status import bridge_directory, own_reports
 from tidegate_bridge.status.bridge_directory import FORGOTTEN_MS, Advertisement, BridgeDirectory, current_bridges
@@ -207,3 +208,18 @@ def test_a_bridge_stops_exporting_an_edge_that_has_failed_over_until_it_returns(
     assert list(roster.edges) == []
     roster.note(report("back"), 30.0)
     assert list(roster.edges) == ["plant-7"]
+
+
+@pytest.mark.slow
+async def test_an_edge_leaves_a_bridge_whose_batches_alone_get_no_answer(site, bridges, monkeypatch):  # noqa: F811
+    with monkeypatch.context() as cut_off:  # A bridge keeps the function that it finds at its start.
+        cut_off.setattr(Dispatcher, "submit", lambda *_: None)
+        _, configured = await bridges(site.port)
+    _, other = await bridges(free_port())
+    async with site.edge() as edge:
+        await until(lambda: has_learned(site, configured, other))
+        await site.publish(edge, 20)
+        await site.all_arrive(edge)
+        assert str(edge.uplink.condition.bridge) == other
+    assert site.said("edges_sent_away")[0]["other_bridges"] == {other: "serving"}
+    assert site.said("uplink.waiting")

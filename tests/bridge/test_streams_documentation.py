@@ -17,7 +17,7 @@ from tests.support.markdown import manual
 from tidegate_bridge.status.batch_traces import BatchTrace
 from tidegate_edge.event_log import EventLog, LogLimits, Rows
 from tidegate_edge.event_log.event import Event
-from tidegate_wire.uplink.bridge_report import BridgeReport
+from tidegate_wire.uplink.bridge_report import BridgeLoad, BridgeReport
 from tidegate_wire.uplink.event import (
     BATCHES_STREAM,
     BRIDGES_STREAM,
@@ -41,6 +41,7 @@ KINDS: dict[Any, str] = {
     int | None: "number or null",
     float | None: "number or null",
     dict[str, str]: "object",
+    BridgeLoad | None: "object or null",
     UpgradeReport | None: "object or null",
 }
 

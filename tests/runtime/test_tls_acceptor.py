@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import random
+import select
 import socket
 import ssl
+import time
 from collections.abc import AsyncIterator
 from contextlib import ExitStack, asynccontextmanager, suppress
 from pathlib import Path
@@ -17,7 +19,9 @@ from cryptography.hazmat.primitives import hashes, serialization
 
 from tests.support.certificates import Authority
 from tests.support.peers import require_peer
-from tidegate_runtime.tls.acceptor import TlsAcceptor
+from tests.support.waiting import until
+from tidegate_runtime.tls.acceptor import Queueing, TlsAcceptor
+from tidegate_runtime.tls.handshake_queue import HandshakeQueue
 from tidegate_runtime.tls.identity import TlsIdentity, peer_name
 
 BIG = random.Random(1).randbytes(5_000_000)
@@ -73,7 +77,7 @@ class Listener:
 
 @asynccontextmanager
 async def listening(
-    identity: TlsIdentity, *, handshakes_max: int = 10, timeout_s: float = 10
+    identity: TlsIdentity, *, handshakes_max: int = 10, timeout_s: float = 10, queueing: Queueing | None = None
 ) -> AsyncIterator[Listener]:
     listener = Listener()
     acceptor = TlsAcceptor(
@@ -82,7 +86,9 @@ async def listening(
         handshakes_max=handshakes_max,
         on_refused=listener.refuse,
         handshake_timeout_s=timeout_s,
+        queueing=queueing,
     )
+    listener.queue = acceptor.queue
     server = await asyncio.get_running_loop().create_server(acceptor, "127.0.0.1", 0)
     listener.port = server.sockets[0].getsockname()[1]
     try:
@@ -260,3 +266,56 @@ async def test_a_client_that_gave_up_in_the_queue_costs_no_handshake(authority):
             client.setblocking(False)
             assert await asyncio.get_running_loop().sock_recv(client, 1) == b""
         assert listener.refused == ["it disconnected while it waited for its turn"]
+
+
+def begin_handshake(listener, identity, protocols=()):
+    """Send a ClientHello without yielding to the listener, and return the socket."""
+    context = identity.client_context()
+    context.set_alpn_protocols(protocols)
+    plain = socket.create_connection(("127.0.0.1", listener.port))
+    plain.setblocking(False)
+    client = context.wrap_socket(plain, server_hostname="127.0.0.1", do_handshake_on_connect=False)
+    with suppress(ssl.SSLWantReadError):
+        client.do_handshake()
+    return client
+
+
+async def test_an_urgent_client_is_answered_before_those_that_came_first(authority):
+    identity, queueing = authority.identity("oslo-3"), Queueing(60, b"urgent")
+    async with listening(authority.identity("server"), handshakes_max=50, queueing=queueing) as listener:
+        with ExitStack() as stack:
+            clients = [stack.enter_context(begin_handshake(listener, identity)) for _ in range(30)]
+            urgent = stack.enter_context(begin_handshake(listener, identity, ["mqtt", "urgent"]))
+            await until(lambda: len(listener.queue) > 20, every_s=0)
+            await until(lambda: len(listener.queue) <= 20, every_s=0)
+            answered = select.select([*clients, urgent], [], [], 0)[0]
+            assert urgent in answered
+            assert len(answered) < 20
+
+
+async def test_a_client_that_has_waited_too_long_is_reset_without_a_handshake(authority):
+    identity = authority.identity("oslo-3")
+    async with listening(authority.identity("server"), queueing=Queueing(1.0)) as listener:
+        with begin_handshake(listener, identity) as late:
+            time.sleep(1.2)  # noqa: ASYNC251 # The listener is busy, and the connection is in the kernel's queue.
+            await until(lambda: listener.queue.turned_away == 1)
+            await until(lambda: select.select([late], [], [], 0)[0])
+            with pytest.raises(ConnectionResetError):
+                late.do_handshake()
+        assert listener.refused == []
+
+
+def test_long_rounds_lower_the_number_of_handshakes_to_one_and_short_ones_raise_it():
+    queue = HandshakeQueue()
+    assert [queue.quota(0.01) for _ in range(9)] == [2, 3, 4, 5, 6, 7, 8, 8, 8]
+    assert [queue.quota(1.0) for _ in range(4)] == [4, 2, 1, 1]
+
+
+def test_clients_that_claim_to_be_urgent_leave_the_others_a_tenth():
+    queue = HandshakeQueue()
+    for number in range(100):
+        queue.add(("ordinary", number), is_urgent=False)
+        queue.add(("urgent", number), is_urgent=True)
+    taken = [queue.take() for _ in range(100)]
+    assert [number for kind, number in taken if kind == "ordinary"] == list(range(10))
+    assert [number for kind, number in taken if kind == "urgent"] == list(range(90))

@@ -56,6 +56,11 @@ class CompactedWriter:
         self.before_flush: Callable[[], Awaitable[None]] | None = None
         """Awaited before queued values are written. It may `amend` or `discard` them."""
 
+    @property
+    def has_unwritten(self) -> bool:
+        """Whether the core has yet to take a value."""
+        return bool(self._unwritten or self._taken)
+
     def amend(self, change: Callable[[str, bytes], bytes]) -> None:
         """Replace each value that is not written yet with `change(key, value)`."""
         for values in (self._unwritten, self._taken):

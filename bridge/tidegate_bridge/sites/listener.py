@@ -17,19 +17,20 @@ from tidegate_runtime.address import Address
 from tidegate_runtime.enrolment import ANSWER_TIMEOUT_S, QUESTION_BYTES_MAX, WAIT_S
 from tidegate_runtime.enrolment.errors import encode_refusal
 from tidegate_runtime.tasks import spawn_for_client
-from tidegate_runtime.tls.acceptor import Guest, TlsAcceptor
+from tidegate_runtime.tls.acceptor import Guest, Queueing, TlsAcceptor
 from tidegate_runtime.tls.identity import ListenerContext
 from tidegate_wire.errors import ConfigError, RefusedError, TidegateError
 
 STRANGERS_MAX: Final = 3_000
 """The most connections without a certificate, and the most handshakes.
 
-Connections wait in the kernel's queue while the bridge is busy, so it begins at most some hundred handshakes a second.
-This leaves each of them several seconds. The oldest is closed to make room, so silent connections keep nobody out.
+A busy bridge begins at most some hundred handshakes a second, so this leaves each of them several seconds. The oldest
+is closed to make room, so silent connections keep nobody out.
 """
 REFUSALS_LOGGED_MAX: Final = 20
 """The most refusals that are logged in a minute."""
 
+_QUEUEING: Final = Queueing(wait_s_max=ANSWER_TIMEOUT_S / 2)
 _MQTT_CONNECT: Final = b"\x10"
 
 Answer = Mapping[str, object]
@@ -49,10 +50,14 @@ class JoinListener:
     async def open(self, address: Address, context: ListenerContext) -> AsyncIterator[str]:
         """Listen, and yield the bound address. Raises `ConfigError` if the address cannot be bound."""
         acceptor = TlsAcceptor(
-            context, lambda: _Connection(self), handshakes_max=STRANGERS_MAX, on_refused=self.refused
+            context,
+            lambda: _Connection(self),
+            handshakes_max=STRANGERS_MAX,
+            on_refused=self.refused,
+            queueing=_QUEUEING,
         )
         try:
-            server = await listen(acceptor, address, waiting_max=STRANGERS_MAX, is_tls=True)
+            server = await listen(acceptor, address, waiting_max=STRANGERS_MAX)
         except OSError as error:
             raise ConfigError(f"join_listen = {address}: {error.strerror}", hint="choose another port") from error
         try:

@@ -87,6 +87,12 @@ class BridgeDirectory:
         self._edges: set[str] = set()
         """The edges whose last handshake offered to take the list."""
 
+    @property
+    def others(self) -> list[str] | None:
+        """The uplink addresses of the other bridges, or None before a list was read."""
+        listed = [bridge.uplink for bridge in self._listed.bridges]
+        return [address for address in listed if address != self._addresses.uplink] if listed else None
+
     def greeted(self, edge: str, *, takes_list: bool) -> None:
         """Send the list to an edge that has just completed its handshake."""
         self._edges.discard(edge)

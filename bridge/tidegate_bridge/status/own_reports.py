@@ -20,7 +20,7 @@ from tidegate_bridge.uplink.site_keys import SiteKeys
 from tidegate_bridge.uplink.stream_finder import StreamFinder
 from tidegate_runtime.observability.metric import Distribution
 from tidegate_runtime.tls.identity import certificate_expiries
-from tidegate_wire.uplink.bridge_report import REFUSALS_MAX, UNREPORTED_SITES_MAX, BridgeReport, Refusal
+from tidegate_wire.uplink.bridge_report import REFUSALS_MAX, UNREPORTED_SITES_MAX, BridgeLoad, BridgeReport, Refusal
 
 
 class OwnReports:
@@ -42,6 +42,7 @@ class OwnReports:
         retention: Retention,
     ) -> None:
         self.further_warnings: Callable[[], tuple[str, ...]] = tuple
+        self.load: Callable[[], BridgeLoad] = BridgeLoad
         self.writer = writer
         self._name = settings.name
         self._is_behind_broker = settings.broker is not None
@@ -111,4 +112,5 @@ class OwnReports:
             contested_names=tuple(islice(self._sites.contested(), UNREPORTED_SITES_MAX)),
             spent_tokens=self._sites.spent_tokens.current(time.monotonic()),
             certificates=certificate_expiries(),
+            load=self.load(),
         )

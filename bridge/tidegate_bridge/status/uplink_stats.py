@@ -31,6 +31,8 @@ class UplinkStats:
     """The messages that were malformed, or named another edge than their topic."""
     passed_over: int = 0
     """Handshakes, status reports and polls that were dropped at a limit."""
+    busy_notices: int = 0
+    """How often an edge was asked to wait."""
 
     def to_log(self) -> dict[str, object]:
         """The counters as fields of a log line."""

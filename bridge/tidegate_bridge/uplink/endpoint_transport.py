@@ -1,14 +1,15 @@
 """Accepts direct connections from edges on an embedded MQTT broker, and passes their messages to the uplink service.
 
-A PUBACK only means that the bridge has received a batch. The uplink's `ack` message means that the core has stored it.
-An edge keeps its events until the `ack`. If the bridge dies, the connection breaks, and the edge sends them again.
+A PUBACK only means that the bridge has received a batch, so it never waits for the core. The uplink's `ack` message
+means that the core has stored the batch. An edge keeps its events until the `ack`. If the bridge dies, the connection
+breaks, and the edge sends them again.
 
 Only uplink topics are accepted. A client that publishes anything else is a device that was pointed at the bridge by
 mistake. A PUBACK would be a false promise, and MQTT 3.1.1 can't refuse a message, so the bridge closes the connection.
 
 With TLS, an edge's certificate determines its name, its client id and its topics, so it can't publish or receive for
-another edge. An edge or an administrator may connect with another client id, as `tidegate doctor` does, but can then
-neither publish nor receive.
+another edge. An edge, an administrator or another bridge may connect with another client id, as `tidegate doctor` does,
+but can then neither publish nor receive.
 """
 
 from __future__ import annotations
@@ -20,17 +21,20 @@ from typing import Final
 
 from tidegate_bridge.status.refusals import CONNECTION
 from tidegate_bridge.uplink.admission import UplinkGate
+from tidegate_bridge.uplink.batch_intake import BridgeStopping
 from tidegate_bridge.uplink.deflate_layer import DeflateLayer
+from tidegate_bridge.uplink.overload import Connections
 from tidegate_bridge.uplink.service import UplinkService
 from tidegate_broker import EndpointLimits, MqttEndpoint, PublishRefused
 from tidegate_broker.access import Client, Login
 from tidegate_broker.storage.host import MemoryHost
 from tidegate_runtime.address import Address
-from tidegate_runtime.tls.acceptor import Guest
+from tidegate_runtime.tls.acceptor import Guest, Queueing
 from tidegate_runtime.tls.identity import TlsIdentity
 from tidegate_wire.errors import RefusedError, TidegateError
 from tidegate_wire.mqtt import ReceivedMessage
 from tidegate_wire.mqtt.errors import ProtocolViolationError, ReasonCode
+from tidegate_wire.uplink.busy import URGENT_PROTOCOLS, WAITS_FOR_CORE
 from tidegate_wire.uplink.certificate_check import OFFER
 from tidegate_wire.uplink.deflate import DEFLATE_OFFER
 from tidegate_wire.uplink.messages import DIRECT
@@ -46,6 +50,8 @@ _PACKET_SPARE_BYTES: Final = 64 * 1024
 """The bytes of a PUBLISH around a batch: the topic, MQTT 5 properties, and the batch's prefix with the
 stream's name.
 """
+_QUEUEING: Final = Queueing(wait_s_max=15.0, urgent_protocol=URGENT_PROTOCOLS[-1].encode())
+"""An edge allows 30 s for its TLS handshake, and a slow link needs ten of them."""
 _GATHER_S_PER_THOUSAND_EDGES: Final = 0.005
 _GATHER_S_MAX: Final = 0.05
 """A bridge with many edges collects their messages for a moment, and then handles them together.
@@ -109,7 +115,7 @@ class EndpointTransport:
         """
         self._service = service
         layer = DeflateLayer if self._deflates else None
-        listening = await self._endpoint.start(address, self._tls, layer=layer, guest=guest)
+        listening = await self._endpoint.start(address, self._tls, layer=layer, guest=guest, queueing=_QUEUEING)
         self._is_listening = True
         return listening
 
@@ -117,6 +123,14 @@ class EndpointTransport:
     def is_up(self) -> bool:
         """Whether it listens."""
         return self._is_listening
+
+    def is_connected(self, edge: str) -> bool:
+        """Whether an edge has a connection."""
+        return client_id(edge) in self._endpoint.connected
+
+    def connections(self) -> Connections:
+        """Count the connections."""
+        return Connections(len(self._endpoint.connected), *self._endpoint.handshakes)
 
     async def close(self) -> None:
         """Disconnect every edge."""
@@ -130,7 +144,12 @@ class EndpointTransport:
     def _offers(self) -> tuple[tuple[str, str], ...]:
         answers_checks = self._service is not None and self._service.certificate_checks is not None
         has_tls = self._tls is not None
-        offers = {DIRECT: has_tls, OFFER: has_tls and answers_checks, DEFLATE_OFFER: self._deflates}
+        offers = {
+            DIRECT: has_tls,
+            OFFER: has_tls and answers_checks,
+            DEFLATE_OFFER: self._deflates,
+            WAITS_FOR_CORE: self._service is not None and self._service.overload.waits_for_core,
+        }
         return tuple(offer for offer, applies in offers.items() if applies)
 
     def _gather_s(self) -> float:
@@ -141,6 +160,8 @@ class EndpointTransport:
         assert service is not None, "messages before start"
         if self._gate.closed_because:  # the edges keep their events, and send them again later
             raise PublishRefused({message.client_id for message in messages}, self._gate.closed_because)
+        if service.batches.is_stopping:
+            raise BridgeStopping("the bridge is stopping")
         strangers: dict[str, str] = {}
         for message in messages:
             parsed = parse_topic(message.topic)
@@ -152,8 +173,6 @@ class EndpointTransport:
             if parsed[1] is UplinkKind.CHECK:
                 service.receive_check(parsed[0], message.payload, self._endpoint.certificate(message.client_id))
                 continue
-            if not service.batches.has_room:
-                await service.batches.room()
             service.receive(*parsed, message.payload, peer=self._endpoint.peer(message.client_id))
         if strangers:
             raise PublishRefused(strangers.keys(), next(iter(strangers.values())))
@@ -175,7 +194,7 @@ class _EdgeAccess:
             )
         try:
             self._gate.check_open()
-            if is_uplink or certificate.role != "admin":
+            if is_uplink or certificate.role not in ("admin", "bridge"):
                 await self._gate.check_edge(certificate)
         except TidegateError as error:
             if is_uplink and not self._gate.closed_because:

@@ -38,9 +38,8 @@ def read_hello(edge: str, payload: bytes, peer: str) -> Hello:
 
 
 def _features(settings: BridgeSettings) -> set[Feature]:
-    features = set(Feature) - {Feature.ROLL_CALL, Feature.BRIDGES}
-    if settings.broker is not None:
-        features.add(Feature.ROLL_CALL)
+    features = set(Feature) - {Feature.ROLL_CALL, Feature.BRIDGES, Feature.BUSY}
+    features.add(Feature.BUSY if settings.broker is None else Feature.ROLL_CALL)
     if settings.listen and (settings.advertise or settings.site_authority):  # other bridges need no right to read
         features.add(Feature.BRIDGES)
     return features

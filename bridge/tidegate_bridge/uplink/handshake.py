@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Final, NamedTuple
@@ -23,6 +24,7 @@ from tidegate_bridge.uplink.producers import Producers
 from tidegate_bridge.uplink.receipt_checks import ReceiptChecks
 from tidegate_bridge.uplink.rollback_fence import RollbackFence
 from tidegate_bridge.uplink.stream_finder import StreamFinder
+from tidegate_bridge.uplink.unanswered import HANDSHAKE, Unanswered
 from tidegate_runtime.backoff import Backoff
 from tidegate_runtime.tasks import cancel_and_wait, spawn_for_client
 from tidegate_wire.errors import TidegateError
@@ -45,7 +47,7 @@ STREAMS_MAX: Final = 1_000
 """The most streams of one edge, which is what a `Welcome` of less than 100 kB can name."""
 
 ANSWER_MS: Final = 15_000
-"""How long a handshake waits for the core. By then the edge has started a new one."""
+"""How long a handshake waits for the core. By then the edge has started a new one, unless it was asked to wait."""
 
 PRODUCER_IDS_BURST: Final = 300
 PRODUCER_IDS_PER_S: Final = 0.1
@@ -81,7 +83,13 @@ class Handshakes:
         fence: RollbackFence,
         settings: BridgeSettings,
         chance: Chance,
+        unanswered: Unanswered,
+        keeps_waiting: Callable[[str], bool],
     ) -> None:
+        self._unanswered = unanswered
+        self._keeps_waiting = keeps_waiting
+        self._in_progress: OrderedDict[str, None] = OrderedDict()
+        """The edges whose handshake has had a turn, and is not answered yet."""
         self._client = client
         self._producers = producers
         self._streams = streams
@@ -98,6 +106,11 @@ class Handshakes:
         self._turns = asyncio.Semaphore(EDGES_AT_FIRST)
         self._further_turns = EDGES_AT_ONCE_MAX - EDGES_AT_FIRST
 
+    @property
+    def oldest_in_progress(self) -> str | None:
+        """The edge whose handshake has waited longest for the core."""
+        return next(iter(self._in_progress), None)
+
     def put(self, hello: Hello, size_bytes: int) -> bool:
         """Queue a `Hello` whose payload had this size. Return False if too many wait."""
         if self._waiting_bytes >= WAITING_BYTES_MAX:
@@ -105,6 +118,7 @@ class Handshakes:
         self._forget(hello.edge)
         waiting = self._waiting[hello.edge] = _Waiting(hello, size_bytes + TASK_BYTES, time.monotonic())
         self._waiting_bytes += waiting.size_bytes
+        self._unanswered.greeted(hello, waiting.received_s)
         if hello.edge not in self._tasks:
             self._tasks[hello.edge] = spawn_for_client(self._work(hello.edge))
         return True
@@ -134,6 +148,8 @@ class Handshakes:
                     await self._wait_or_give_up(edge, failures, str(error) or "the core does not answer")
         finally:
             self._forget(edge)
+            self._in_progress.pop(edge, None)
+            self._unanswered.answered(edge, HANDSHAKE, time.monotonic())
             del self._tasks[edge]
 
     def _share_wait_s(self, edge: str) -> float:
@@ -142,7 +158,7 @@ class Handshakes:
         return max(for_id_s, self._checks.wait_s(edge) if hello.receipts else 0.0)
 
     async def _wait_or_give_up(self, edge: str, failures: int, reason: str) -> None:
-        if time.monotonic() - self._waiting[edge].received_s >= ANSWER_MS / 1000:
+        if time.monotonic() - self._waiting[edge].received_s >= ANSWER_MS / 1000 and not self._keeps_waiting(edge):
             _log.warning("hello_not_answered", edge=edge, after_ms=ANSWER_MS)
             self._forget(edge)
             return
@@ -155,7 +171,9 @@ class Handshakes:
             if self._share_wait_s(edge):  # a newer `Hello` has come during the wait
                 return
             hello = self._waiting[edge].hello
+            self._in_progress[edge] = None
             welcome = await self._welcome(hello)
+        del self._in_progress[edge]
         for _ in range(self._further_turns):
             self._turns.release()
         self._further_turns = 0

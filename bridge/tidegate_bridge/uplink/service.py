@@ -6,8 +6,8 @@ status    -> a record in a compacted topic
 poll      -> outcomes into the core -> reply, with commands
 check     -> the site list -> an answer, with the revocations of the edge's devices
 
-A transport asks for `batches.room` before it hands a message to `receive`, and is told by `done` when the message was
-dealt with: for a batch when the core has committed or refused it. Nothing is kept that edge or core do not have too.
+`receive` never waits. A transport is told by `done` when the message was dealt with: for a batch when the core has
+committed or refused it. Nothing is kept that edge or core do not have too.
 """
 
 from __future__ import annotations
@@ -48,12 +48,14 @@ from tidegate_bridge.uplink.certificate_checks import CertificateChecks
 from tidegate_bridge.uplink.greeter import Greeter, read_hello
 from tidegate_bridge.uplink.handshake import Handshakes
 from tidegate_bridge.uplink.latest_values import LatestValues
+from tidegate_bridge.uplink.overload import Overload
 from tidegate_bridge.uplink.producers import Producers
 from tidegate_bridge.uplink.receipt_checks import ReceiptChecks
 from tidegate_bridge.uplink.report_intake import ReportIntake
 from tidegate_bridge.uplink.rollback_fence import Host, RollbackFence
 from tidegate_bridge.uplink.site_keys import SiteKeys
 from tidegate_bridge.uplink.stream_finder import StreamFinder
+from tidegate_bridge.uplink.unanswered import Unanswered
 from tidegate_bridge.uplink.verifier import Verifier
 from tidegate_runtime.kafka_client.rights import principal
 from tidegate_runtime.tasks import cancel_and_wait, closing_timeout, spawn
@@ -165,6 +167,21 @@ class UplinkService:
             downlink=self.downlink,
             refusals=self.sites.refusals,
         )
+        unanswered = Unanswered(2 * settings.connections_max)
+        self.batches = BatchIntake(
+            settings,
+            publish,
+            verifier=self._verifier,
+            fence=self._fence,
+            authorizer=self._authorizer,
+            latest=self._latest,
+            producers=self._producers,
+            duplicates=self._duplicates,
+            refusals=self.sites.refusals,
+            refusal_log=self._refusal_log,
+            stats=self.stats,
+            unanswered=unanswered,
+        )
         self._hellos = Handshakes(
             self.client,
             self._producers,
@@ -182,19 +199,8 @@ class UplinkService:
             fence=self._fence,
             settings=settings,
             chance=chance,
-        )
-        self.batches = BatchIntake(
-            settings,
-            publish,
-            verifier=self._verifier,
-            fence=self._fence,
-            authorizer=self._authorizer,
-            latest=self._latest,
-            producers=self._producers,
-            duplicates=self._duplicates,
-            refusals=self.sites.refusals,
-            refusal_log=self._refusal_log,
-            stats=self.stats,
+            unanswered=unanswered,
+            keeps_waiting=self.batches.keeps_waiting,
         )
         self.own_reports = OwnReports(
             settings,
@@ -209,6 +215,15 @@ class UplinkService:
             streams=streams,
             retention=self._retention,
         )
+        self.overload = Overload(
+            settings,
+            unanswered,
+            batches=self.batches,
+            handshakes=self._hellos,
+            has_unwritten_report=lambda: self.own_reports.writer.has_unwritten,
+            other_bridges=lambda: self.directory.others,
+        )
+        self.own_reports.load = self.overload.load
         self._tasks: list[asyncio.Task[None]] = []
 
     def _make_fence(self, *, is_behind_broker: bool) -> RollbackFence:
@@ -241,9 +256,10 @@ class UplinkService:
             spawn(self._read_producers()),
             spawn(self._producers.run(self.roster.is_away, partial(self._fence.settle_for, PRODUCERS_STREAM))),
             spawn(self._fence.run()),
+            spawn(self.overload.run()),
         ]
         if Feature.BRIDGES in self._greeter.features:
-            self._tasks.append(spawn(self.directory.run()))
+            self._tasks += [spawn(self.directory.run()), spawn(self.overload.compare())]
         return self
 
     async def __aexit__(self, *_: object) -> None:

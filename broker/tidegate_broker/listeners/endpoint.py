@@ -37,7 +37,7 @@ from tidegate_runtime.address import Address
 from tidegate_runtime.boot_clock import BootClock
 from tidegate_runtime.listeners import stop_listening
 from tidegate_runtime.tasks import closing_timeout, spawn_for_client
-from tidegate_runtime.tls.acceptor import Guest, TlsAcceptor
+from tidegate_runtime.tls.acceptor import Guest, Queueing, TlsAcceptor
 from tidegate_runtime.tls.certificates import Certificate
 from tidegate_runtime.tls.identity import ServerTls, peer_certificate
 from tidegate_wire.mqtt.errors import MqttError
@@ -50,6 +50,8 @@ _TICK_S: Final = 0.25
 """How often timeouts are checked. The shortest one is 1.5 s, for a keep-alive of 1 s."""
 _TICK_CONNECTIONS_MAX: Final = 1_000
 """The connections that one tick checks. If there are more, they take turns, so that a tick stays short."""
+_QUEUEING: Final = Queueing(wait_s_max=120.0)
+"""Clients differ in their patience, and one that has given up costs no handshake."""
 _CLOSE_TIMEOUT_S: Final = 5.0
 """How long `close` waits for running appends, and then for the sockets to send their last bytes."""
 
@@ -150,6 +152,7 @@ class MqttEndpoint:
         websocket: bool = False,
         layer: type[Layer] | None = None,
         guest: Guest | None = None,
+        queueing: Queueing = _QUEUEING,
     ) -> Address:
         """Listen on an address, with TLS if `tls` is given. An endpoint may listen on several.
 
@@ -178,10 +181,11 @@ class MqttEndpoint:
                 on_refused=self._tls_refused,
                 explain=explain_refusal,
                 guest=guest,
+                queueing=queueing,
             )
             self._acceptors.append(make)
         sockets_max = self._limits.connections_max + self._limits.spare_sockets_max
-        listener = await listen(make, address, waiting_max=sockets_max, is_tls=tls is not None)
+        listener = await listen(make, address, waiting_max=sockets_max)
         self._listeners.append(listener)
         if self._tick_handle is None:
             self._tick_handle = loop.call_later(_TICK_S, self._tick, loop)
@@ -192,6 +196,12 @@ class MqttEndpoint:
     def connected(self) -> Set[str]:
         """A live view of the client ids that are connected."""
         return self._server.connections.keys()
+
+    @property
+    def handshakes(self) -> tuple[int, int]:
+        """How many TLS connections wait for their handshake, and how many were reset because they waited too long."""
+        queues = [acceptor.queue for acceptor in self._acceptors]
+        return sum(map(len, queues)), sum(queue.turned_away for queue in queues)
 
     @property
     def unstored_for_s(self) -> float:

@@ -40,6 +40,7 @@ from tidegate_wire.mqtt.packets import (
     Subscription,
 )
 from tidegate_wire.mqtt.states import ClientConnection, State
+from tidegate_wire.uplink.busy import URGENT_PROTOCOLS
 from tidegate_wire.uplink.deflate import DEFLATE_OFFER, MessageCodec
 from tidegate_wire.uplink.messages import UplinkMessageError
 
@@ -135,9 +136,15 @@ class BrokerClient(asyncio.BufferedProtocol):
         """None unless a bridge has offered deflate on this connection."""
 
     async def open(
-        self, address: Address, filters: Sequence[str], tls: ClientTls | None = None, proxy: ProxyUrl | None = None
+        self,
+        address: Address,
+        filters: Sequence[str],
+        tls: ClientTls | None = None,
+        proxy: ProxyUrl | None = None,
+        *,
+        is_urgent: bool = False,
     ) -> None:
-        """Connect, and subscribe.
+        """Connect, and subscribe. With `is_urgent`, a busy bridge begins the TLS handshake before those of others.
 
         Raises:
             BrokerUnreachable: the connection failed, or the broker refused it or a subscription.
@@ -145,6 +152,8 @@ class BrokerClient(asyncio.BufferedProtocol):
         self._filters = filters
         try:
             context = None if tls is None else tls.client_context()
+            if context is not None and is_urgent:
+                context.set_alpn_protocols(URGENT_PROTOCOLS)
             self._socket = await dial(address, proxy)
             self.local_address = str(Address(*self._socket.getsockname()[:2]))
             self._source = _source_address(self._socket)

@@ -30,6 +30,7 @@ from tidegate_runtime.tls.identity import ClientTls, TlsFault, TlsIdentity, spea
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.mqtt.errors import ConnectReturnCode, ReasonCode
 from tidegate_wire.mqtt.packets import Connect, ProtocolVersion, Will
+from tidegate_wire.uplink.messages import DIRECT
 from tidegate_wire.uplink.topics import TO_EDGE, UplinkKind, client_id, topic
 
 PATIENCE: Final = Backoff(first=1, longest=16)
@@ -88,6 +89,9 @@ class Connector:
         on_lost: Callable[[str], None],
         on_look: Callable[[int, int], None],
     ) -> None:
+        self.has_urgent_events: Callable[[], bool] = lambda: False
+        self._is_direct = False
+        """Whether the last connection led to a bridge itself. A broker may refuse an unknown TLS protocol name."""
         self._options = options
         self._make_client = partial(
             BrokerClient, on_message=on_message, on_lost=on_lost, on_look=on_look, fast_pings=fast_pings
@@ -200,5 +204,12 @@ class Connector:
             password=None if options.password is None else options.password.encode(),
         )
         client = self._make_client(connect, patience=self._patience)
-        await client.open(address, [topic(options.edge, kind) for kind in TO_EDGE], options.tls, options.proxy)
+        await client.open(
+            address,
+            [topic(options.edge, kind) for kind in TO_EDGE],
+            options.tls,
+            options.proxy,
+            is_urgent=self._is_direct and self.has_urgent_events(),
+        )
+        self._is_direct = DIRECT in client.mqtt.granted.user_properties
         return client

@@ -18,7 +18,7 @@ from tidegate_edge.uplink.inbox import Inbox, monotonic_ms
 from tidegate_edge.uplink.outputs import SendHello
 from tidegate_edge.uplink.repairs import Repairs
 from tidegate_edge.uplink.window import Window
-from tidegate_wire.uplink.messages import Feature, Hello, Welcome
+from tidegate_wire.uplink.messages import PRIORITY_DEFAULT, Feature, Hello, Welcome
 from tidegate_wire.uplink.topics import UplinkKind, topic
 
 
@@ -71,6 +71,12 @@ class Handshakes:
             logs=self._resumption.logs(hello.for_streams),
             cluster=cluster,
             receipts=receipts,
+            priorities={
+                name: policy.priority
+                for name, policy in self._options.policies.items()
+                if policy.priority != PRIORITY_DEFAULT
+            },
+            metered=self._options.metered,
         )
         self._hello = (hello, monotonic_ms())
         client.publish(self._topic, message.encode(), partial(self._condition.published, self._topic))

@@ -48,6 +48,9 @@ REASONS_MAX: Final = 100
 NO_BRIDGE: Final = (
     "connected, but no bridge answers: check that a bridge runs, reaches the core, and is allowed by the broker's ACL"
 )
+CORE_SLOW: Final = "the bridge keeps the edge waiting, because the core does not answer it"
+BRIDGE_BUSY: Final = "the bridge keeps the edge waiting, because it is busy"
+UNANSWERED: Final = (NO_BRIDGE, CORE_SLOW, BRIDGE_BUSY)
 STALLED: Final = "the link seems to be down: sent data is not acknowledged"
 
 log = structlog.get_logger()
@@ -122,7 +125,7 @@ class Condition:
 
     def works(self) -> None:
         """Record that a bridge answers."""
-        if self.trouble in (NO_BRIDGE, STALLED):
+        if self.trouble in (*UNANSWERED, STALLED):
             log.info("uplink.answered_again", address=str(self.bridge))
         if self.trouble:
             self.trouble = ""

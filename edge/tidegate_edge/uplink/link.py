@@ -198,6 +198,7 @@ class FlowLimit:
         self.passed_bytes_max = 0
         """The largest batch that the broker has confirmed."""
         self._fastest_ms = math.inf
+        self._share_bytes = FLIGHT_BYTES_MAX
 
     @property
     def batch_bytes(self) -> int:
@@ -221,9 +222,14 @@ class FlowLimit:
         fitting = int(min(bytes_per_ms * flight_ms, growth * max(queued_bytes, planned_bytes)))
         if after_ms < flight_ms:  # little was sent, so this does not show that more would fail
             fitting = max(fitting, self.bytes_max)
-        self.bytes_max = max(FLIGHT_BYTES_MIN, min(FLIGHT_BYTES_MAX, fitting))
+        self.bytes_max = max(FLIGHT_BYTES_MIN, min(self._share_bytes, fitting))
         rates = (1000 * bytes_per_ms if after_ms > slow_ms else None, self.cap.bytes_per_s)
         self.slow_bytes_per_s = min(filter(None, rates), default=None)
+
+    def keep_to(self, share_bytes: int | None) -> None:
+        """Stay within a share of the bridge's memory. With None, the limit may grow again."""
+        self._share_bytes = FLIGHT_BYTES_MAX if share_bytes is None else min(share_bytes, FLIGHT_BYTES_MAX)
+        self.bytes_max = max(FLIGHT_BYTES_MIN, min(self.bytes_max, self._share_bytes))
 
     def disconnected(self) -> None:
         """Forget the measured rate, because the next connection may use another link."""

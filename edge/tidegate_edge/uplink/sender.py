@@ -14,13 +14,22 @@ from operator import itemgetter
 from typing import Final
 
 from tidegate_edge.uplink.chains import Chains
-from tidegate_edge.uplink.in_flight import COMPRESSION_MAX, Chain, ChainKey, InFlightBatch, Pause, StreamWindow
+from tidegate_edge.uplink.in_flight import (
+    COMPRESSION_MAX,
+    TRIES_UNKNOWN,
+    Chain,
+    ChainKey,
+    InFlightBatch,
+    Pause,
+    StreamWindow,
+)
 from tidegate_edge.uplink.link import FlowLimit, RetransmissionTimeout
 from tidegate_edge.uplink.outputs import Output, Reconnect, SendBatch
 from tidegate_edge.uplink.oversized import TOO_LARGE, OversizedBatches, SizeLimit
 from tidegate_edge.uplink.priorities import Priorities
 from tidegate_runtime.backoff import Backoff
 from tidegate_wire.identifiers import ProducerEpoch, ProducerId
+from tidegate_wire.uplink.busy import STILL_WAITING, Busy
 from tidegate_wire.uplink.messages import Ack, AckError, Feature, Welcome
 
 OUT_OF_ORDER: Final = "out_of_order_sequence_number"
@@ -62,6 +71,9 @@ class Sender:
         """The last `Welcome` on this connection."""
         self.heard_ms = 0.0
         """When the bridge last answered a batch or a `Hello` on this connection."""
+        self.busy: Busy | None = None
+        """The bridge's request to wait, while it applies."""
+        self._busy_until_ms = 0.0
         self.chains = Chains(streams, outputs, self.priorities)
         self._oversized = OversizedBatches(streams, self.chains, flow.ceiling)
         self._streams = streams
@@ -85,6 +97,7 @@ class Sender:
         if unconfirmed := self.chains.unconfirmed():
             self._strike(now_ms, max(unconfirmed, key=lambda flight: flight.link_bytes), may_be_size=may_be_size)
         self.welcome = None
+        self.stop_waiting()
         self.flow.disconnected()
         for flight in self.chains.by_number.values():
             flight.first_sent_ms = None
@@ -101,6 +114,20 @@ class Sender:
         self.flow.confirmed(flight.link_bytes, flight.queued_bytes, now_ms - flight.sent_ms, planned_bytes)
         return True
 
+    def wait(self, now_ms: float, busy: Busy) -> None:
+        """Note the bridge's request to wait."""
+        self.busy, self._busy_until_ms = busy, now_ms + busy.wait_ms
+        self._last_ack_ms = self.heard_ms = now_ms
+        self.flow.keep_to(busy.flight_bytes_max)
+        for flight in self.chains.by_number.values():
+            if flight.is_sent and busy.is_core_slow:  # The bridge now retransmits it in the edge's place.
+                flight.tries = max(flight.tries, TRIES_UNKNOWN)
+
+    def stop_waiting(self) -> None:
+        """End the wait, because the bridge has answered everything, or has not extended it."""
+        self.busy, self._busy_until_ms = None, 0.0
+        self.flow.keep_to(None)
+
     def too_large(self, sent: SendBatch, reason: str) -> None:
         """Note that the broker refused a transmission because of its size."""
         flight = self.chains.by_number.get(sent.number)
@@ -110,6 +137,8 @@ class Sender:
     def ack(self, now_ms: float, ack: Ack) -> None:
         """Handle a bridge's answer to a batch. It is ignored if the batch already has a final answer."""
         self._last_ack_ms = self.heard_ms = now_ms
+        if self.busy is not None and ack.error is not None and ack.error.code == STILL_WAITING:
+            return
         key = ChainKey(ProducerId(ack.producer_id), ProducerEpoch(ack.producer_epoch), ack.stream, ack.partition)
         chain = self.chains.by_key.get(key)
         if chain is not None:
@@ -125,6 +154,10 @@ class Sender:
 
     def tick(self, now_ms: float) -> None:
         """Resend the batches whose answer is overdue."""
+        if now_ms < self._busy_until_ms:
+            return
+        if self.busy is not None:
+            self.stop_waiting()
         for chain in list(self.chains.by_key.values()):
             self._check_answer_time(now_ms, chain)
 
@@ -150,6 +183,7 @@ class Sender:
                 for chain in self.chains.by_key.values()
                 if (flight := chain.next_to_send()) is not None
                 and not ((stream := self._streams[chain.key.stream]).is_held or stream.is_paused)
+                and (self.busy is None or chain.first_sent() is None)
                 and now_ms >= max(chain.ready_ms(self._connected_ms, self.heard_ms), free_at_ms[stream.priority])
             ]
             if not ready:
@@ -172,10 +206,12 @@ class Sender:
     def deadlines_ms(self, now_ms: float) -> list[float]:
         """When an answer is overdue, or a pause ends."""
         times = [time_ms for time_ms in self.flow.cap.free_at_ms.values() if time_ms > now_ms]
+        if self.busy is not None:
+            times.append(self._busy_until_ms)
         for chain in self.chains.by_key.values():
             first = chain.first_sent()
             # Until the PUBACK, the connection's liveness check applies.
-            if first is not None and first.confirmed_ms is not None:
+            if first is not None and first.confirmed_ms is not None and self.busy is None:
                 times.append(first.confirmed_ms + self.timeout.timeout_ms(chain.retries))
             if (ready_ms := chain.ready_ms(self._connected_ms, self.heard_ms)) > now_ms:
                 times.append(ready_ms)
@@ -219,7 +255,8 @@ class Sender:
             flight.stored_records = 1
             self.chains.return_from(chain, flight)
             return
-        if flight.tries == 1 and flight.is_sent:  # Karn: otherwise nobody knows which transmission was answered
+        # Karn: after a second transmission, nobody knows which was answered. A wait says nothing about the link either.
+        if flight.tries == 1 and flight.is_sent and self.busy is None:
             self.timeout.measured(now_ms - (flight.confirmed_ms or flight.sent_ms))
         chain.retries = 0
         chain.not_before_ms = 0.0

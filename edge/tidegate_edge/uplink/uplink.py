@@ -23,7 +23,16 @@ from tidegate_edge.uplink.connector import Connector, UplinkOptions
 from tidegate_edge.uplink.failover import Failover
 from tidegate_edge.uplink.forwarder import Forwarder
 from tidegate_edge.uplink.handshakes import Handshakes
-from tidegate_edge.uplink.health import NO_BRIDGE, STALLED, Condition, Reporter, StatusSource
+from tidegate_edge.uplink.health import (
+    BRIDGE_BUSY,
+    CORE_SLOW,
+    NO_BRIDGE,
+    STALLED,
+    UNANSWERED,
+    Condition,
+    Reporter,
+    StatusSource,
+)
 from tidegate_edge.uplink.inbox import INBOX_MAX, Inbox, monotonic_ms
 from tidegate_edge.uplink.known_bridges import KnownBridges
 from tidegate_edge.uplink.latest_sender import LatestSender
@@ -48,6 +57,7 @@ from tidegate_runtime.enrolment.renewal import check_soon
 from tidegate_wire.mqtt.errors import ReasonCode
 from tidegate_wire.mqtt.states import State
 from tidegate_wire.uplink.bridge_list import MOVED, BridgeList
+from tidegate_wire.uplink.busy import Busy
 from tidegate_wire.uplink.certificate_check import NOTIFICATION, CheckAnswer
 from tidegate_wire.uplink.latest import LATEST_PREFIX
 from tidegate_wire.uplink.messages import DIRECT, Ack, Feature, UplinkMessageError, Welcome
@@ -140,6 +150,7 @@ class Uplink:
             policies=options.policies,
             bytes_per_s_max=options.bytes_per_s_max,
         )
+        self._connector.has_urgent_events = lambda: self._window.has_urgent_events
         repairs = Repairs(event_log, options.resend_bytes_max)
         self._checks = Checks(self._window, streams, repairs.receipts, repairs.owes, event_log.kept_limits.confirm)
         for name in repairs.interrupted(streams):
@@ -222,7 +233,7 @@ class Uplink:
     @property
     def hears_no_bridge(self) -> bool:
         """Whether there is a connection, but no bridge answers on it."""
-        return self.condition.trouble == NO_BRIDGE
+        return self.condition.trouble in UNANSWERED
 
     @property
     def report_schedule(self) -> ReportSchedule:
@@ -409,8 +420,11 @@ class Uplink:
         if self._client.liveness.is_stalled:
             self.condition.fails("uplink.stalled", STALLED)
         elif self._window.hears_no_bridge(monotonic_ms()):
-            self.condition.fails("uplink.no_bridge", NO_BRIDGE)
-            if self._reconnects.leaves_silent_bridge(time.monotonic()):
+            if (busy := self._window.busy) is None:
+                self.condition.fails("uplink.no_bridge", NO_BRIDGE)
+            else:
+                self.condition.fails("uplink.waiting", CORE_SLOW if busy.is_core_slow else BRIDGE_BUSY)
+            if (busy is None or busy.try_another) and self._reconnects.leaves_silent_bridge(time.monotonic()):
                 self._lost("the bridge does not answer, so the edge tries another one")
         elif self._window.is_welcomed:
             self.condition.works()
@@ -444,6 +458,8 @@ class Uplink:
                 log.warning("uplink.unknown_request", topic=name, size_bytes=len(payload))
             elif (answer := CheckAnswer.decode(payload)) is not None:
                 self._certificate_checks.received(answer)
+            elif (busy := Busy.decode(payload)) is not None:
+                self._inbox.put(lambda now_ms: self._window.wait(now_ms, busy))
             elif is_check_request(payload):
                 self._inbox.put(self._handshakes.doubt)
             elif (bridges := BridgeList.decode(payload)) is not None:

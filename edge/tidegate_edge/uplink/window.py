@@ -17,7 +17,7 @@ from functools import partial
 from typing import Final
 
 from tidegate_edge.event_log.batches import RecordedBatch
-from tidegate_edge.stream_policy import DEFAULT_POLICY, StreamPolicy
+from tidegate_edge.stream_policy import DEFAULT_POLICY, PRIORITY_DEFAULT, StreamPolicy
 from tidegate_edge.uplink.in_flight import (
     TRIES_UNKNOWN,
     InFlightBatch,
@@ -37,7 +37,8 @@ from tidegate_edge.uplink.oversized import SizeLimit
 from tidegate_edge.uplink.sender import RETRY_MS, STREAM_NOT_ALLOWED, Sender
 from tidegate_wire.identifiers import BatchSequence, ProducerEpoch, ProducerId
 from tidegate_wire.records import SEQUENCE_MAX
-from tidegate_wire.uplink.messages import Ack, Welcome
+from tidegate_wire.uplink.busy import Busy
+from tidegate_wire.uplink.messages import Ack, Feature, Welcome
 
 HELLO_TIMEOUT_MS: Final = 2_000.0
 DIRECT_HELLO_TIMEOUT_MS: Final = 8_000.0
@@ -107,6 +108,11 @@ class Handshake:
         """Note an answer that can't be used, but shows that a bridge is running."""
         self._tries = 0
         self.again_by(again_ms)
+
+    def wait_until(self, time_ms: float) -> None:
+        """Note that the bridge keeps the pending `Hello`, if there is one."""
+        if self.pending is not None:
+            self._tries, self.deadline_ms = 0, time_ms
 
     def again_by(self, time_ms: float) -> None:
         """Send another `Hello` no later than this time."""
@@ -206,6 +212,8 @@ class Window:
             self._taking_for = greeting.pending.for_streams.intersection(granted)
         greeting.welcomed()
         self._sender.welcome, self._sender.heard_ms = welcome, now_ms
+        self.timeout.is_direct |= Feature.BUSY in welcome.features
+        self._stop_waiting_if_answered()
         of_bridge = SizeLimit(welcome.batch_bytes_max, f"batch_bytes_max of the bridge {welcome.bridge}".rstrip())
         self.limit = min(of_bridge, self._broker_limit or of_bridge)
         for stream in self._streams.values():
@@ -218,6 +226,15 @@ class Window:
                         stream.name, "the bridge's handshake response does not list the stream"
                     )
                     self._chains.notice("uplink.stream_not_granted", stream=stream.name, reason=reason)
+        self._now_ms = now_ms
+
+    def wait(self, now_ms: float, busy: Busy) -> None:
+        """Handle a bridge's request to wait."""
+        if self._greeting is not None:
+            self._greeting.wait_until(now_ms + busy.wait_ms)
+            self._sender.wait(now_ms, busy)
+            self._expect_answer(now_ms)
+            self._stop_waiting_if_answered()
         self._now_ms = now_ms
 
     def hello_by(self, time_ms: float) -> None:
@@ -278,6 +295,7 @@ class Window:
         """Handle a bridge's answer to a batch. It is ignored if the batch already has a final answer."""
         self._unanswered_since_ms = None
         self._sender.ack(now_ms, ack)
+        self._stop_waiting_if_answered()
         if ack.error is not None and ack.error.code == STREAM_NOT_ALLOWED:
             self.hello_by(now_ms + RECHECK_MS)
         self._now_ms = now_ms
@@ -358,6 +376,7 @@ class Window:
         """Whether a stream has events that wait only for their turn on the link, and whose sequences are final."""
         stream = self._streams[name]
         is_ready = self.is_welcomed and stream.producer is not None and not (stream.is_held or stream.is_paused)
+        is_ready &= self.busy is None or not self.busy.is_core_slow
         return is_ready and stream.unbatched_rows > 0 and now_ms >= stream.gathered_ms()
 
     def flights(self, name: str) -> list[InFlightBatch]:
@@ -372,6 +391,17 @@ class Window:
     def stuck(self) -> dict[str, RecordedBatch]:
         """By stream, the oldest batch that does not get through, and that is sent ever more rarely."""
         return {name: flight.batch for name, stream in self._streams.items() if (flight := stream.stuck) is not None}
+
+    @property
+    def busy(self) -> Busy | None:
+        """The bridge's request to wait, while it applies."""
+        return self._sender.busy
+
+    @property
+    def has_urgent_events(self) -> bool:
+        """Whether a stream with a raised priority has events that the core has not acknowledged."""
+        raised = (stream for stream in self._streams.values() if stream.priority > PRIORITY_DEFAULT)
+        return any(stream.unbatched_rows or stream.batch_sets for stream in raised)
 
     @property
     def cluster(self) -> str:
@@ -398,6 +428,11 @@ class Window:
     def _expect_answer(self, now_ms: float) -> None:
         if self._unanswered_since_ms is None:
             self._unanswered_since_ms = now_ms
+
+    def _stop_waiting_if_answered(self) -> None:
+        if self.busy and not self._chains.sent_count and not (self._greeting and self._greeting.pending):
+            self._sender.stop_waiting()
+            self._unanswered_since_ms = None
 
     def _say_hello(self, now_ms: float, greeting: Handshake) -> None:
         if greeting.pending is not None and self._chains.is_sending_since(greeting.sent_ms):
@@ -535,6 +570,8 @@ class Window:
             return False
         if stream.has_earlier_batches or stream.has_unsent:
             return False
+        if self.busy is not None and not all(cut.is_stored() for cut in stream.batch_sets.values()):
+            return False  # The events that arrive meanwhile share one batch.
         if stream.span >= min(SPAN_BATCHES_MAX, welcome.partition_batches_max, welcome.window_batches_max):
             return False
         active = sum(1 for other in self._streams.values() if other.batch_sets or other.unbatched_rows > 0)

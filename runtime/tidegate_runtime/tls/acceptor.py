@@ -11,11 +11,13 @@ import asyncio
 import contextlib
 import socket
 import ssl
+import struct
 from collections.abc import Callable, Iterable
 from typing import Any, Final, NamedTuple, cast
 
 from tidegate_runtime.address import Address
 from tidegate_runtime.tls.certificates import Certificate
+from tidegate_runtime.tls.handshake_queue import HandshakeQueue
 from tidegate_runtime.tls.identity import ListenerContext, tls_failure
 
 HANDSHAKE_TIMEOUT_S: Final = 15.0
@@ -26,8 +28,10 @@ REVIEW_INTERVAL_S: Final = 1.0
 
 _NAME_LENGTH_MAX: Final = 64
 _HANDSHAKE_RECORD: Final = 22
-_CLOSE_WAIT: Final = b"\x08"
-"""The first byte of Linux's `tcp_info` once the peer has closed its end."""
+_TCP_INFO: Final = struct.Struct("=B51xI")
+"""These fields of Linux's `tcp_info`: the state, and the milliseconds since data last arrived."""
+_ESTABLISHED: Final = 1
+_RESET_AT_CLOSE: Final = struct.pack("ii", 1, 0)
 _BUFFER_BYTES: Final = 65_536
 """The size of one read or write. OpenSSL keeps a buffer this large for any connection that has once filled it."""
 
@@ -42,6 +46,15 @@ class Guest(NamedTuple):
     """Whether a connection with this first byte is the guest's."""
 
 
+class Queueing(NamedTuple):
+    """How connections wait for their handshake, at a listener to which many clients may connect at once."""
+
+    wait_s_max: float
+    """A connection that has waited this long is reset, because its client would give up before it is served."""
+    urgent_protocol: bytes = b""
+    """Clients that offer this application protocol (ALPN) go first."""
+
+
 class TlsAcceptor:
     """A protocol factory that does the TLS handshake, and then acts as the transport of a protocol from `make`.
 
@@ -53,6 +66,7 @@ class TlsAcceptor:
     `explain(first_bytes, reason)` returns the answer to the peer's first bytes, and the connection is closed after it.
 
     With a `guest`, the connections that it does not take must still have a certificate that `context` accepts.
+    With `queueing`, connections wait in `queue` until the process has time for their handshake.
     """
 
     def __init__(
@@ -66,7 +80,11 @@ class TlsAcceptor:
         explain: Callable[[bytes, str], bytes] | None = None,
         buffer_bytes: int = _BUFFER_BYTES,
         guest: Guest | None = None,
+        queueing: Queueing | None = None,
     ) -> None:
+        self.queue: HandshakeQueue[_TlsConnection] = HandshakeQueue()
+        self._queueing = queueing
+        self._next_turn: asyncio.Handle | None = None
         self._guest = guest
         self._context = context
         self._make = make
@@ -122,10 +140,25 @@ class TlsAcceptor:
                     connection._refuse(objection)
                     connection.abort()
 
+    def _take_turn_soon(self) -> None:
+        if self.queue and self._next_turn is None:
+            loop = asyncio.get_running_loop()
+            self._next_turn = loop.call_soon(self._take_turn, loop, loop.time())
+
+    def _take_turn(self, loop: asyncio.AbstractEventLoop, asked_s: float) -> None:
+        self._next_turn = None
+        self._take_turn_soon()  # first, so that the next round's length includes this work
+        left = self.queue.quota(loop.time() - asked_s)
+        while self.queue and left:
+            left -= self.queue.take()._leave_queue()
+
     def _begin(self, connection: _TlsConnection) -> None:
         self._half_done[connection] = None
         while len(self._half_done) > (limit := self._handshakes_max()):
             oldest = next(iter(self._half_done))
+            if oldest in self.queue:
+                oldest._turn_away()
+                continue
             oldest._refuse(f"more than {limit} handshakes at once")
             oldest._end_handshake()
             oldest.abort()
@@ -159,7 +192,7 @@ class _TlsConnection(asyncio.Transport, asyncio.BufferedProtocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._socket = cast("asyncio.Transport", transport)
-        self._timeout = self._loop.call_later(self._acceptor._handshake_timeout_s, self._time_out)
+        self._limit(self._acceptor._handshake_timeout_s, self._time_out)
         self._acceptor._begin(self)
 
     def get_buffer(self, sizehint: int) -> memoryview:  # noqa: ARG002 - BufferedProtocol's signature
@@ -169,11 +202,16 @@ class _TlsConnection(asyncio.Transport, asyncio.BufferedProtocol):
         if self._is_refused and self._objection is None:  # keep reading, so that a reset does not discard the alert
             return
         is_first, self._has_spoken = not self._has_spoken, True
-        if is_first and self._acceptor._landing[0] == _HANDSHAKE_RECORD and self._has_peer_closed():
-            self._refuse("it disconnected while it waited for its turn")
-            self._socket.abort()
-            return
-        self._incoming.write(self._acceptor._landing[:nbytes])
+        received = self._acceptor._landing[:nbytes]
+        self._incoming.write(received)
+        if not is_first or received[0] != _HANDSHAKE_RECORD:
+            self._advance()
+        elif (queueing := self._acceptor._queueing) is not None:
+            self._join_queue(queueing, bytes(received))
+        elif self._is_still_there():
+            self._advance()
+
+    def _advance(self) -> None:
         if self._inside is None and self._objection is None:
             self._shake_hands()
         if self._objection is not None:
@@ -203,12 +241,54 @@ class _TlsConnection(asyncio.Transport, asyncio.BufferedProtocol):
 
     # The handshake
 
-    def _has_peer_closed(self) -> bool:
-        """Whether the peer gave up in the kernel's queue. Its handshake would only delay those that still wait."""
+    def _tcp_state(self) -> tuple[bool, float]:
+        """Return whether the peer is still connected, and how many seconds ago its last bytes arrived."""
         connected = self._socket.get_extra_info("socket")
         if connected is None or not hasattr(socket, "TCP_INFO"):
+            return True, 0.0
+        state, idle_ms = _TCP_INFO.unpack(connected.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size))
+        return state == _ESTABLISHED, idle_ms / 1000
+
+    def _is_still_there(self) -> bool:
+        """Close the connection if the peer has given up. Its handshake would only delay those that still wait."""
+        if not (is_connected := self._tcp_state()[0]):
+            self._refuse("it disconnected while it waited for its turn")
+            self._socket.abort()
+        return is_connected
+
+    def _join_queue(self, queueing: Queueing, client_hello: bytes) -> None:
+        self._socket.pause_reading()
+        self._limit(queueing.wait_s_max - self._tcp_state()[1], self._turn_away)  # the kernel's queue counts too
+        is_urgent = bool(queueing.urgent_protocol) and queueing.urgent_protocol in client_hello
+        self._acceptor.queue.add(self, is_urgent=is_urgent)
+        self._acceptor._take_turn_soon()
+
+    def _leave_queue(self) -> bool:
+        """Begin the handshake, and return whether it was still of use."""
+        assert self._timeout is not None
+        if self._socket.is_closing():
             return False
-        return bool(connected.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1) == _CLOSE_WAIT)
+        if self._timeout.when() <= self._loop.time():
+            self._turn_away()
+            return False
+        if is_there := self._is_still_there():
+            self._limit(self._acceptor._handshake_timeout_s, self._time_out)
+            self._socket.resume_reading()
+            self._advance()
+        return is_there
+
+    def _turn_away(self) -> None:
+        """Reset a waiting connection. It is only counted, because a log line would cost more than the connection."""
+        self._acceptor.queue.turned_away += 1
+        self._end_handshake()
+        with contextlib.suppress(OSError):
+            self._socket.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_AT_CLOSE)
+        self._socket.abort()
+
+    def _limit(self, timeout_s: float, time_out: Callable[[], None]) -> None:
+        if self._timeout is not None:
+            self._timeout.cancel()
+        self._timeout = self._loop.call_later(timeout_s, time_out)
 
     def _shake_hands(self) -> None:
         guest = self._acceptor._guest
@@ -264,6 +344,7 @@ class _TlsConnection(asyncio.Transport, asyncio.BufferedProtocol):
 
     def _end_handshake(self) -> None:
         self._acceptor._half_done.pop(self, None)
+        self._acceptor.queue.discard(self)
         if self._timeout is not None:
             self._timeout.cancel()
             self._timeout = None

@@ -34,6 +34,7 @@ _BRIDGES: Final = (
     Column(name="state", title="State", width=10),
     Column(name="edges_online", title="Edges", width=6, right=True, descending=True),
     Column(name="rate_per_s", title="Rate", width=9, right=True, descending=True),
+    Column(name="load_percent", title="Load", width=5, right=True, descending=True),
     Column(name="batches_in_flight", title="In flight", width=9, right=True, rank=2, descending=True),
     Column(name="produce_p50_ms", title="Produce p50", width=11, right=True, rank=1, descending=True),
     Column(name="refused_batches", title="Rejected", width=8, right=True, descending=True),
@@ -149,6 +150,7 @@ def _node_row(node: NodeView, symbols: Symbols) -> Row:
 
 
 def _bridge_row(bridge: BridgeView, now_ms: int, symbols: Symbols) -> Row:
+    load = None if bridge.load is None else bridge.load.recent_percent
     return Row(
         bridge.name,
         (
@@ -156,6 +158,7 @@ def _bridge_row(bridge: BridgeView, now_ms: int, symbols: Symbols) -> Row:
             Cell(symbols.health(bridge.health), bridge.health.value, health_tone(bridge.health)),
             Cell(str(bridge.edges_online), bridge.edges_online),
             Cell(units.rate(bridge.rate_per_s), bridge.rate_per_s),
+            Cell("" if load is None else f"{load} %", load),
             Cell(str(bridge.batches_in_flight), bridge.batches_in_flight),
             Cell("" if bridge.produce_p50_ms is None else f"{bridge.produce_p50_ms:.1f} ms", bridge.produce_p50_ms),
             Cell(

@@ -15,6 +15,10 @@ INTERVAL_MS: Final = 5_000
 MISSED_REPORTS: Final = 3
 """A bridge that has missed this many reports counts as gone."""
 
+RECENT_LOAD_S: Final = 15
+LASTING_LOAD_S: Final = 600
+"""The two periods over which a bridge measures its load. A reconnect storm is shorter than the second."""
+
 NAME_MAX: Final = 256
 """The most characters that a reader keeps of a name."""
 
@@ -60,6 +64,25 @@ class Refusal:
 
     edge: str
     reason: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BridgeLoad:
+    """Describes how much a bridge has to do, and what its edges wait for."""
+
+    recent_percent: int = 0
+    """The share of the last `RECENT_LOAD_S` in which the bridge had no time to spare."""
+    lasting_percent: int = 0
+    """The same for `LASTING_LOAD_S`."""
+    core_wait_ms: int = 0
+    """How long the oldest batch in flight has waited for the core."""
+    waiting_edges: int = 0
+    """The connected edges whose batch or handshake has been unanswered for two seconds."""
+    waiting_connections: int = 0
+    """The connections that wait for their TLS handshake."""
+    connections: int = 0
+    connections_max: int = 0
+    """The setting of that name, or 0 behind a broker."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -116,6 +139,7 @@ class BridgeReport:
     spent_tokens: tuple[Refusal, ...] = ()
     """The first machines that keep asking to join with a token that is used up or has expired."""
     certificates: tuple[CertificateExpiry, ...] = ()
+    load: BridgeLoad | None = None
 
     def is_running(self, age_ms: int) -> bool:
         """Return whether the bridge still runs, if this is its last report and has this age."""
@@ -163,7 +187,14 @@ class BridgeReport:
             contested_names=_texts(fields.get("contested_names"), UNREPORTED_SITES_MAX, NAME_MAX),
             spent_tokens=_refusals(fields.get("spent_tokens"), UNREPORTED_SITES_MAX),
             certificates=certificates_in(fields.get("certificates")),
+            load=_load(fields.get("load")),
         )
+
+
+def _load(fields: object) -> BridgeLoad | None:
+    if not isinstance(fields, dict):
+        return None
+    return BridgeLoad(**{name: number_in(fields, name, 0) for name in BridgeLoad.__slots__})
 
 
 def _refusals(listed: object, count_max: int) -> tuple[Refusal, ...]:

@@ -40,6 +40,10 @@ __all__ = [
 PARTITION_BATCHES_MAX: Final = 5
 """How many batches of a producer a running Kafka log recognises when they are sent again."""
 
+PRIORITY_DEFAULT: Final = 5
+PRIORITY_MAX: Final = 9
+
+_OMITTED_IF_EMPTY: Final = ("priorities", "metered")
 _BATCH_PREFIX = struct.Struct(">BqiH")  # layout version, when it was sent, partition, length of the stream's name
 _BATCH_LAYOUT: Final = 2
 
@@ -63,6 +67,8 @@ class Feature(StrEnum):
     """The bridge sends the addresses of all bridges (`bridge_list`), and the edge fails over between them."""
     RECEIPTS = "receipts"
     """The bridge checks that the core still has what it acknowledged to the edge (`receipts`)."""
+    BUSY = "busy"
+    """The bridge may ask the edge to wait (`busy.Busy`), also before its `Welcome`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -97,10 +103,14 @@ class Hello:
     """The id of the cluster that gave the receipts."""
     receipts: dict[str, StreamReceipts] = field(default_factory=dict)
     """What the bridge is to check, by stream."""
+    priorities: dict[str, int] = field(default_factory=dict)
+    """The priority of each stream that does not have `PRIORITY_DEFAULT`."""
+    metered: bool = False
+    """Whether the site pays for its bytes."""
 
     def encode(self) -> bytes:
         """The JSON payload."""
-        return to_json(asdict(self))
+        return to_json({name: one for name, one in asdict(self).items() if one or name not in _OMITTED_IF_EMPTY})
 
     @classmethod
     def decode(cls, payload: bytes | memoryview) -> Self:
@@ -123,6 +133,8 @@ class Hello:
             logs=read_logs(get(fields, "logs", dict, {})),
             cluster=get(fields, "cluster", str, ""),
             receipts=read_receipts(get(fields, "receipts", dict, {})),
+            priorities=_priorities(get(fields, "priorities", dict, {})),
+            metered=get(fields, "metered", bool, False),
         )
 
 
@@ -307,6 +319,10 @@ class Ack:
                 retriable=get(error, "retriable", bool),
             ),
         )
+
+
+def _priorities(fields: dict[str, object]) -> dict[str, int]:
+    return {stream: min(max(get(fields, stream, int), 0), PRIORITY_MAX) for stream in fields}
 
 
 def _fields_of(message: Welcome | StreamInfo) -> dict[str, object]:

@@ -17,6 +17,7 @@ from tidegate_admin.observe.state.desired_causes import differing_sites, unpubli
 from tidegate_admin.observe.state.disks.findings import filling_disks, has_countdown, paused_sinks
 from tidegate_admin.observe.state.disks.full import are_reports_refused
 from tidegate_admin.observe.state.finding import Finding, some
+from tidegate_admin.observe.state.load_causes import overloads
 from tidegate_admin.observe.state.model import EdgeView, GroupView, Health, LossView, Snapshot, Source
 from tidegate_admin.observe.state.resend_causes import core_losses, open_checks
 from tidegate_admin.observe.state.sink_causes import (
@@ -422,6 +423,7 @@ FINDERS: Final[tuple[Callable[[Snapshot], Iterator[Finding]], ...]] = (
     open_checks,
     gone_bridges,
     refusing_bridges,
+    overloads,
     bridge_warnings,
     differing_keys,
     streams,

@@ -156,6 +156,7 @@ def _view(bridge: _Bridge, now_ms: int) -> BridgeView:
         refusals=() if gone else report.refusals,
         certificates=report.certificates,
         produce_p50_ms=report.produce_p50_ms,
+        load=None if gone else report.load,
         software=report.software,
         health=Health.DOWN if gone else Health.OK,
     )

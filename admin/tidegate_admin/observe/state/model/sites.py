@@ -15,7 +15,7 @@ from tidegate_runtime.causes import BACKLOG_EVENTS_MIN, Cause
 from tidegate_runtime.desired.account_history import AccountHistory
 from tidegate_runtime.desired.progress import State
 from tidegate_runtime.desired.records import Subject
-from tidegate_wire.uplink.bridge_report import Refusal
+from tidegate_wire.uplink.bridge_report import BridgeLoad, Refusal
 from tidegate_wire.uplink.certificate_expiry import CertificateExpiry
 from tidegate_wire.uplink.commands import Status
 from tidegate_wire.uplink.receipts import Resend
@@ -220,6 +220,8 @@ class BridgeView:
     batches_in_flight: int = 0
     refused_batches: int = 0
     produce_p50_ms: float | None = None
+    load: BridgeLoad | None = None
+    """None if the bridge is gone, or too old to report it."""
     site_key_streams: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
     """The problems that the bridge reports, each with its remedy."""
