@@ -1,4 +1,4 @@
-"""A bridge decodes another bridge's status report only if it has news."""
+"""A bridge decodes a status report in `tidegate.edges` only if it has news about one of the bridge's own sites."""
 
 from contextlib import AsyncExitStack
 from dataclasses import replace
@@ -7,31 +7,46 @@ from random import Random
 import pytest
 
 from tidegate_bridge.kafka.client import KafkaClient
+from tidegate_bridge.status import edge_reports
 from tidegate_bridge.status.edge_reports import EdgeReports
+from tidegate_bridge.status.report_digests import decode_record
 from tidegate_wire.uplink.bridge_report import BridgeProcess
 from tidegate_wire.uplink.status_report import StatusReport, StreamStatus
 
 
 @pytest.mark.slow
-async def test_only_reports_with_news_are_decoded(stage):
+async def test_only_reports_with_news_are_decoded(stage, monkeypatch):
     chance, seen = Random(1).random, []
     client = KafkaClient([await stage.core()], request_timeout_ms=10_000, chance=chance)
     writing, reading = (
         EdgeReports(client, lambda *_: None, process=BridgeProcess(name, 1), chance=chance) for name in "ab"
     )
-    reading.on_record = lambda *_: seen.append(True)
-    reading.on_unchanged = lambda *_: seen.append(False)
+    monkeypatch.setattr(edge_reports, "decode_record", lambda *args: seen.append(True) or decode_record(*args))
 
     async def is_decoded(report=None):
         if report is not None:
             writing.put(report, report.encode(), is_retained=False)
         await writing.writer.flush()
+        seen.clear()
         await reading._read_edges()
-        return seen.pop()
+        return bool(seen)
 
     async with AsyncExitStack() as stack:
         stack.push_async_callback(client.close)
         report = StatusReport(edge="oslo", online=True, session="1", started_ms=1, received_events=1)
+        elsewhere = replace(report, edge="bergen")
+        assert not await is_decoded(elsewhere)
+        assert (reading.roster.has_reported("bergen"), reading.roster.has_reported("oslo")) == (True, False)
+        assert await is_decoded(replace(elsewhere, accounts="present"))
+        assert not await is_decoded(replace(elsewhere, accounts="present", session="2"))
+        assert (list(reading.roster.had_accounts), reading.roster.edges) == (["bergen"], {})
+        writing.writer.put("bergen", None)
+        await is_decoded()
+        assert (reading.roster.has_reported("bergen"), reading.roster.removed) == (False, ["bergen"])
+        await is_decoded(elsewhere)
+        assert (reading.roster.has_reported("bergen"), reading.roster.removed) == (True, [])
+
+        reading.roster.note(report, 0)
         for news in (
             {},
             {"session": "2"},

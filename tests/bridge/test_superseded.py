@@ -23,7 +23,8 @@ def test_the_new_edge_has_to_be_the_only_one_online(tmp_path, obstacle):
     shown, signer = read_certificate(authority.identity("mill").certificate), read_authority(authority.directory)
     starts_s, ends_ms = int(shown.starts.timestamp()), round(1000 * shown.ends.timestamp())
     nonce = f"00{revoking_part(signer, 'mill', starts_s)}{REQUIRES_LOGIN}"
-    listed.add(SiteRecord(Statement(kind="join", name="mill", starts_s=starts_s, expires_s=1, nonce=nonce), "", "key"))
+    token = Statement(kind="join", name="mill", starts_s=starts_s, expires_s=1, nonce=nonce)
+    listed.add(SiteRecord(token, signer.state(token), "key"))
     superseded = SupersededCertificates(roster)
     superseded.note(listed, shown, 0)
     report = StatusReport(edge="mill", online=True, started_ms=1, certificate_ends_ms=ends_ms)

@@ -9,15 +9,18 @@ from tests.desired.model_gateway import ModelGateway, will_of
 from tidegate_admin.fleet.accounts.changes import Target
 from tidegate_admin.fleet.desired.folder_records import AccountChange
 from tidegate_admin.trust.ca.inventory import Inventory
-from tidegate_runtime.desired.declarations import Layer, Waves, id_at
+from tidegate_runtime.desired.declarations import DeclaredVersion, Layer, Waves, id_at
 from tidegate_runtime.desired.lease import EXPIRES_MS, HELD_MS, RENEW_MS, Lease
 from tidegate_runtime.desired.progress import State
+from tidegate_runtime.desired.reconciler import SITES_AT_ONCE, Reconciler
 from tidegate_runtime.desired.scope import EVERY_SITE, Match, Scope
 from tidegate_runtime.desired.state import DesiredState
 from tidegate_runtime.desired.version import is_later
 from tidegate_wire.uplink.desired_config import Document
 from tidegate_wire.uplink.device_accounts import Account
 from tidegate_wire.uplink.json_fields import UplinkMessageError, to_json
+from tidegate_wire.uplink.status_report import StatusReport
+from tidegate_wire.uplink.upgrade import UpgradeReport
 
 HOUR_MS, YEAR_MS = 3_600_000, 365 * 86_400_000
 LTE = Scope(matches=(Match(labels={"link": frozenset(["lte"])}),))
@@ -344,3 +347,21 @@ def test_a_removed_site_leaves_the_scope_of_earlier_declarations(gateway):
     gateway.publish()
     desired = gateway.reconciler.desired
     assert [desired.scope_of(one).names for one in desired.declarations.values()] == [{"a"}]
+
+
+def test_a_wave_of_many_sites_takes_many_steps():
+    reconciler, sites = Reconciler(), [f"site-{number:03}" for number in range(8 * SITES_AT_ONCE)]
+    waves = Waves(at_once=5 * SITES_AT_ONCE + 1, wait_s=600)
+    declared = DeclaredVersion(id=id_at(1), scope=EVERY_SITE, version="9.0.0", waves=waves)
+    for key, value in declared.records().items():
+        reconciler.desired.take(key, value)
+    for site in sites:
+        report = StatusReport(
+            edge=site, online=True, software="t 0.5.0", linger_ms=0, upgrade=UpgradeReport(state="idle")
+        )
+        reconciler.reported(site, report, 1)
+    steps = []
+    while reconciler.has_work:
+        steps.append([sending.site for sending in reconciler.step(2).sendings])
+    assert max(map(len, steps)) == SITES_AT_ONCE
+    assert [site for step in steps for site in step] == sites[: waves.at_once]

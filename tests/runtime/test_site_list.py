@@ -16,7 +16,7 @@ from tidegate_admin.fleet.sites.registry import SiteRegistry
 from tidegate_admin.trust.ca.authority import read_authority
 from tidegate_runtime.enrolment.register import Register
 from tidegate_runtime.enrolment.signing import Signer, Statement, new_key, pem, read_pem
-from tidegate_runtime.enrolment.site_list import SiteRecord, StoredSiteList
+from tidegate_runtime.enrolment.site_list import SiteRecord, StoredSiteList, read_revocations
 from tidegate_runtime.tls.certificates import Revocations
 from tidegate_wire.errors import ConfigError
 
@@ -127,3 +127,15 @@ def test_an_address_cannot_add_a_command_to_the_line_for_a_device(authority):
     registry.open(join="[::1]:8884", uplink="mqtts://bridge:8883")
     registry.token("a", hosts=[], hours=1)
     assert shlex.quote("https://[::1]:8884/.well-known/est/simpleenroll") in registry.device_line("a/b", hours=1)
+
+
+def test_revocations_are_read_without_decoding_the_joins(tmp_path, monkeypatch):
+    signer, stored = read_authority(Authority(tmp_path / "pki").directory), StoredSiteList(tmp_path / "list")
+    for kind, name in (("join", "a"), ("enrol", "a/b"), ("reusable", ""), ("revoke", "a"), ("remove", "c")):
+        statement = Statement(kind=kind, name=name, starts_s=5, expires_s=9)
+        stored.add(SiteRecord(statement, signer.state(statement)))
+    stored.save()
+    decoded, decode = [], SiteRecord.decode
+    monkeypatch.setattr(SiteRecord, "decode", lambda *arguments: decoded.append(1) or decode(*arguments))
+    assert read_revocations(stored.path).until_s == stored.revoked.until_s == {"a": 5, "c": 5, "c/": 5}
+    assert len(decoded) == 2

@@ -24,7 +24,7 @@ from tidegate_bridge.commands.outcome_shares import OutcomeShares
 from tidegate_bridge.errors import CoreRefused, CoreUnreachable, refused
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.kafka.internal_streams import SkipLog
-from tidegate_bridge.status.edge_roster import EDGES_MAX
+from tidegate_bridge.status.edge_roster import EDGES_MAX, put_bounded
 from tidegate_runtime.boot_clock import BootClock
 from tidegate_runtime.kafka_client.fetch import Fetched, fetch_request, read_fetched
 from tidegate_runtime.kafka_client.follower import StreamFollower
@@ -105,6 +105,7 @@ class Downlink:
 
     `send(edge, payload)` publishes to an edge. `connect()` creates a Kafka client, because a waiting Fetch needs its
     own. `on_outcome` gets the records of `tidegate.outcomes`, including those that other bridges have written.
+    A bridge notifies only the edges that have had a handshake with it, unless it `is_behind_broker`.
     """
 
     def __init__(
@@ -114,6 +115,8 @@ class Downlink:
         channels: Sequence[str],
         send: Callable[[str, bytes], None],
         on_outcome: Callable[[Outcome], None] = lambda _outcome: None,
+        *,
+        is_behind_broker: bool = True,
     ) -> None:
         self.written: Counter[Status] = Counter()
         """The number of outcomes written since the start."""
@@ -130,6 +133,8 @@ class Downlink:
         self._notifications = Notifications()
         self._shares = OutcomeShares()
         self._over_share: set[str] = set()
+        self._is_behind_broker = is_behind_broker
+        self._greeted: dict[str, None] = {}
         self._deaf: set[str] = set()
         """Edges whose version does not support commands."""
         self._troubles: dict[str, str] = {}
@@ -143,9 +148,11 @@ class Downlink:
         """Note that an edge has completed a handshake."""
         if knows_commands:
             self._deaf.discard(edge)
-            if edge in self._notifications:
-                self._notifications.add(edge)
-                self._wake.set()
+            put_bounded(self._greeted, edge, None)
+            with suppress(sqlite3.Error):  # `run` logs that, and starts again
+                if self._ledger is not None and self._ledger.expected_by_ms(edge) is not None:
+                    self._notifications.add(edge)
+                    self._wake.set()
         elif len(self._deaf) < EDGES_MAX:
             self._deaf.add(edge)
 
@@ -235,7 +242,9 @@ class Downlink:
                     kept_ms = min(self._client.limits.retentions_ms.get(cursor.stream, math.inf), COMMANDS_KEPT_MS)
                     for record in read.records:
                         if record.value is not None and record.timestamp_ms > self._clock.now_ms() - kept_ms:
-                            self._notifications.add(ledger.add_command(cursor.stream, record))
+                            edge = ledger.add_command(cursor.stream, record)
+                            if self._is_behind_broker or edge in self._greeted:
+                                self._notifications.add(edge)
                             self._wake.set()
                 fresh_until_ms = _STEADY.now_ms() + FRESH_MS
             except TidegateError as error:
@@ -248,7 +257,7 @@ class Downlink:
         forgot_ms = _STEADY.now_ms()
         while True:
             with suppress(TimeoutError):
-                async with asyncio.timeout(TICK_S if self._notifications else None):
+                async with asyncio.timeout(TICK_S if self._notifications or ledger.has_open() else None):
                     await self._wake.wait()
             self._wake.clear()
             try:

@@ -137,6 +137,10 @@ class CommandLedger:
         counts = dict(self._db.execute(f"SELECT stage, sum(count) FROM counts WHERE {_OPEN} GROUP BY stage"))
         return {stage: counts.get(stage, 0) for stage in Stage if stage is not Stage.ENDED}
 
+    def has_open(self) -> bool:
+        """Return whether any command lacks a final outcome."""
+        return self._db.execute(f"SELECT 1 FROM counts WHERE {_OPEN} LIMIT 1").fetchone() is not None
+
     def expected_by_ms(self, edge: str) -> int | None:
         """Return when the edge should have polled.
 

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 from tidegate_bridge.errors import CoreUnreachable
 from tidegate_bridge.kafka.client import KafkaClient
+from tidegate_wire.fleet_size import SITES_MAX
 from tidegate_wire.identifiers import Offset
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.records import BatchError, BatchHeader, iter_batches
@@ -21,7 +22,7 @@ READ_BYTES_MAX: Final = 64 * 1024 * 1024
 """How much a search reads from where it begins. If there is more, it skips to the end and reads as much there."""
 
 SCAN_KEPT_S: Final = 60.0
-SCANNED_PRODUCERS_MAX: Final = 200_000
+SCANNED_PRODUCERS_MAX: Final = 2 * SITES_MAX
 """The limit for all partitions together. At the limit, the searches start again."""
 
 

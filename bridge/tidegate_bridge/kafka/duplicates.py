@@ -16,8 +16,9 @@ from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.kafka.duplicate_rule import Clocks, Finding, LastBatch
 from tidegate_bridge.uplink.batch_checks import CheckedBatch
 from tidegate_bridge.uplink.producers import Producers
+from tidegate_wire.fleet_size import SITES_MAX
 
-PRODUCERS_MAX: Final = 100_000
+PRODUCERS_MAX: Final = SITES_MAX
 """The most pairs of producer and partition that are remembered, at about 400 bytes each. The oldest are forgotten."""
 
 REFUSED_S: Final = 60.0

@@ -15,11 +15,12 @@ from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_runtime.backoff import Backoff
 from tidegate_runtime.kafka_client.follower import StreamFollower
 from tidegate_wire.errors import TidegateError
+from tidegate_wire.fleet_size import SITES_MAX
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.records import Record, RecordBatchBuilder, Skipped
 from tidegate_wire.uplink.event import partition_for
 
-KEYS_MAX: Final = 25_000
+KEYS_MAX: Final = SITES_MAX
 """The most keys with an unwritten value. Values for further keys are dropped."""
 
 BATCH_BYTES_MAX: Final = 512 * 1024

@@ -15,6 +15,7 @@ from tidegate_runtime.enrolment import RENAME_HINT
 from tidegate_runtime.enrolment.errors import TokenUnusableError
 from tidegate_runtime.enrolment.site_list import SiteList, SiteRecord
 from tidegate_runtime.enrolment.tokens import is_claimable, nonce_of, token_id
+from tidegate_wire import fleet_size
 from tidegate_wire.errors import RefusedError
 
 CONTESTED_S: Final = 600.0
@@ -74,6 +75,7 @@ def claim(
         expired = datetime.fromtimestamp(token.statement.expires_s, UTC)
         raise TokenSpentError(f"{what} expired at {expired:%Y-%m-%d %H:%M} UTC", hint=_NEW_TOKEN)
     if replacement := listed.open_replacement(site, now_s):
+        check_room(listed, replacement.name)
         return replacement._replace(key=key)
     if not is_claimable(site):
         raise RefusedError(f"a site can't be named {site[:80]!r}", hint=RENAME_HINT)
@@ -85,7 +87,14 @@ def claim(
         )
     if listed.uses[token.statement.nonce] >= token.statement.uses:
         raise TokenSpentError(f"{what} is used up: {token.statement.uses:,} machines have used it", hint=_NEW_TOKEN)
+    check_room(listed, site)
     return token._replace(key=key, site=site)
+
+
+def check_room(listed: SiteList, site: str) -> None:
+    """Raise `RefusedError` if the site is new, and the gateway has as many sites as it can have."""
+    if not listed.is_counted(site) and (count := listed.site_count) >= fleet_size.SITES_MAX:
+        raise RefusedError(fleet_size.describe_full(f"{site} can't join", count), hint=fleet_size.SITES_MAX_HINT)
 
 
 def lost_claim(listed: SiteList, site: str, starts_s: float) -> SiteRecord | None:

@@ -22,6 +22,7 @@ import os
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from itertools import filterfalse, takewhile
 from pathlib import Path
 from typing import Final
 
@@ -62,6 +63,14 @@ def default_copy_file(certificate: Path) -> Path:
     if state := os.environ.get("STATE_DIRECTORY"):  # set by systemd
         return Path(state.split(":")[0], "site-list.jsonl")
     return certificate.with_name(f"{certificate.stem}-site-list.jsonl")
+
+
+def _is_signed(record: str, authorities: Sequence[x509.Certificate]) -> bool:
+    try:
+        SiteRecord.decode(record, authorities)
+    except RefusedError:
+        return False
+    return True
 
 
 class SiteListFollower:
@@ -229,8 +238,8 @@ class SiteListFollower:
 
     def _take(self, record: SiteRecord) -> None:
         revocations, name = self.known.revoked.version, record.statement.name
-        self.known.add(record)
-        self.known.replace_signature(record)
+        if not self.known.add(record):
+            self.known.replace_signature(record)
         if record.statement.kind == "remove" and name in self.known.removed and is_edge_id(name):
             self._forget(name)
         if self.known.revoked.version != revocations:
@@ -258,20 +267,16 @@ class SiteListFollower:
         known, listed = self.known.records, self.listed.records
         if len(known) > len(listed):
             authorities = self.authorities()
-            for identity in known.keys() - listed.keys():
-                try:
-                    SiteRecord.decode(known[identity], authorities)
-                except RefusedError:  # it is from a CA that is no longer trusted
-                    del known[identity]
-                else:
-                    return f"{SITES_STREAM} lacks {len(known) - len(listed)} of the joins and revocations that it had"
+            lacking = filterfalse(listed.__contains__, reversed(known))  # a rollback loses the newest records
+            # Those of a CA that is no longer trusted don't count.
+            for identity in list(takewhile(lambda one: not _is_signed(known[one], authorities), lacking)):
+                del known[identity]
+            if any(filterfalse(listed.__contains__, reversed(known))):
+                return f"{SITES_STREAM} lacks {len(known) - len(listed)} of the joins and revocations that it had"
         if (version := self.known.version) is not None and self.listed.lacks(version):
-            try:
-                SiteRecord.decode(version.encode(), self.authorities())
-            except RefusedError:
-                self.known.version = self.listed.version
-            else:
+            if _is_signed(version.encode(), self.authorities()):
                 return f"the CA has signed a newer version of the site list than {SITES_STREAM} has"
+            self.known.version = self.listed.version
         if 0 < self.listed.version_s <= self._doubted_version_s:
             return "a site has seen a site list that the server's backup lacked, so a revocation may be lost"
         if self._unlisted is not None and not self._covers(self._unlisted):

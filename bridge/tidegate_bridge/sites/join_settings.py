@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from tidegate_bridge.sites.claims import check_room
 from tidegate_runtime.enrolment.site_list import SiteList, SiteRecord, settings_fit
 
 CORRECTION_S: Final = 3_600
@@ -22,9 +23,15 @@ def with_settings(listed: SiteList, record: SiteRecord, sent: object) -> SiteRec
 
 
 def join_to_write(listed: SiteList, record: SiteRecord, sent: object, now_s: float) -> SiteRecord | None:
-    """Return the record for the use of a one-time token, or None if the list needs none."""
+    """Return the record for the use of a one-time token, or None if the list needs none.
+
+    Raises:
+        RefusedError: the gateway has no room for a further site.
+    """
     record = with_settings(listed, record, sent)
     if record.statement.nonce not in listed.keys:
+        if record.statement.kind == "join":
+            check_room(listed, record.name)
         return record._replace(used_s=0 if record.settings is None else int(now_s))
     if not listed.corrects_settings(record):
         return None

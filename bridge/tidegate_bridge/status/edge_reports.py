@@ -1,17 +1,16 @@
 """Writes edges' status reports to `tidegate.edges`, and asks edges for fresh ones while a monitor is open.
 
 The bridge also reads `tidegate.edges`. There it finds tombstones, last wills that another bridge wrote too late, and
-the reports that a broker delivered to other bridges.
+the reports that a broker delivered to other bridges. It does not decode the reports of other bridges' edges.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections import defaultdict, deque
 from collections.abc import Callable, Iterable
 from dataclasses import replace
-from itertools import chain, islice
+from itertools import islice
 from typing import Final
 
 import structlog
@@ -22,7 +21,7 @@ from tidegate_bridge.kafka.internal_streams import CompactedWriter, StreamReader
 from tidegate_bridge.status.brief_requests import BriefRequests
 from tidegate_bridge.status.bulk_requests import STEPS_PER_ROUND, BulkRequests
 from tidegate_bridge.status.edge_roster import EDGES_MAX, UNNAMED_WATCHED_MAX, EdgeRoster
-from tidegate_bridge.status.report_digests import ReportDigests
+from tidegate_bridge.status.report_digests import ReportDigests, decode_record, edge_of, last_two_of_each
 from tidegate_bridge.status.unchecked_reports import without_claims
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.records import Record
@@ -39,7 +38,6 @@ from tidegate_wire.uplink.status_report import (
     Watch,
     check_devices,
 )
-from tidegate_wire.uplink.topics import is_edge_id
 
 POLL_S: Final = 1.0
 """The streams are polled, because a waiting Fetch would delay later Produce requests on its connection."""
@@ -67,11 +65,6 @@ def read_edges_report(edge: str, payload: bytes) -> StatusReport:
 class EdgeReports:
     """Handles status reports. `run` reads the streams, `writer.run` writes, and `call(edge, call)` sends to an edge."""
 
-    on_record: Callable[[str, StatusReport | None, int], None] = staticmethod(lambda _edge, _report, _time_ms: None)
-    """Gets what any bridge has written to `tidegate.edges`. The report of a removed edge is None."""
-    on_unchanged: Callable[[str, int], None] = staticmethod(lambda _edge, _time_ms: None)
-    """Is called instead of `on_record` for a report that has no news for bridges."""
-
     def __init__(
         self, client: KafkaClient, call: Callable[[str, Call], None], *, process: BridgeProcess | None, chance: Chance
     ) -> None:
@@ -82,6 +75,7 @@ class EdgeReports:
         self._watches = StreamReader(client, WATCHES_STREAM)
         self._call = call
         self._process = process
+        self._name_header = process.headers()[0] if process else None
         self._digests = ReportDigests()
         self.has_read = False
         """Whether the roster knows every edge that has reported to this cluster."""
@@ -235,11 +229,7 @@ class EdgeReports:
 
     async def _read_edges(self) -> None:
         async for records in self._edges.read_on():
-            # The last two reports of each edge are enough, and a stream that was not compacted yet has thousands.
-            last: defaultdict[bytes | None, deque[Record]] = defaultdict(lambda: deque(maxlen=2))
-            for record in records:
-                last[record.key].append(record)
-            for record in chain.from_iterable(last.values()):
+            for record in last_two_of_each(records):
                 try:
                     self._read_edge(record)
                 except UplinkMessageError as error:
@@ -247,35 +237,40 @@ class EdgeReports:
         self.has_read = True
 
     def _read_edge(self, record: Record) -> None:
-        edge = (record.key or b"").decode(errors="replace")
-        if not is_edge_id(edge):
-            raise UplinkMessageError("the key is not an edge id")
+        edge, roster = edge_of(record), self.roster
         # Behind a broker, every edge is this bridge's own, and its figures come from this stream.
-        needs_report = self._process is None or edge in self._orphans or self.roster.may_have_moved(edge)
-        if not needs_report and self._digests.is_unchanged(edge, record):
-            self.on_unchanged(edge, record.timestamp_ms)
+        if self._process is None or record.value is None or edge in self._orphans or roster.may_have_moved(edge):
+            has_news = True
+        elif roster.is_own(edge):
+            has_news = not self._digests.is_unchanged(edge, record)
         else:
+            has_news = self._is_of_earlier_run(record) or (
+                edge not in roster.had_accounts and (HAD_ACCOUNTS in record.headers or b'"present"' in record.value)
+            )
+        if has_news:
             self._decode_edge(edge, record)
             self._digests.decoded(edge, record)
+        if self._process is not None and record.value is not None and not roster.is_own(edge):
+            roster.note_elsewhere(edge)
+            self._digests.forget(edge)
+
+    def _is_of_earlier_run(self, record: Record) -> bool:
+        if self._process is None or self._name_header not in record.headers:
+            return False
+        return BridgeProcess.from_headers(record.headers) not in (None, self._process)
 
     def _decode_edge(self, edge: str, record: Record) -> None:
         self.roster.set_removed(edge, is_removed=record.value is None)
         self._orphans.pop(edge, None)
-        if record.value is None:
-            self.on_record(edge, None, record.timestamp_ms)
+        if (edge_report := decode_record(edge, record)) is None:
             return
-        if (edge_report := StatusReport.decode(record.value, with_devices=False)).edge != edge:
-            raise UplinkMessageError("the status report names another edge than its key does")
-        self.on_record(edge, edge_report, record.timestamp_ms)
         self.roster.note_accounts(edge_report, had_accounts=HAD_ACCOUNTS in record.headers)
         self.roster.note_written(edge_report, record.timestamp_ms / 1000)
         if self._process is None:
             self._note(edge_report, record.timestamp_ms / 1000)
         else:
             self._check_will(edge_report)
-            writer = BridgeProcess.from_headers(record.headers)
-            is_orphan = writer is not None and writer != self._process and writer.bridge == self._process.bridge
-            if is_orphan and edge_report.online and len(self._orphans) < EDGES_MAX:
+            if self._is_of_earlier_run(record) and edge_report.online and len(self._orphans) < EDGES_MAX:
                 self._orphans[edge] = replace(edge_report, streams=()), record.timestamp_ms / 1000
 
 

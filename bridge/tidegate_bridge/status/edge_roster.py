@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+import sys
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
+from itertools import filterfalse
 from typing import Final, NamedTuple, TypeVar
 
+from tidegate_wire.fleet_size import SITES_MAX, SITES_TRACKED_MAX
 from tidegate_wire.uplink.messages import DUPLICATE_ID_MS
 from tidegate_wire.uplink.status_report import StatusReport, Watch
 
-EDGES_MAX: Final = 25_000
+EDGES_MAX: Final = SITES_MAX
 """The most edges to remember, which is also the limit for unwritten reports. The earliest to join is dropped first."""
 
 UNNAMED_WATCHED_MAX: Final = 500
@@ -88,7 +91,10 @@ class DuplicateIdCall(NamedTuple):
 
 
 class EdgeRoster:
-    """The state of all edges, built from status reports, tombstones, watches and handshakes."""
+    """The state of this bridge's edges, built from status reports, tombstones, watches and handshakes.
+
+    Of another bridge's edge it knows only that the edge has reported, and whether it has had device accounts.
+    """
 
     def __init__(self) -> None:
         self.had_accounts: dict[str, None] = {}
@@ -154,6 +160,14 @@ class EdgeRoster:
         """Return the edges that have reported that they check receipts."""
         return [name for name, state in self._edges.items() if state.figures.has_receipts]
 
+    def is_own(self, edge: str) -> bool:
+        """Return whether the edge has reported to this bridge, and is not known to be at another one now."""
+        return (state := self._edges.get(edge)) is not None and not state.has_moved
+
+    def without_report(self, edges: Iterable[str]) -> Iterator[str]:
+        """Yield the edges that have reported to no bridge. It is quick enough for all sites of a gateway."""
+        return filterfalse(self._edges.__contains__, filterfalse(self._written.__contains__, edges))
+
     def has_reported(self, edge: str) -> bool:
         """Return whether the edge has reported to any bridge."""
         return edge in self._written or edge in self._edges
@@ -161,7 +175,13 @@ class EdgeRoster:
     def note_accounts(self, report: StatusReport, *, had_accounts: bool) -> None:
         """Record what a report, or its header in `tidegate.edges`, says about the edge's device accounts."""
         if had_accounts or report.accounts == "present":
-            put_bounded(self.had_accounts, report.edge, None)
+            put_bounded(self.had_accounts, sys.intern(report.edge), None, SITES_TRACKED_MAX)
+
+    def note_elsewhere(self, edge: str) -> None:
+        """Record that an edge has reported to another bridge."""
+        put_bounded(self._written, sys.intern(edge), None, SITES_TRACKED_MAX)
+        self._removed.pop(edge, None)
+        self._reporters.pop(edge, None)
 
     def is_away(self, edge: str) -> bool:
         """Return whether the edge was offline in its last report."""
@@ -174,7 +194,7 @@ class EdgeRoster:
 
     def note_written(self, report: StatusReport, time_s: float) -> None:
         """Record a status report that any bridge has written to `tidegate.edges`."""
-        put_bounded(self._written, report.edge, None)
+        put_bounded(self._written, sys.intern(report.edge), None, SITES_TRACKED_MAX)
         if not report.online or report.started_ms is None:
             return
         state = self._edges.get(report.edge)

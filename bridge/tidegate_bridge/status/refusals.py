@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
+from tidegate_wire.fleet_size import SITES_MAX
 from tidegate_wire.uplink.latest import LATEST_PREFIX
 
-EDGES_MAX: Final = 10_000
+EDGES_MAX: Final = SITES_MAX
 STREAMS_MAX: Final = 4
 REASON_LENGTH_MAX: Final = 400
 KEPT_S: Final = 900.0

@@ -46,4 +46,4 @@ class SiteStatus:
     def unreported_sites(self) -> list[str]:
         """Return the first sites that have joined, and have never reported."""
         sites = self.joined() if self._edge_reports.has_read else ()
-        return list(islice((site for site in sites if not self._roster.has_reported(site)), UNREPORTED_SITES_MAX))
+        return list(islice(self._roster.without_report(sites), UNREPORTED_SITES_MAX))

@@ -8,8 +8,9 @@ from typing import Final
 from tidegate_bridge.kafka.send_queue import IN_FLIGHT_MAX
 from tidegate_bridge.status.uplink_stats import UplinkStats
 from tidegate_bridge.uplink.batch_checks import CheckedBatch
+from tidegate_wire.fleet_size import SITES_MAX
 
-PARTITIONS_MAX: Final = 50_000
+PARTITIONS_MAX: Final = SITES_MAX
 """The most pairs of edge and partition that are remembered. The pair that has been idle longest is forgotten."""
 
 

@@ -6,8 +6,9 @@ from collections import OrderedDict
 from typing import Final
 
 from tidegate_runtime.token_bucket import TokenBucket
+from tidegate_wire.fleet_size import SITES_MAX
 
-EDGES_MAX: Final = 100_000
+EDGES_MAX: Final = SITES_MAX
 """The buckets that are remembered. The one that was used longest ago is dropped, and is full again."""
 
 

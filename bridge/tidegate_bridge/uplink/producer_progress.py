@@ -9,7 +9,9 @@ The records also show which producer ids an edge has finished with. In a large f
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import sys
+import zlib
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice
@@ -24,7 +26,11 @@ RECORDS_OF_EDGE_MAX: Final = 400
 """How many of an edge's newest producers are remembered, in a fleet of any size. Older ids are retired."""
 
 TABLE_BYTES_MAX: Final = 64 * 1024 * 1024
-"""The limit for all records, of about 250 bytes each. At the limit, a new record replaces its edge's oldest."""
+TABLE_BYTES_PER_EDGE: Final = 4 * 1024
+"""The limit for all records, of about 350 bytes each, is the first number, plus the second for each edge.
+
+At the limit, a new record replaces its edge's oldest.
+"""
 
 EDGE_BYTES_MAX: Final = 512 * 1024
 """One edge's share of the table. Beyond it, each new record of that edge replaces its oldest."""
@@ -101,12 +107,31 @@ class _Writing:
     """By stream and partition, the progress that is not in its record yet."""
 
 
+class _Packer:
+    """Deflates records to a quarter. They differ little, so the first one serves as the dictionary."""
+
+    _WINDOW_BITS = -10
+
+    def __init__(self) -> None:
+        self._first = b""
+
+    def pack(self, value: bytes) -> bytes:
+        self._first = self._first or value
+        deflater = zlib.compressobj(wbits=self._WINDOW_BITS, memLevel=2, strategy=zlib.Z_FIXED, zdict=self._first)
+        return deflater.compress(value) + deflater.flush()
+
+    def unpack(self, packed: bytes) -> bytes:
+        return zlib.decompressobj(self._WINDOW_BITS, self._first).decompress(packed)
+
+
 class ProgressTracker:
     """Collects progress from records and stored batches, and passes updated records to `write(key, value)`."""
 
     def __init__(self, write: Callable[[str, bytes], object]) -> None:
         self._write = write
         self._records: dict[str, dict[int, bytes]] = {}
+        """Packed, because any site can fail over to this bridge, and most never do."""
+        self._packer = _Packer()
         self._records_bytes = 0
         self._writing: dict[str, _Writing] = {}
         self._edge_bytes: dict[str, int] = {}
@@ -121,7 +146,7 @@ class ProgressTracker:
                 return
             if producer_id not in self._records.get(edge := get(fields, "edge", str), ()):
                 self._keep(edge, producer_id, value)  # A starting bridge reads many, so they are decoded when needed.
-            elif value != self._records[edge][producer_id]:
+            elif value != self._value(edge, producer_id):
                 self._merge(producer_id, ProducerRecord.decode(value), value)
 
     def _merge(self, producer_id: int, record: ProducerRecord, value: bytes) -> None:
@@ -141,12 +166,17 @@ class ProgressTracker:
 
     def forget(self, edge: str, producer_id: int) -> None:
         """Drop the record of a retired producer id."""
-        if (value := self._records.get(edge, {}).pop(producer_id, None)) is not None:
+        if (value := self._value(edge, producer_id)) is not None:
+            del self._records[edge][producer_id]
             self._count_bytes(edge, -len(value))
 
-    def topics(self) -> set[tuple[str, str]]:
-        """Return the name and id of each topic in the edges' newest records."""
-        newest = (self._record(edge, next(reversed(ids))) for edge, ids in self._records.items() if ids)
+    def edges(self) -> list[str]:
+        """Return the edges that have had a record."""
+        return list(self._records)
+
+    def topics(self, edges: Iterable[str]) -> set[tuple[str, str]]:
+        """Return the name and id of each topic in these edges' newest records."""
+        newest = (self._record(edge, next(reversed(ids))) for edge in edges if (ids := self._records.get(edge)))
         return {(name, reach.topic_id) for record in newest if record for name, reach in record.streams.items()}
 
     def forget_records(self) -> None:
@@ -225,7 +255,7 @@ class ProgressTracker:
             self._apply_marks(edge)
             self._unwritten.pop(edge, None)
             writing.due_s, writing.write_after_s = None, WRITE_INTERVAL_S.after(writing.write_after_s)
-            if (value := self._records.get(edge, {}).get(writing.producer_id)) is not None:
+            if (value := self._value(edge, writing.producer_id)) is not None:
                 self._write(str(writing.producer_id), value)
 
     def _apply_marks(self, edge: str) -> None:
@@ -238,19 +268,24 @@ class ProgressTracker:
                 record.advance(stream, partition, mark)
             self._keep(edge, writing.producer_id, record.encode())
 
+    def _value(self, edge: str, producer_id: int) -> bytes | None:
+        packed = self._records.get(edge, {}).get(producer_id)
+        return None if packed is None else self._packer.unpack(packed)
+
     def _record(self, edge: str, producer_id: int) -> ProducerRecord | None:
         """Return None if there is no record, or it is unreadable."""
-        value = self._records.get(edge, {}).get(producer_id)
+        value = self._value(edge, producer_id)
         try:
             return None if value is None else ProducerRecord.decode(value)
         except UplinkMessageError:
             return None
 
     def _keep(self, edge: str, producer_id: int, value: bytes) -> None:
-        records = self._records.setdefault(edge, {})
-        self._count_bytes(edge, len(value) - len(records.pop(producer_id, b"")))
-        records[producer_id] = value
-        is_full = self._records_bytes > TABLE_BYTES_MAX
+        records = self._records.setdefault(edge := sys.intern(edge), {})
+        self.forget(edge, producer_id)
+        self._count_bytes(edge, len(value))
+        records[producer_id] = self._packer.pack(value)
+        is_full = self._records_bytes > TABLE_BYTES_MAX + TABLE_BYTES_PER_EDGE * len(self._records)
         if len(records) > (2 if is_full else RECORDS_OF_EDGE_MAX):
             self._drop_oldest(edge)
         while len(records) > 2 and self._edge_bytes[edge] > EDGE_BYTES_MAX:

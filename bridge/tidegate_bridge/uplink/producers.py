@@ -12,7 +12,6 @@ import asyncio
 import random
 import sys
 import time
-from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable, Container, Iterable, Mapping
 from contextlib import suppress
 from itertools import islice
@@ -27,9 +26,15 @@ from tidegate_bridge.kafka.internal_streams import CompactedWriter, StreamReader
 from tidegate_bridge.kafka.limits import change_topic_setting, read_topic_settings
 from tidegate_bridge.kafka.shared_request import SharedRequest
 from tidegate_bridge.uplink.batch_checks import CheckedBatch
-from tidegate_bridge.uplink.producer_progress import RECORDS_OF_EDGE_MAX, ProducerRecord, ProgressTracker
+from tidegate_bridge.uplink.producer_progress import (
+    RECORDS_OF_EDGE_MAX,
+    SUCCESSORS_MIN,
+    ProducerRecord,
+    ProgressTracker,
+)
 from tidegate_runtime.kafka_client.topic_settings import RETENTION
 from tidegate_wire.errors import TidegateError
+from tidegate_wire.fleet_size import SITES_MAX
 from tidegate_wire.identifiers import ProducerId
 from tidegate_wire.internal_streams import SITE_OFFLINE_MS_MAX
 from tidegate_wire.kafka.batch_lookup import Location, Place, Probe
@@ -39,8 +44,8 @@ from tidegate_wire.uplink.json_fields import from_json, get
 from tidegate_wire.uplink.receipts import SAMPLES_MAX, Receipt, Sample, StreamReceipts
 from tidegate_wire.uplink.resumption import Behind, Mark, Reach, StreamLog, compare
 
-PRODUCERS_MAX: Final = 1_000_000
-"""The most producer ids in the table, which take about 150 MB. The oldest are dropped first."""
+PRODUCERS_MAX: Final = (SUCCESSORS_MIN + 3) * SITES_MAX
+"""The most producer ids in the table, which take about 200 MB. The oldest are dropped first."""
 
 EDGE_PRODUCERS_MAX: Final = 2_000
 """One edge's share of the table. When the table is full, edges with more than this lose their oldest ids first."""
@@ -60,6 +65,9 @@ RECORDS_WRITTEN_AT_ONCE: Final = 25
 EDGES_CHECKED_AT_ONCE: Final = 20
 """How many edges' old ids are checked in that time. After a whole fleet has restarted, the work is spread out."""
 
+EDGES_DECODED_AT_ONCE: Final = 500
+"""Events wait for the event loop meanwhile."""
+
 _HAD: Final = (Place.PRESENT, Place.DELETED)
 """An edge drops the events that it is told are delivered, so a batch that the bridge may not read does not count."""
 
@@ -74,8 +82,8 @@ class ProducerTable:
     ) -> None:
         self._forgotten = forgotten
         self._producers_max = producers_max
-        self._owners: OrderedDict[int, str] = OrderedDict()
-        self._ids: dict[str, deque[int]] = {}
+        self._owners: dict[int, str] = {}
+        self._ids: dict[str, list[int]] = {}
         """Each edge's producer ids, oldest first."""
         self._over_share: set[str] = set()
 
@@ -88,14 +96,14 @@ class ProducerTable:
 
     def older_ids(self, edge: str, kept: int) -> list[int]:
         """Return an edge's ids, except for the newest `kept`."""
-        return list(self._ids.get(edge, ()))[:-kept]
+        return self._ids.get(edge, [])[:-kept]
 
     def learn(self, producer_id: int, edge: str) -> None:
         """Record that the id belongs to the edge. The first owner stays, because an id is issued only once."""
         if producer_id in self._owners:
             return
-        self._owners[producer_id] = sys.intern(edge)
-        own = self._ids.setdefault(edge, deque())
+        self._owners[producer_id] = edge = sys.intern(edge)
+        own = self._ids.setdefault(edge, [])
         own.append(producer_id)
         if len(own) > EDGE_PRODUCERS_MAX:
             self._over_share.add(edge)
@@ -153,7 +161,11 @@ class Producers:
     async def granted_topics(self) -> set[tuple[str, str]]:
         """Return the name and id of each topic that a producer id was issued for. Raises like `read_to_end`."""
         await self.read_to_end()
-        return self.progress.topics()
+        edges, topics = self.progress.edges(), set[tuple[str, str]]()
+        for first in range(0, len(edges), EDGES_DECODED_AT_ONCE):
+            topics |= self.progress.topics(edges[first : first + EDGES_DECODED_AT_ONCE])
+            await asyncio.sleep(0)
+        return topics
 
     def forget_history(self, *, is_rolled_back: bool) -> None:
         """Read the topic again before the next decision, because the cluster may have lost records of it."""

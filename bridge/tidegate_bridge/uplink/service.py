@@ -105,12 +105,14 @@ class UplinkService:
         self.convergence: Convergence = Convergence(
             self.client, settings.name, settings.command_channels, lambda: self._edge_reports.has_read, chance
         )
+        is_behind_broker = settings.broker is not None
         self.downlink = Downlink(
             self.client,
             partial(connect, request_timeout_ms=REQUEST_TIMEOUT_MS),
             settings.command_channels,
             lambda edge, payload: publish(topic(edge, UplinkKind.COMMAND), payload),
-            self.convergence.take_outcome,
+            self.convergence.note_outcome,
+            is_behind_broker=is_behind_broker,
         )
         policy = StreamPolicy(settings.streams, partitions=settings.stream_partitions)
         streams = self._streams = StreamFinder(self.client, policy, edge_streams_max=settings.edge_streams_max)
@@ -123,7 +125,6 @@ class UplinkService:
         )
         streams.ownership.granted = self._producers.granted_topics
         self._duplicates = Duplicates(self.client, self._producers, search)
-        is_behind_broker = settings.broker is not None
         self.directory = BridgeDirectory(
             self.client, lambda edge, payload: publish(topic(edge, UplinkKind.WELCOME), payload), settings
         )
@@ -238,8 +239,6 @@ class UplinkService:
         return fence
 
     async def __aenter__(self) -> Self:
-        self._edge_reports.on_record = self.convergence.reconciler.reported
-        self._edge_reports.on_unchanged = self.convergence.reconciler.reported_again
         self._tasks = [
             spawn(self._report_intake.pacing.run()),
             spawn(self._edge_reports.run()),

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import heapq
 import math
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import islice
@@ -23,13 +24,14 @@ from tidegate_runtime.desired.settings import SettingsJudge
 from tidegate_runtime.desired.state import DesiredState
 from tidegate_runtime.desired.version import VersionJudge
 from tidegate_runtime.desired.waves import Role, Rollout
+from tidegate_wire.fleet_size import SITES_TRACKED_MAX
 from tidegate_wire.uplink.commands import Command, Outcome, too_old
 from tidegate_wire.uplink.status_report import StatusReport
 
 SENDER: Final = "desired state"
 DEMO_PREFIX: Final = "tidegate-demo-"
 """The sites of `tidegate demo` belong to no fleet. They would write to its streams, and vouch for its rollouts."""
-SITES_MAX: Final = 50_000
+SITES_MAX: Final = SITES_TRACKED_MAX
 """`status` reports a fleet that is larger."""
 SITES_AT_ONCE: Final = 50
 """The most sites that one step judges, because events wait for the event loop meanwhile."""
@@ -90,17 +92,20 @@ class Reconciler:
         self._rollouts: dict[str, Rollout] = {}
         self._placed: dict[str, list[str]] = {}
         self._due: dict[str, None] = {}
+        self._turns: deque[tuple[str, str]] = deque()
+        """The sites of the current waves that are still to be judged, each with its rollout."""
         self._wakes_ms: dict[str, float] = {}
         self._timers: list[tuple[float, str]] = []
 
     @property
     def has_work(self) -> bool:
         """Whether the next step has sites to judge."""
-        return bool(self._due)
+        return bool(self._due or self._turns)
 
     def start_over(self, progress: Mapping[str, SiteProgress]) -> None:
         """Continue from stored progress."""
         self.progress, self._rollouts, self._placed = dict(progress), {}, {}
+        self._turns.clear()
         self.look_at([*self.progress, *self._heard])
 
     def look_at(self, sites: Iterable[str] | None) -> None:
@@ -163,12 +168,21 @@ class Reconciler:
             del self._due[site]
             self._judge_site(site, now_ms, output)
         if not self._due:
+            self._take_turns(now_ms, output)
+        if not self._due:
             for name, rollout in list(self._rollouts.items()):
-                for site in rollout.next_wave(self._rank):
-                    self._judge_site(site, now_ms, output, turn=name)
+                if not self._turns:
+                    self._turns.extend((site, name) for site in rollout.next_wave(self._rank))
+                    self._take_turns(now_ms, output)
                 if not any(rollout.sites.values()):
                     del self._rollouts[name]
         return output
+
+    def _take_turns(self, now_ms: int, output: Output) -> None:
+        """A wave may have most sites of the fleet, so it can take many steps."""
+        for _ in range(min(SITES_AT_ONCE, len(self._turns))):
+            site, rollout = self._turns.popleft()
+            self._judge_site(site, now_ms, output, turn=rollout)
 
     def _rank(self, site: str) -> tuple[bool, ...]:
         """The lower the rank, the more the site's trial is likely to show."""

@@ -53,6 +53,7 @@ from tidegate_runtime.hints import as_root
 from tidegate_runtime.proxy import IDLE_S_MIN, ProxyError, ProxyUrl, open_stream
 from tidegate_runtime.tls.identity import TlsFault, tls_failure, tls_fault
 from tidegate_wire.errors import UnreachableError
+from tidegate_wire.fleet_size import SITES_MAX
 
 SITES_STREAM: Final = "tidegate.sites"
 """The permanent log of joins and revocations, in partition 0."""
@@ -87,6 +88,8 @@ WAIT_S: Final = 4 * 3_600.0
 """How long a bridge holds a `check` with `wait` if nothing changes. Six handshakes a day cost about 25 kB."""
 
 _ANSWER_BYTES_MAX: Final = 16 * 1024 * 1024
+_LIST_BYTES_MAX: Final = 2_048 * SITES_MAX
+"""The answer to `list` names every site, and every device that has enrolled."""
 _KEEPALIVE_S: Final = 120
 """Keeps an idle connection alive in NAT routers, for about 80 kB a day."""
 
@@ -126,8 +129,9 @@ async def _exchange(
     bridge: Address, context: ssl.SSLContext, question: Mapping[str, object], proxy: ProxyUrl | None
 ) -> bytes | None:
     """Return the answer, or None if the proxy has closed an idle long poll, which is no failure."""
+    limit_bytes = _LIST_BYTES_MAX if question.get("ask") == "list" else _ANSWER_BYTES_MAX
     async with asyncio.timeout(ANSWER_TIMEOUT_S):
-        reader, writer = await open_stream(bridge, context, proxy, limit_bytes=_ANSWER_BYTES_MAX)
+        reader, writer = await open_stream(bridge, context, proxy, limit_bytes=limit_bytes)
     loop, line = asyncio.get_running_loop(), b""
     idle_at_s = loop.time() + (IDLE_S_MIN if proxy and question.get("wait") else math.inf)
     try:

@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from datetime import datetime
+from functools import lru_cache
 from pathlib import Path
 from typing import Final, Literal, Self, TypeAlias, cast
 
@@ -44,6 +45,8 @@ DEVICE_CA_NAME: Final = "Tidegate devices"
 _PURPOSE: Final = b"tidegate statement 1\0"
 """A prefix for domain separation, so that a certificate's signature can't pass for a statement's, or the reverse."""
 _ECDSA: Final = ec.ECDSA(hashes.SHA256())
+_REMEMBERED_MAX: Final = 64
+"""The record of each site that joins with a reusable token holds that token. It is parsed and verified only once."""
 _NONCE_BYTES: Final = 12
 _TIME_S_MAX: Final = 2**37
 """The latest time that is accepted. It is in the year 6325, which `datetime` can still represent."""
@@ -90,6 +93,7 @@ class Statement:
         return replace(self, nonce=str(version_s))
 
     @classmethod
+    @lru_cache(maxsize=_REMEMBERED_MAX)
     def unverified(cls, text: str) -> Self:
         """Parse a statement without verifying its signature.
 
@@ -117,13 +121,19 @@ class Statement:
         Raises:
             RefusedError: none of them signed it.
         """
-        for key in (authority.public_key() for authority in authorities):
-            if isinstance(key, ec.EllipticCurvePublicKey):
-                with suppress(ValueError, InvalidSignature):
-                    body, signature = _split(text)
-                    key.verify(signature, _PURPOSE + body, _ECDSA)
-                    return cls.unverified(text)
+        if any(_has_stated(authority, text) for authority in authorities):
+            return cls.unverified(text)
         raise RefusedError("this is not signed by a CA in tls_authorities", hint="copy the whole line")
+
+
+@lru_cache(maxsize=_REMEMBERED_MAX)
+def _has_stated(authority: x509.Certificate, text: str) -> bool:
+    if isinstance(key := authority.public_key(), ec.EllipticCurvePublicKey):
+        with suppress(ValueError, InvalidSignature):
+            body, signature = _split(text)
+            key.verify(signature, _PURPOSE + body, _ECDSA)
+            return True
+    return False
 
 
 @dataclass(frozen=True, slots=True)

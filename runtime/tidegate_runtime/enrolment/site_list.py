@@ -18,10 +18,12 @@ Machines that choose their own names need four more kinds of statements:
 
 from __future__ import annotations
 
+import base64
 import json
 import os
+import sys
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -43,6 +45,11 @@ RECORD_BYTES_MAX: Final = 16 * 1024
 """Twice the size of the largest request that a bridge accepts."""
 SETTINGS_BYTES_MAX: Final = 1_200
 """The limit for a record's settings. With the longest token, the record still fits in a request to a bridge."""
+
+_JOIN_STARTS: Final = tuple(
+    b'{"statement": "' + base64.urlsafe_b64encode(f'{{"kind":"{kind}","'.encode()[:15]) for kind in (*JOINS, "reusable")
+)
+"""How the encoded records of joins and claims begin. Fifteen bytes are whole characters in base64."""
 
 
 def settings_fit(settings: object) -> bool:
@@ -75,6 +82,10 @@ class SiteRecord(NamedTuple):
         """
         if len(value) > RECORD_BYTES_MAX:
             raise RefusedError(f"a record of the site list has at most {RECORD_BYTES_MAX:,} bytes")
+        return cls._parse(value, authorities)
+
+    @classmethod
+    def _parse(cls, value: bytes | str, authorities: Sequence[x509.Certificate] | None) -> SiteRecord:
         try:
             fields = json.loads(value)
             signed, key, site = fields["statement"], fields.get("key"), fields.get("site", "")
@@ -85,7 +96,9 @@ class SiteRecord(NamedTuple):
         statement = Statement.unverified(signed) if authorities is None else Statement.verified(signed, authorities)
         settings = fields["settings"] if isinstance(fields.get("settings"), dict) else None
         used_s = fields["used_s"] if isinstance(fields.get("used_s"), int) else 0
-        return cls(statement, signed, key, site if statement.kind == "reusable" else "", settings, used_s)
+        if statement.kind == "reusable":  # all sites of a token share its text
+            return cls(statement, sys.intern(signed), key, site, settings, used_s)
+        return cls(statement, signed, key, "", settings, used_s)
 
     def encode(self) -> str:
         """Return one line of JSON."""
@@ -106,8 +119,30 @@ class SiteRecord(NamedTuple):
         return f"{identity} {self.key}" if statement.kind in CLAIMS else identity
 
 
+class _Joins(Mapping[tuple[str, int], SiteRecord]):
+    """Decodes a join when it is needed. A bridge needs few of them, and has their text anyway."""
+
+    def __init__(self) -> None:
+        self.encoded: dict[tuple[str, int], str] = {}
+
+    def __getitem__(self, key: tuple[str, int]) -> SiteRecord:
+        record = SiteRecord._parse(self.encoded[key], None)
+        if record.statement.kind in CLAIMS:
+            return record._replace(statement=replace(record.statement, kind="join", name=record.name))
+        return record
+
+    def __iter__(self) -> Iterator[tuple[str, int]]:
+        return iter(self.encoded)
+
+    def __len__(self) -> int:
+        return len(self.encoded)
+
+
 class SiteList:
-    """A set of records, and the state derived from them. Adding a record twice changes nothing."""
+    """A set of records, and the state derived from them. Adding a record twice changes nothing.
+
+    Its strings are interned, because a bridge has two lists that are nearly always equal.
+    """
 
     def __init__(self) -> None:
         self.records: dict[str, str] = {}
@@ -117,7 +152,7 @@ class SiteList:
         """By a token's nonce, the fingerprint of the key that used the token first."""
         self.joined: dict[str, int] = {}
         """The start time of the newest certificate, by site or enrolled device."""
-        self.joins: dict[tuple[str, int], SiteRecord] = {}
+        self.joins = _Joins()
         """The join of each certificate, by its name and start time."""
         self.revoked = Revocations()
         self.removed: set[str] = set()
@@ -128,6 +163,9 @@ class SiteList:
         """By a key's fingerprint, the record with which a reusable token has given that key a site."""
         self.claimed: set[str] = set()
         """The names that have joined, or that wait for approval, case-folded."""
+        self.join_addresses: set[str] = set()
+        """The bridges that the listed tokens name."""
+        self._joined_sites = 0
         self._unapproved: dict[str, SiteRecord] = {}
         """The claims that have not led to a join, by their site."""
         self._reserved: set[str] = set()
@@ -141,6 +179,16 @@ class SiteList:
     def version_s(self) -> int:
         """The time of the newest version, or 0."""
         return 0 if self.version is None else self.version.statement.starts_s
+
+    @property
+    def site_count(self) -> int:
+        """The sites that count towards the gateway's limit: those that wait, or have joined and are not removed."""
+        removed = sum(name in self.joined and "/" not in name for name in self.removed)
+        return self._joined_sites - removed + len(self.waiting())
+
+    def is_counted(self, site: str) -> bool:
+        """Whether the site has joined and is not removed, so that a new machine for it needs no room."""
+        return site in self.joined and site not in self.removed
 
     def lacks(self, record: SiteRecord) -> bool:
         """Whether adding the record would change the list."""
@@ -157,15 +205,16 @@ class SiteList:
         if kind == "version":
             self.version = record
             return True
-        self.records[record.identity] = record.encode()
-        if kind in SERVERS:
-            self.keys.setdefault(record.statement.nonce, record.key)
-        elif kind in JOINS:
-            self.keys.setdefault(record.statement.nonce, record.key)
-            self._join(record)
+        encoded = self.records[sys.intern(record.identity)] = sys.intern(record.encode())
+        if record.statement.join:
+            self.join_addresses.add(record.statement.join)
+        if kind in SERVERS or kind in JOINS:
+            self.keys.setdefault(sys.intern(record.statement.nonce), record.key and sys.intern(record.key))
+        if kind in JOINS:
+            self._join(record, encoded)
         elif kind in CLAIMS:
             self._take_claim(record)
-        else:
+        elif kind in REVOCATIONS:
             self._revoke(name, starts_s)
         if kind == "remove":
             self._revoke(f"{name}/", starts_s)
@@ -182,17 +231,17 @@ class SiteList:
         """Take a record that a new CA has signed again in place of the old one, and return whether it differed."""
         if not self.has_other_signature(record):
             return False
-        self.records[record.identity] = record.encode()
+        encoded = self.records[record.identity] = sys.intern(record.encode())
         if self.corrects_settings(record):
-            self.joins[record.name, record.statement.starts_s] = record
+            self.joins.encoded[record.name, record.statement.starts_s] = encoded
         if record.statement.kind == "reusable" and record.key is None:  # each claim copies this signature
             self.tokens[record.statement.nonce] = record
         return True
 
     def corrects_settings(self, record: SiteRecord) -> bool:
         """Whether the list has this join with other settings, because its machine has repeated `edge join`."""
-        before = self.joins.get((record.name, record.statement.starts_s))
-        return before is not None and record.settings not in (None, before.settings) and before[:3] == record[:3]
+        before = None if record.settings is None else self.joins.get((record.name, record.statement.starts_s))
+        return before is not None and record.settings != before.settings and before[:3] == record[:3]
 
     def settings_for(self, token: Statement) -> Mapping[str, Any]:
         """Return the settings that `site replace` has left for the machine with this token."""
@@ -205,19 +254,23 @@ class SiteList:
         for value in values:
             try:
                 record = SiteRecord.decode(value, None)
-                SiteList.add(self, record)
-                SiteList.replace_signature(self, record)
+                if not SiteList.add(self, record):
+                    SiteList.replace_signature(self, record)
             except RefusedError:
                 unreadable += 1
         return unreadable
 
     def missing_from(self, other: SiteList) -> list[SiteRecord]:
         """The joins and revocations of this list that `other` lacks."""
-        return [SiteRecord.decode(value, None) for key, value in self.records.items() if key not in other.records]
+        return self.other_than(other.records)
+
+    def other_than(self, identities: Container[str]) -> list[SiteRecord]:
+        """The joins and revocations of this list, except for those with these identities."""
+        return [SiteRecord.decode(value, None) for key, value in self.records.items() if key not in identities]
 
     def is_revoked(self, name: str) -> bool:
         """Whether the name was revoked and has not joined again since."""
-        return self.revoked.has(name, self.joined.get(name, 0))
+        return (name in self.revoked.until_s or "/" in name) and self.revoked.has(name, self.joined.get(name, 0))
 
     def revoked_at(self, site: str) -> dict[str, int]:
         """The revocations that a site's edge needs: those of its devices, and of certificates issued by hand."""
@@ -268,15 +321,14 @@ class SiteList:
         holder = self._unapproved.get(site)
         return site in self.claimed and not (holder and self.is_rejected(holder))
 
-    def _join(self, record: SiteRecord) -> None:
-        name, starts_s = record.name, record.statement.starts_s
-        if record.statement.kind in CLAIMS:
-            record = record._replace(statement=replace(record.statement, kind="join", name=name))
-        self.joins.setdefault((name, starts_s), record)
+    def _join(self, record: SiteRecord, encoded: str = "") -> None:
+        name, starts_s = sys.intern(record.name), record.statement.starts_s
+        self.joins.encoded.setdefault((name, starts_s), encoded or sys.intern(record.encode()))
+        self._joined_sites += name not in self.joined and "/" not in name
         self.joined[name] = max(starts_s, self.joined.get(name, 0))
-        self.claimed.add(name.casefold())
+        self.claimed.add(sys.intern(name.casefold()))
         self._drop_if_rejected(self._unapproved.pop(name.casefold(), None))
-        if not self.revoked.has(name, starts_s):
+        if name in self.removed and not self.revoked.has(name, starts_s):
             self.removed.discard(name)
 
     def _take_claim(self, record: SiteRecord) -> None:
@@ -330,6 +382,23 @@ class SiteList:
             self._for_edges.setdefault(site, {})[name] = self.revoked.until_s[name]
 
 
+def read_revocations(path: Path) -> Revocations:
+    """Return the revocations in a `StoredSiteList`'s file, without decoding its joins. Raises `ConfigError`."""
+    listed = SiteList()
+    listed.add_unverified(line for line in _lines_of(path) if not line.startswith(_JOIN_STARTS))
+    return listed.revoked
+
+
+def _lines_of(path: Path) -> Iterator[bytes]:
+    try:
+        with path.open("rb") as file:
+            yield from filter(None, (line.rstrip(b"\r\n") for line in file))
+    except FileNotFoundError:
+        return
+    except OSError as error:
+        raise ConfigError(f"the site list {path} can't be read: {error.strerror}") from error
+
+
 class StoredSiteList(SiteList):
     """A site list in an append-only file, one record a line. The file is private, because it holds used tokens."""
 
@@ -342,13 +411,7 @@ class StoredSiteList(SiteList):
         super().__init__()
         self.path = path
         self._unsaved: list[str] = []
-        try:
-            content = path.read_bytes()
-        except FileNotFoundError:
-            content = b""
-        except OSError as error:
-            raise ConfigError(f"the site list {path} can't be read: {error.strerror}") from error
-        self.damaged_lines = self.add_unverified(filter(None, content.splitlines()))
+        self.damaged_lines = self.add_unverified(_lines_of(path))
 
     @property
     def is_saved(self) -> bool:

@@ -3,8 +3,10 @@
 import socket
 import tomllib
 
+from tests.support.certificates import Authority
 from tidegate_admin.install.installation import Installation
 from tidegate_admin.install.join_settings import settings_to_send, with_inherited
+from tidegate_admin.trust.ca.authority import read_authority
 from tidegate_bridge.sites.join_settings import CORRECTION_S, join_to_write
 from tidegate_edge.settings import EdgeSettings
 from tidegate_runtime.enrolment.signing import Statement
@@ -29,8 +31,12 @@ def test_a_replacement_takes_no_address_file_or_access_rule_and_nothing_that_fai
     assert sum("does not work here" in one.text for one in notices) == 3
 
 
-def test_only_the_joining_machine_corrects_its_settings_and_only_at_first():
-    listed, join = SiteList(), SiteRecord(Statement(kind="join", name="mill", nonce="n", expires_s=9), "signed", "key")
+def test_only_the_joining_machine_corrects_its_settings_and_only_at_first(tmp_path):
+    token, signer = (
+        Statement(kind="join", name="mill", nonce="n", expires_s=9),
+        read_authority(Authority(tmp_path).directory),
+    )
+    listed, join = SiteList(), SiteRecord(token, signer.state(token), "key")
     listed.add(join_to_write(listed, join, {"metered": True}, 100))
     assert join_to_write(listed, join._replace(key="other"), {}, 101) is None
     listed.replace_signature(join_to_write(listed, join, {"metered": False}, 99 + CORRECTION_S))

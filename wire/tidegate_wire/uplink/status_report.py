@@ -15,6 +15,7 @@ crashed soon ends.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from typing import Any, Final, Self
 
@@ -231,7 +232,8 @@ class StatusReport:
         Raises:
             UplinkMessageError: it is not a status report.
         """
-        return cls.from_fields(from_json(payload, "presence"), with_devices=with_devices)
+        fields = from_json(payload, "presence") if with_devices else _fields_without_devices(bytes(payload))
+        return cls.from_fields(fields, with_devices=with_devices)
 
     @classmethod
     def from_fields(cls, fields: dict[str, Any], *, with_devices: bool = True) -> Self:
@@ -303,6 +305,15 @@ class StatusReport:
             devices=tuple(_device(device) for device in _list(fields, "devices")) if with_devices else (),
             brief=get(fields, "brief", bool, False),
         )
+
+
+def _fields_without_devices(payload: bytes) -> dict[str, Any]:
+    """Leave the devices unparsed. If their first closing bracket is not the list's, what remains is not JSON."""
+    before, key, rest = payload.partition(b',"devices":[')
+    if key:
+        with suppress(UplinkMessageError):
+            return from_json(before + rest.partition(b"]")[2], "presence")
+    return from_json(payload, "presence")
 
 
 def _list(fields: dict[str, Any], key: str) -> Sequence[Any]:
