@@ -28,6 +28,7 @@ from tidegate_cli.commands.notices import show_notices
 from tidegate_cli.commands.rollouts import Channel, cluster_of, finished
 from tidegate_cli.commands.terminal import table
 from tidegate_cli.commands.tls_options import Core, with_ca_dir, with_login
+from tidegate_wire.fleet_size import SITES_MAX
 
 if TYPE_CHECKING:
     from tidegate_admin.fleet.sites.tokens import ReusableTokens, TokenEntry
@@ -103,7 +104,7 @@ def token(  # one parameter per option
         str | None, typer.Argument(metavar="[ID]", help="The token to revoke.", show_default=False)
     ] = None,
     *,
-    uses: Annotated[int, typer.Option(min=1, max=25_000, help="How many machines may join with it.")] = 100,
+    uses: Annotated[int, typer.Option(min=1, max=SITES_MAX, help="How many machines may join with it.")] = 100,
     valid_s: Annotated[
         float, lifetime_option("How long it is valid, up to 10y.", s_min=0.001, s_max=10 * YEAR_S)
     ] = _TOKEN_S,

@@ -58,6 +58,7 @@ def status(
     from tidegate_admin.recovery.backup.report import backup_report
     from tidegate_admin.recovery.lost_data import cluster_alerts, diagnose
     from tidegate_cli import status_report
+    from tidegate_runtime.gc_pacing import BATCH_OBJECTS, paced_collections
 
     probe_backups(with_records=True)  # `backup_report` lists its warnings with all that needs attention
     ca_dir = login.context.ca_dir if login.context else None
@@ -68,7 +69,8 @@ def status(
         return snapshot, returned, [*returned.notes, *await failed_probe_notes(admin)], await read_tenancy(admin)
 
     try:
-        snapshot, returned, notes, tenancy = ask_core(core, login, read, _ANSWER_S)
+        with paced_collections(young_objects_min=BATCH_OBJECTS):
+            snapshot, returned, notes, tenancy = ask_core(core, login, read, _ANSWER_S)
     except TidegateError as error:
         if lost := diagnose(core, answers=False):
             raise UnreachableError(str(lost), hint=lost.hint) from error

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
 from typing import Final
 
@@ -11,6 +12,7 @@ from tidegate.kafka_admin.errors import RequestRefused
 from tidegate.kafka_admin.ownership import read_ownerships
 from tidegate.kafka_admin.stream_tail import StreamTail
 from tidegate.kafka_admin.values import TopicInfo
+from tidegate_wire.fleet_size import SITES_MAX
 from tidegate_wire.internal_streams import OWN_PREFIXES
 from tidegate_wire.kafka.stream_records import STREAMS_STREAM
 from tidegate_wire.uplink.event import EDGES_STREAM
@@ -20,8 +22,10 @@ from tidegate_wire.uplink.status_report import StatusReport
 DEFAULT_STREAM: Final = "events"
 """The default of an edge's `default_stream`."""
 
-REPORTS_READ_MAX: Final = 20_000
-"""How many of the newest status reports are searched for the names of streams."""
+REPORTS_READ_MAX: Final = 2 * SITES_MAX
+"""How many of the newest records are searched for the names of streams: a report and a last will for each site."""
+
+_STREAM_NAME: Final = re.compile(rb'"name":"([\w.-]+)","stored"')
 
 
 class UserStreams:
@@ -72,7 +76,12 @@ class UserStreams:
                 if record.value and b'"stored"' in record.value:
                     newest[record.key] = record.value
         finally:  # the next read continues after these records
-            for value in newest.values():
+            for value in filter(self._may_name_more, newest.values()):
                 with suppress(UplinkMessageError):
                     self._reported |= {stream.name for stream in StatusReport.decode(value, with_devices=False).streams}
         return set(self._reported)
+
+    def _may_name_more(self, report: bytes) -> bool:
+        """Most sites of a fleet have the same streams, so their reports need not be decoded."""
+        names = _STREAM_NAME.findall(report)
+        return len(names) < report.count(b'"stored"') or not self._reported.issuperset(map(bytes.decode, names))

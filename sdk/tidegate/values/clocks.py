@@ -13,6 +13,7 @@ from typing import Final
 from tidegate.event import Event
 from tidegate.mappings import EVENT_TIME
 from tidegate.values.model import LAG_MS_MIN, PayloadValues, Problem
+from tidegate_wire.fleet_size import SITES_MAX
 from tidegate_wire.uplink.device_time import SKEW_MS_MAX, hours_off
 
 _STEADY_TIMES_MIN: Final = 5
@@ -35,7 +36,7 @@ class _Run:
 class Clocks:
     """Remembers the lags of the devices that were last seen with a time that is far off."""
 
-    def __init__(self, runs_max: int = 50_000) -> None:
+    def __init__(self, runs_max: int = 2 * SITES_MAX) -> None:
         self._runs: OrderedDict[int, _Run] = OrderedDict()
         self._runs_max = runs_max
 

@@ -26,6 +26,7 @@ from tidegate.watermarks.lost_periods import (
     reported_ms,
 )
 from tidegate.watermarks.unread_times import UnreadTimes
+from tidegate_wire.fleet_size import SITES_MAX
 from tidegate_wire.kafka.offset_jumps import OffsetJump
 from tidegate_wire.uplink.event import LOSS_STREAM
 from tidegate_wire.uplink.status_report import StatusReport
@@ -33,7 +34,7 @@ from tidegate_wire.uplink.status_report import StatusReport
 COMMIT_MARGIN_MS: Final = 10_000
 """A report without `complete_ms` does not count the events that are still being written to the edge's disk."""
 CHECKPOINTS_MAX: Final = 64
-REMOVED_MAX: Final = 20_000
+REMOVED_MAX: Final = SITES_MAX
 DELETION_NOTICED_MS: Final = 60_000
 """An edge that stays connected learns within this time that a stream was deleted."""
 _UNREPORTED: Final = ""

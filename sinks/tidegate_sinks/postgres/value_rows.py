@@ -27,6 +27,7 @@ from tidegate_sinks.postgres.rows import NULL, POSTGRES_EPOCH_US, encoded, text_
 from tidegate_sinks.postgres.stored_event import StoredEvent
 from tidegate_sinks.postgres.tables.features import Features
 from tidegate_sinks.values import SEQUENCE_MAX, TIME_MS_MAX, TIME_MS_MIN
+from tidegate_wire.fleet_size import SITES_MAX
 
 VALUE_COLUMNS: Final = {
     "series": "bigint",
@@ -47,7 +48,7 @@ ANY_UNIT: Final = "\0"
 REPEATS_END: Final = 2**16
 """A value's id is its event's key, plus the number of earlier values that have its name. That is less than this."""
 
-_SENDERS_MAX: Final = 100_000
+_SENDERS_MAX: Final = SITES_MAX
 _SENDER_CHARS_MAX: Final = 500
 _SENDERS_KEPT_S: Final = 3_600.0
 _NO_MEANINGS: Final[Mapping[Meaning | None, int]] = {}

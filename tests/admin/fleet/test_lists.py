@@ -18,6 +18,7 @@ from tidegate_edge.configuration.desired import mistake_in
 from tidegate_runtime.csv_tables import csv_text
 from tidegate_runtime.enrolment.signing import Statement
 from tidegate_runtime.tls.identity import read_certificate
+from tidegate_wire import fleet_size
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.uplink.device_accounts import Account
 
@@ -280,3 +281,15 @@ def test_a_list_of_devices_is_read_as_a_spreadsheet_saves_it_and_whole_or_not_at
     assert not any(registry.issue_devices(file, days=1, renew=False).values())
     with pytest.raises(ConfigError, match="has no record of plnat-7"):
         registry.revoke("plnat-7", remove=False, force=False)
+
+
+def test_sites_beyond_the_limit_are_refused_and_none_of_them_is_added(pki, monkeypatch):
+    monkeypatch.setattr(fleet_size, "SITES_MAX", 3)
+    assert list(tokens_in(add(pki, "site\na\nb\n"))) == ["a", "b"]
+    refused = add(pki, "site\nb\nc\nd\n")
+    assert refused.exit_code != 0
+    assert "2 sites can't be added, because a gateway can have at most 3 sites, and this one has 2" in refused.stderr
+    assert "tidegate site remove" in refused.stderr
+    assert list(Inventory(pki).sites()) == ["a", "b"]
+    exit_codes = [in_process("site", "add", name, "--dir", str(pki)).exit_code for name in ("c", "d", "a")]
+    assert exit_codes == [0, refused.exit_code, 0]

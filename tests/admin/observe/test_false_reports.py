@@ -24,6 +24,7 @@ from tidegate_admin.observe.state.model import Health, Source
 from tidegate_admin.observe.state.tracker import FeedState
 from tidegate_cli.status_report import to_text
 from tidegate_edge.uplink.reports import ReportSchedule
+from tidegate_wire import fleet_size
 from tidegate_wire.uplink.event import BRIDGES_STREAM, EDGES_STREAM
 from tidegate_wire.uplink.status_report import StatusReport
 
@@ -93,6 +94,15 @@ def test_sites_beyond_the_limit_are_reported_as_unknown(state, monkeypatch):
     for name in ("site-3", "site-4"):
         state.take_report(EDGES_STREAM, name, b"", NOW_MS)
     assert kinds(state) == []
+
+
+def test_a_gateway_that_no_site_can_join_any_more_needs_attention(state, monkeypatch):
+    monkeypatch.setattr(fleet_size, "SITES_MAX", 2)
+    report(state, status_report("site-1", **QUIET), NOW_MS)
+    assert kinds(state) == []
+    report(state, status_report("site-2", **QUIET), NOW_MS)
+    (alert,) = state.snapshot(LATER_MS, NOW_S).alerts
+    assert alert.text == "No further site can join, because a gateway can have at most 2 sites, and this one has 2."
 
 
 def test_groups_beyond_the_limit_are_reported_as_unknown(state, monkeypatch):

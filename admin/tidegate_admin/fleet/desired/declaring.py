@@ -31,6 +31,8 @@ from tidegate_wire.uplink.commands import commands_stream
 
 LOOK_INTERVAL_S: Final = 0.2
 _SITES_INTERVAL_S: Final = 10.0
+_PAUSE_FACTOR: Final = 5
+"""In a large fleet, the pause after either kind of work is this many times as long as the work."""
 
 _log = getLogger(__name__)
 
@@ -138,14 +140,15 @@ class Declaring:
                 else:
                     await self.store.progress.read_on()
                     await self.store.read_on()
-                if time.monotonic() >= due_s:
+                if (began_s := time.monotonic()) >= due_s:
                     following.fleet = Fleet(self.fleet.gateway, await self.fleet.gateway.sites(), self.fleet.revoked_ms)
-                    due_s = time.monotonic() + _SITES_INTERVAL_S
+                    due_s = time.monotonic() + max(_SITES_INTERVAL_S, _PAUSE_FACTOR * (time.monotonic() - began_s))
+            began_cpu_s = time.thread_time()
             for event in following.look(self.progress, self.state, time.monotonic()):
                 on_event(event)
             if following.is_done:
                 break
-            await asyncio.sleep(LOOK_INTERVAL_S)
+            await asyncio.sleep(max(LOOK_INTERVAL_S, _PAUSE_FACTOR * (time.thread_time() - began_cpu_s)))
         if self.stand_in is not None:
             await self._queue_for_offline(goal, following, to_queue)
         return [following.outcomes[site] for site in sorted(following.outcomes)]

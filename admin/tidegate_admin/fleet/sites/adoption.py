@@ -33,7 +33,8 @@ def adopt_from_cluster(directory: Path) -> None:
 def adopt(directory: Path, listed: SiteList) -> None:
     """Give each new site its folder and its token's labels, unless it was removed. Raises `ConfigError`, `OSError`."""
     folder, inventory = CaFolder(directory), Inventory(directory)
-    joined = (one for one in listed.claims.values() if one.site in listed.joined and not folder.is_adopted(one.site))
+    adopted = set(folder.adopted_sites())
+    joined = (one for one in listed.claims.values() if one.site in listed.joined and one.site not in adopted)
     if not (new := [one for one in joined if not listed.revoked.has(f"{one.site}/", one.statement.starts_s)]):
         return
     with inventory.locked():

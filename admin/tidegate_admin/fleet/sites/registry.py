@@ -28,12 +28,13 @@ from tidegate_admin.trust.ca.rotation import FolderRotation, State
 from tidegate_runtime.address import Address, AddressError, MqttUrl
 from tidegate_runtime.enrolment import EST_PATH, LOST_ROTATION, SITES_STREAM, SYNC_HINT
 from tidegate_runtime.enrolment.signing import Statement, fingerprint, host_name, read_pem
-from tidegate_runtime.enrolment.site_list import SiteRecord, StoredSiteList
+from tidegate_runtime.enrolment.site_list import SiteList, SiteRecord, StoredSiteList
 from tidegate_runtime.enrolment.tokens import GATEWAY_NAME, REPLACES, REQUIRES_LOGIN, REVOKED_TOKEN, revoking_part
 from tidegate_runtime.files import replace_file
 from tidegate_runtime.hints import as_root
 from tidegate_runtime.tls.certificates import Revocations
 from tidegate_runtime.tls.identity import TlsTrust, read_certificate
+from tidegate_wire import fleet_size
 from tidegate_wire.errors import ConfigError, TidegateError, UnreachableError
 
 REJECTED_HINT: Final = "if such a machine is yours, give it a new token from `tidegate site token`"
@@ -156,6 +157,7 @@ class SiteRegistry:
         self, sites: Mapping[str, ListedSite], new: Sequence[str], hours: float, *, requires_login: bool = False
     ) -> dict[str, str]:
         listed = StoredSiteList(self._folder.site_list)
+        self._check_room(sites, listed)
         existing = {*self._taken_names().values(), *listed.joined.keys() - listed.removed}.intersection(new)
         tokens = {
             name: self._join_token(
@@ -170,6 +172,13 @@ class SiteRegistry:
         for name, signed in tokens.items():
             note_token(self._folder, name, signed)
         return tokens
+
+    def _check_room(self, names: Collection[str], listed: SiteList) -> None:
+        joined = (name for name in listed.joined if "/" not in name and name not in listed.removed)
+        known = {*self._inventory.sites(), *joined, *listed.waiting()}
+        if (new := [name for name in names if name not in known]) and len(known) + len(new) > fleet_size.SITES_MAX:
+            what = f"{new[0] if len(new) == 1 else f'{len(new):,} sites'} can't be added"
+            raise ConfigError(fleet_size.describe_full(what, len(known)), hint=fleet_size.SITES_MAX_HINT)
 
     def _join_token(
         self,
@@ -479,8 +488,8 @@ class SiteRegistry:
             self._warn(f"{remembered.damaged_lines} lines of {remembered.path} are damaged, and are skipped")
         bridges = self._given_bridges
         if not bridges:  # an older sites.json has only the last bridge, but each token names the one where it was used
-            in_tokens = {SiteRecord.decode(value, None).statement.join for value in remembered.records.values()}
-            bridges = [*BridgeAddresses.read(self._directory).joins, *map(Address.parse, sorted(in_tokens - {""}))]
+            in_tokens = map(Address.parse, sorted(remembered.join_addresses))
+            bridges = [*BridgeAddresses.read(self._directory).joins, *in_tokens]
         authorities = self._folder.ca.certificate
         client = BridgeClient(bridges, TlsTrust(authorities).client_context(), self._pauses_s)
         return SiteListSync(remembered, self._signer, read_pem(authorities), client)

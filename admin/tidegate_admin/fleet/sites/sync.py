@@ -16,7 +16,7 @@ from tidegate_admin.trust.ca.authority import CLOCK_SLACK
 from tidegate_runtime.enrolment import QUESTION_BYTES_MAX
 from tidegate_runtime.enrolment.errors import UnknownRequestError
 from tidegate_runtime.enrolment.signing import Signer, Statement
-from tidegate_runtime.enrolment.site_list import REVOCATIONS, SiteList, SiteRecord, StoredSiteList
+from tidegate_runtime.enrolment.site_list import REVOCATIONS, SiteRecord, StoredSiteList
 from tidegate_runtime.enrolment.tokens import token_id
 from tidegate_wire.errors import RefusedError, UnreachableError
 
@@ -108,23 +108,27 @@ class SiteListReader:
 
         The bridge is shown the folder's version, so it stops admitting edges if the cluster's is older.
         """
-        listed, offset, version = SiteList(), 0, self.remembered.version
+        listed, offset, version = set[str](), 0, self.remembered.version
+        identities = {value: identity for identity, value in self.remembered.records.items()}
         while True:
             try:
                 page = self.ask("records", "list", offset=offset, version=version and version.signed)
             except UnknownRequestError as error:
                 raise BridgeTooOldError("the bridges can't sync the site list", hint="upgrade a bridge") from error
             for value in [*page["records"], *filter(None, [page["version"]])]:
+                if (identity := identities.get(value)) and self.remembered.records[identity] == value:
+                    listed.add(identity)
+                    continue
                 record = SiteRecord.decode(value, None)
                 if not self._is_superseded(record):
-                    listed.add(record)
+                    listed.add(record.identity)
                 if self.remembered.lacks(record):
                     self._learn(value)
                 elif self.remembered.corrects_settings(record):
                     self.remembered.replace_signature(record)
             offset += len(page["records"])
             if not page["records"] or offset >= page["count"]:
-                missing = self.remembered.missing_from(listed)
+                missing = self.remembered.other_than(listed)
                 return Difference(missing=missing, closed_because=page["closed"], unreadable=page["unreadable"])
 
     def _is_superseded(self, record: SiteRecord) -> bool:

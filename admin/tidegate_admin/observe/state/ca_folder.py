@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from functools import cached_property
 from pathlib import Path
 
 from tidegate_admin.observe.state.model import CaFolderView
@@ -10,7 +13,30 @@ from tidegate_admin.trust.ca.folder import CaFolder
 from tidegate_admin.trust.ca.inventory import Inventory, file_version
 from tidegate_admin.trust.ca.revocations import Membership, memberships, revoked_ms
 from tidegate_runtime.desired.account_history import AccountHistory
+from tidegate_runtime.tls.identity import read_certificate
 from tidegate_wire.errors import ConfigError
+
+
+class _Memberships(Mapping[str, Membership]):
+    """Decodes the joins when they are needed, which is mostly after a restore. In a large fleet that takes seconds."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+
+    @cached_property
+    def _sites(self) -> dict[str, Membership]:
+        with suppress(ConfigError, OSError):  # the reader has just read the same files, and reports such errors
+            return memberships(self._directory)
+        return {}
+
+    def __getitem__(self, site: str) -> Membership:
+        return self._sites[site]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._sites)
+
+    def __len__(self) -> int:
+        return len(self._sites)
 
 
 class CaFolderReader:
@@ -19,9 +45,10 @@ class CaFolderReader:
     def __init__(self, directory: Path) -> None:
         self._folder = CaFolder(directory)
         self._histories: dict[str, tuple[object, AccountHistory]] = {}
-        self._revoked: tuple[object, dict[str, int]] = (None, {})
-        self._memberships: dict[str, Membership] = {}
-        self._in_doubt: tuple[object, frozenset[str]] = (None, frozenset())
+        self._list_version: object = None
+        self._revoked: dict[str, int] = {}
+        self._memberships: Mapping[str, Membership] = {}
+        self._in_doubt: frozenset[str] = frozenset()
 
     def read(self) -> CaFolderView:
         """Return the folder's content. A folder that is not on this machine is empty."""
@@ -30,32 +57,38 @@ class CaFolderReader:
         try:
             if self._folder.path.is_dir():
                 self._read_accounts(errors)
-                if (version := file_version(self._folder.site_list)) != self._revoked[0]:
-                    self._memberships = memberships(self._folder.path)
-                    self._revoked = version, revoked_ms(self._folder.path)
-                self._read_joins_in_doubt(version)
+                self._read_site_list()
                 retiring = is_retiring(self._folder.path)
         except (ConfigError, OSError) as error:
             errors.append(str(error))
         return CaFolderView(
             accounts={site: history for site, (_, history) in self._histories.items()},
-            revoked_ms=self._revoked[1],
+            revoked_ms=self._revoked,
             memberships=self._memberships,
-            joins_in_doubt=self._in_doubt[1],
+            joins_in_doubt=self._in_doubt,
             is_retiring=retiring,
             error=errors[0] if errors else "",
         )
 
-    def _read_joins_in_doubt(self, list_version: object) -> None:
+    def _read_site_list(self) -> None:
         """Only a restore marks joins, and it also replaces the site list's file."""
-        if list_version == self._in_doubt[0]:
+        if (version := file_version(self._folder.site_list)) == self._list_version:
             return
+        self._memberships, self._revoked = _Memberships(self._folder.path), revoked_ms(self._folder.path)
+        for file in (self._folder.issued(name).certificate for name in self._revoked if "/" not in name):
+            if file.exists():
+                read_certificate(file)  # `memberships` needs its role
+        self._in_doubt, self._list_version = frozenset(self._joins_in_doubt()), version
+
+    def _joins_in_doubt(self) -> Iterable[str]:
+        if not self._folder.sites_in_doubt():
+            return ()
         try:
             from tidegate_admin.trust.ca.lost_joins import joins_in_doubt  # noqa: PLC0415 # these need `cryptography`
             from tidegate_runtime.enrolment.site_list import StoredSiteList  # noqa: PLC0415
         except ModuleNotFoundError:
-            return
-        self._in_doubt = list_version, frozenset(joins_in_doubt(self._folder, StoredSiteList(self._folder.site_list)))
+            return ()
+        return joins_in_doubt(self._folder, StoredSiteList(self._folder.site_list))
 
     def _read_accounts(self, errors: list[str]) -> None:
         inventory, before = Inventory(self._folder.path), self._histories

@@ -42,6 +42,7 @@ from tidegate_runtime.hints import (
     where_services_are_managed,
     where_tidegate_runs,
 )
+from tidegate_wire import fleet_size
 from tidegate_wire.uplink.certificate_expiry import CertificateExpiry
 from tidegate_wire.uplink.event import BRIDGES_STREAM, EDGES_STREAM, LOSS_STREAM
 from tidegate_wire.uplink.upgrade import UpgradeState
@@ -74,6 +75,10 @@ def unreadable_sources(snapshot: Snapshot) -> Iterator[Finding]:
             text = f"The state of at least {number_of(number, source.value)} is not known, because there are too many."
             hint = f"Remove the {source.value} that are no longer used, or divide them among several clusters."
             yield Finding(causes.BEYOND_LIMIT, f"status:{source.value}", text, hint)
+    if len(snapshot.edges) >= fleet_size.SITES_MAX:
+        text = fleet_size.describe_full("No further site can join", len(snapshot.edges))
+        hint = f"{fleet_size.SITES_MAX_HINT[0].upper()}{fleet_size.SITES_MAX_HINT[1:]}."
+        yield Finding(causes.BEYOND_LIMIT, "status:fleet", f"{text}.", hint)
     if link.cannot_ask and any(edge.quiet for edge in snapshot.edges):
         text = f"Edge status may be hours old, because {link.cannot_ask}"
         yield Finding(causes.UNASKED, "monitor", text, _GRANT)

@@ -12,15 +12,16 @@ from typing import Final
 
 from tidegate_admin.observe.state.model import CommandView
 from tidegate_runtime.address import hide_password
+from tidegate_wire.fleet_size import SITES_MAX
 from tidegate_wire.uplink.commands import COMMANDS_STREAM, OUTCOMES_STREAM, Command, Outcome, Status
 from tidegate_wire.uplink.json_fields import UplinkMessageError
 
-OPEN_MAX: Final = 50_000
-"""The most pending commands that are tracked. That is five for each of 10,000 sites, and about 30 MB."""
+OPEN_MAX: Final = 3 * SITES_MAX
+"""The most pending commands that are tracked, of about 600 bytes each. That is three for each site."""
 SHOWN_MAX: Final = 500
 """The most pending commands that are shown, oldest first, and also the most finished ones."""
-REMEMBERED_MAX: Final = 500_000
-"""The most finished commands that are remembered by their hash, which take about 40 MB."""
+REMEMBERED_MAX: Final = 4 * SITES_MAX
+"""The most finished commands that are remembered by their hash, which take about 80 MB."""
 TEXT_LENGTH_MAX: Final = 300
 
 _RANKS: Final = {status: rank for rank, status in enumerate((None, *Status))}

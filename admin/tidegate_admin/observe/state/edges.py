@@ -24,12 +24,13 @@ from tidegate_admin.observe.state.model import EdgeStreamView, EdgeView, Health
 from tidegate_admin.observe.state.rates import CounterRate
 from tidegate_admin.observe.state.reports import EdgeReport
 from tidegate_runtime.causes import BACKLOG_EVENTS_MIN
+from tidegate_wire.fleet_size import SITES_TRACKED_MAX
 from tidegate_wire.kafka.offset_jumps import OffsetJump
 from tidegate_wire.uplink.desired_config import overrides_in_words
 from tidegate_wire.uplink.receipts import Resend
 from tidegate_wire.uplink.status_report import StatusReport
 
-EDGES_MAX: Final = 50_000
+EDGES_MAX: Final = SITES_TRACKED_MAX
 """Edges beyond this number are only counted, and that needs attention."""
 
 ANSWER_MS_MAX: Final = 15_000
@@ -73,10 +74,17 @@ class _Edge:
     payloads: tuple[tuple[int, bytes], ...] = ()
     """The time and the payload of the last reports that the edge itself wrote."""
     history: tuple[float, ...] = ()
-    view: EdgeView = field(init=False)
     last_online_ms: int | None = None
     viewed_ms: int = 0
     estimated_ms: int = 0
+    built: EdgeView | None = None
+
+    @property
+    def view(self) -> EdgeView:
+        """The view at `viewed_ms`. It is built when it is needed, because a later report may come first."""
+        if self.built is None:
+            self.built = _view(self, self.viewed_ms)
+        return self.built
 
 
 class NoticedLoss(NamedTuple):
@@ -142,7 +150,7 @@ class EdgeTracker:
             edge.rate_out.still()
         edge.record, edge.is_unanswered = SiteRecord(report.status, report.written_ms, report.writer), False
         edge.verdict = SiteLiveness(SiteState.ONLINE) if online else SiteLiveness(SiteState.OFFLINE, report.written_ms)
-        edge.view, edge.viewed_ms = _view(edge, edge.heard_ms), edge.heard_ms
+        edge.built, edge.viewed_ms = None, edge.heard_ms
 
     def remove(self, name: str, at_ms: int, offset: int | None = None) -> None:
         """Handle a tombstone. The edge is permanently removed, and its last will does not bring it back."""
@@ -200,13 +208,13 @@ class EdgeTracker:
             verdict = rule.judge(edge.record, heard_ms=edge.heard_ms, is_unanswered=edge.is_unanswered)
             if verdict != edge.verdict or now_ms - edge.viewed_ms > _VIEW_AGE_MS_MAX:
                 edge.verdict = verdict
-                edge.view, edge.viewed_ms = _view(edge, now_ms), now_ms
+                edge.built, edge.viewed_ms = None, now_ms
                 edge.estimated_ms, self._changed = 0, True
             if verdict.state is not SiteState.ONLINE:
                 unheard.append(edge)
         for edge in heapq.nsmallest(self._estimates_at_once, unheard, key=attrgetter("estimated_ms")):
             before = edge.view
-            edge.view, edge.estimated_ms = _estimated(edge, now_ms), now_ms
+            edge.built, edge.estimated_ms = _estimated(edge, now_ms), now_ms
             self._changed |= edge.view is not before
         if self._changed:
             self._views = tuple(self._edges[name].view for name in sorted(self._edges))

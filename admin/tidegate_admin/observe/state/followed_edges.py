@@ -72,6 +72,6 @@ class FollowedEdges:
                 if event.deleted:
                     tracker.remove(event.device, event.event_time_ms, report_offset(event))
                 elif (report := decode_edge(event.payload, event.event_time_ms, event.headers)) is not None:
-                    tracker.add(report, offset=report_offset(event))
+                    tracker.add(report._replace(payload=b""), offset=report_offset(event))  # it has only the devices
                 if count % _APPLIED_AT_ONCE == 0:
                     await asyncio.sleep(0)

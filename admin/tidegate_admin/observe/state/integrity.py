@@ -28,6 +28,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from tidegate_admin.observe.state.sequences import SequenceSet
+from tidegate_wire.fleet_size import SITES_MAX
 from tidegate_wire.uplink.receipts import Resend
 
 GAP_SETTLES_S: Final = 15.0
@@ -49,10 +50,10 @@ Beyond it, the lowest gap is judged permanently. Reading a megabyte from each pa
 """
 
 RANGES_TOTAL_MAX: Final = 500_000
-"""The most ranges of all edges and streams together, which take about 40 MB."""
+"""The most ranges of all edges and streams together, besides one for each pair. They take about 40 MB."""
 
-PAIRS_MAX: Final = 50_000
-"""The most pairs of edge and stream that are tracked, enough for 10,000 edges with 5 streams.
+PAIRS_MAX: Final = 5 * SITES_MAX
+"""The most pairs of edge and stream that are tracked, which is five streams for each site.
 
 Each takes about a kilobyte.
 """
@@ -206,7 +207,9 @@ class Integrity:
         if highest is not None and sequence < highest:
             pair.out_of_order += 1
         self._ranges += len(seen.firsts) - before
-        if len(seen.firsts) > RANGES_MAX or (self._ranges > RANGES_TOTAL_MAX and len(seen.firsts) > 1):
+        if len(seen.firsts) > RANGES_MAX or (
+            len(seen.firsts) > 1 and self._ranges > RANGES_TOTAL_MAX + len(self._pairs)
+        ):
             self._judge_lowest(pair)
 
     def _restored(self, old: _Pair, stream: str) -> _Pair:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
@@ -19,6 +19,7 @@ from tidegate_admin.observe.state.ca_folder import CaFolderReader
 from tidegate_admin.observe.state.edges import EDGES_MAX
 from tidegate_admin.observe.state.followed_edges import FollowedEdges
 from tidegate_admin.observe.state.model import CaFolderView, Snapshot, Source
+from tidegate_admin.observe.state.newest_reports import needed_reports
 from tidegate_admin.observe.state.poller import Poller, wall_ms
 from tidegate_admin.observe.state.readers import CatchUp
 from tidegate_admin.observe.state.tracker import LOSSES_MAX, FeedState
@@ -76,7 +77,8 @@ async def _read_all(
     now_ms = wall_ms()  # before the reports are read, so that a long read makes none of them look overdue
     is_followed = edges is not None and EDGES_STREAM not in state.hidden_streams and state.streams.has(EDGES_STREAM)
     streams = [stream for stream in _SOURCES if stream != EDGES_STREAM or not is_followed]
-    await asyncio.gather(*(_read_reports(stream, state, login) for stream in streams))
+    held = await asyncio.gather(*(_read_reports(stream, state, login) for stream in streams))
+    _take_edges([event for events in held for event in events], state, now_ms)
     if followed and is_followed:
         await followed.update()
         state.fresh(Source.EDGES, wall_ms())
@@ -92,22 +94,34 @@ async def _wait_for_bridge(admin: KafkaAdmin, state: FeedState, login: Login | N
         await _read_reports(BRIDGES_STREAM, state, login)
 
 
-async def _read_reports(stream: str, state: FeedState, login: Login | None) -> None:
-    source = _SOURCES[stream]
+def _take_edges(events: Sequence[Event], state: FeedState, now_ms: int) -> None:
+    for event, report in needed_reports(
+        events, state.bridge_records(), now_ms, was_restored=bool(state.edges.restores)
+    ):
+        if report is not None:
+            state.edges.add(report, offset=report_offset(event))
+        elif not event.payload:
+            state.edges.remove(event.device, event.event_time_ms, report_offset(event))
+
+
+async def _read_reports(stream: str, state: FeedState, login: Login | None) -> list[Event]:
+    """Pass a stream's records to the state. The edges' last ones are returned, because they need the bridges' first."""
+    source, held = _SOURCES[stream], []
     if stream in state.hidden_streams:
         state.failed(source, f"no ACL allows this client to read {stream}")
     elif state.streams.has(stream):
         try:
-            await _take_newest(stream, state, login)
+            held = await _take_newest(stream, state, login)
             state.fresh(source, wall_ms())
         except TimeoutError:
             state.failed(source, f"{stream} delivered nothing for {IDLE_S:.0f} s")
         except TidegateError as error:
             state.failed(source, str(error))
+    return held
 
 
-async def _take_newest(stream: str, state: FeedState, login: Login | None) -> None:
-    """Pass the last loss records, or the last few status reports of each key, to the state."""
+async def _take_newest(stream: str, state: FeedState, login: Login | None) -> list[Event]:
+    """Pass the last loss records, or each bridge's last few reports, to the state. Return each edge's last few."""
 
     def take(events: Iterable[Event]) -> None:
         for event in events:
@@ -132,4 +146,7 @@ async def _take_newest(stream: str, state: FeedState, login: Login | None) -> No
             idle.reschedule(None)  # decoding all that was held back may take long
             take(passed for event in events for passed in catch_up.take(event))
             idle.reschedule(asyncio.get_running_loop().time() + IDLE_S)
+    if stream == EDGES_STREAM:
+        return catch_up.finish()
     take(catch_up.finish())
+    return []

@@ -9,8 +9,9 @@ from typing import Final
 from tidegate.alarms import STATUS_RULE, Alarm
 from tidegate.errors import PayloadError
 from tidegate_admin.units import number_of
+from tidegate_wire.fleet_size import SITES_MAX
 
-OPEN_MAX: Final = 50_000
+OPEN_MAX: Final = 2 * SITES_MAX
 """The most open alarms that are listed. The others are only counted."""
 TEXT_LENGTH_MAX: Final = 600
 

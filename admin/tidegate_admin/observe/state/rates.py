@@ -26,7 +26,7 @@ class CounterRate:
 
     def __init__(self, window_s: float = _WINDOW_S) -> None:
         self._window_s = window_s
-        self._readings: deque[tuple[float, int]] = deque(maxlen=_READINGS_MAX)
+        self._readings: list[tuple[float, int]] = []  # each site has two, and a deque takes 600 bytes
         self.per_s = 0.0
 
     def read(self, value: int, now_s: float) -> float:
@@ -39,10 +39,11 @@ class CounterRate:
         if readings and (value < readings[-1][1] or now_s < readings[-1][0]):
             readings.clear()
         readings.append((now_s, value))
+        del readings[:-_READINGS_MAX]
         # An old reading, from before the edge was watched, is only used until there are two newer ones.
         window_s = self._window_s
         while len(readings) > 2 and (readings[1][0] <= now_s - window_s or readings[0][0] < now_s - 2 * window_s):
-            readings.popleft()
+            del readings[0]
         began_s, began = readings[0]
         self.per_s = (value - began) / (now_s - began_s) if now_s > began_s else 0.0
         return self.per_s

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import aclosing
 from typing import Final
@@ -24,8 +23,7 @@ KEPT_OF_A_KEY: Final = 3
 """The records kept for each key: two for a rate, and the last will after them."""
 
 KEYS_MAX: Final = EDGES_MAX
-KEPT_BYTES_MAX: Final = 128 * 1024 * 1024
-"""Beyond either limit, every record is passed on as it is read."""
+"""Beyond this limit, every record is passed on as it is read. The tracker then keeps as many of each edge."""
 
 
 class CatchUp:
@@ -37,20 +35,15 @@ class CatchUp:
 
     def __init__(self, end: int) -> None:
         self._end = end
-        self._kept: dict[str, deque[Event]] = {}
-        self._kept_bytes = 0
+        self._kept: dict[str, tuple[Event, ...]] = {}
         self._done = end == 0
 
     def take(self, event: Event) -> list[Event]:
         """Return the records to pass on now that `event` was read, in offset order."""
         if self._done:
             return [event]
-        kept = self._kept.get(event.device)
-        if kept is None:
-            kept = self._kept[event.device] = deque(maxlen=KEPT_OF_A_KEY)
-        self._kept_bytes += len(event.payload) - (len(kept[0].payload) if len(kept) == KEPT_OF_A_KEY else 0)
-        kept.append(event)
-        if event.offset + 1 < self._end and len(self._kept) <= KEYS_MAX and self._kept_bytes <= KEPT_BYTES_MAX:
+        self._kept[event.device] = (*self._kept.get(event.device, ()), event)[-KEPT_OF_A_KEY:]
+        if event.offset + 1 < self._end and len(self._kept) <= KEYS_MAX:
             return []
         return self.finish()
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 from tidegate.event import Header
@@ -19,6 +20,7 @@ from tidegate_wire.uplink.status_report import DeviceStatus, StatusReport, Uplin
 from tidegate_wire.uplink.topics import is_edge_id
 
 _NUMBER_MAX: Final = 2**63
+_fields_of: Final = attrgetter(*StatusReport.__slots__)
 
 
 class EdgeReport(NamedTuple):
@@ -46,7 +48,7 @@ def decode_edge(payload: bytes, written_ms: int, headers: Sequence[Header] = ())
     numbers = [status.time_ms, status.backlog_events, status.backlog_bytes, status.lost_events]
     numbers += [number for stream in status.streams for number in (stream.stored, stream.freed)]
     numbers += [n for one in status.resends for n in (one.returned, one.waiting, one.withheld, one.lost)]
-    numbers += [abs(value) for name in StatusReport.__slots__ if isinstance(value := getattr(status, name), int)]
+    numbers += [abs(value) for value in _fields_of(status) if type(value) is int]
     if not is_edge_id(status.edge) or min(numbers) < 0 or max(numbers) >= _NUMBER_MAX:
         return None
     had_accounts = any((key.encode(), value) == HAD_ACCOUNTS for key, value in headers)

@@ -182,7 +182,22 @@ class CaFolder:
 
     def sites_with_tokens(self) -> list[str]:
         """Return the sites that got a token, or certificates for devices. `Inventory.sites` returns all sites."""
-        return sorted(folder.name for folder in self.path.glob("sites/*"))
+        try:
+            return sorted(os.listdir(self.path / "sites"))  # noqa: PTH208 # a path for each site costs ten times as much
+        except (FileNotFoundError, NotADirectoryError, PermissionError):
+            return []
+
+    def sites_in_doubt(self) -> list[str]:
+        """Return the sites that have the file `join_in_doubt`."""
+        return self._sites_with("join-in-doubt")
+
+    def adopted_sites(self) -> list[str]:
+        """Return the sites for which `is_adopted` holds."""
+        return self._sites_with("adopted")
+
+    def _sites_with(self, file: str) -> list[str]:
+        sites = str(self.path / "sites")
+        return [site for site in self.sites_with_tokens() if os.access(f"{sites}/{site}/{file}", os.F_OK)]
 
     def has_site(self, site: str) -> bool:
         """Whether the site is one of `sites_with_tokens`."""

@@ -106,14 +106,13 @@ class Inventory:
     def label_records(self) -> dict[str, SiteLabels]:
         """Return the labels of each site for which they are not simply those of its token."""
         file = self._label_file()
-        adopted = (site for site in self._folder.sites_with_tokens() if self._folder.is_adopted(site))
         return {
             site: SiteLabels(
                 labels=file.labels.get(site, {}),
                 changed_ms=file.changed_ms.get(site, 0),
                 removed_ms=file.removed_ms.get(site, 0),
             )
-            for site in (*file.labels, *file.changed_ms, *adopted)
+            for site in (*file.labels, *file.changed_ms, *self._folder.adopted_sites())
         }
 
     def sites_with_accounts(self) -> list[str]:

@@ -56,8 +56,7 @@ def doubt_joins(folder: CaFolder, listed: SiteList) -> None:
 
 def joins_in_doubt(folder: CaFolder, listed: SiteList) -> dict[str, Token]:
     """Return the marked tokens that are still neither listed as used nor revoked, by site."""
-    files = folder.path.glob(str(folder.join_in_doubt("*").relative_to(folder.path)))
-    tokens = {file.parent.name: _parse(file.read_bytes()) for file in files}
+    tokens = {site: _parse(folder.join_in_doubt(site).read_bytes()) for site in folder.sites_in_doubt()}
     return {site: token for site, token in tokens.items() if _is_open(folder, listed, site, token)}
 
 

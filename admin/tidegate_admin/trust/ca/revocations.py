@@ -19,15 +19,16 @@ def revoked_ms(directory: Path, *, only_locked_out: bool = False) -> dict[str, i
     """Return when each name was last revoked. Raises `ConfigError` if the site list can't be read."""
     try:
         from tidegate_admin.trust.ca.authority import CLOCK_SLACK
-        from tidegate_runtime.enrolment.site_list import StoredSiteList
+        from tidegate_runtime.enrolment.site_list import StoredSiteList, read_revocations
     except ModuleNotFoundError:
         return {}
-    listed = StoredSiteList(CaFolder(directory).site_list)
+    until_s = read_revocations(file := CaFolder(directory).site_list).until_s
+    listed = StoredSiteList(file) if only_locked_out and until_s else None
     slack_s = round(CLOCK_SLACK.total_seconds())  # revocations are backdated, like certificates
     return {
         name: 1000 * (time_s + slack_s)
-        for name, time_s in listed.revoked.until_s.items()
-        if not only_locked_out or (listed.is_revoked(name) and not listed.open_replacement(name, time.time()))
+        for name, time_s in until_s.items()
+        if listed is None or (listed.is_revoked(name) and not listed.open_replacement(name, time.time()))
     }
 
 

@@ -24,8 +24,9 @@ from tidegate_sinks.postgres.database import Connection, can_continue, fetch, tr
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.target import Source
 from tidegate_sinks.values import storable_time_ms
+from tidegate_wire.fleet_size import SITES_MAX
 
-OPEN_MAX: Final = 100_000
+OPEN_MAX: Final = 2 * SITES_MAX
 """The most ranges with withheld events that are remembered. The gaps of others stay after a resend."""
 
 # A sink of version 0.3.0 stores these records as `dropped`. A record of a resend is settled from the start.
