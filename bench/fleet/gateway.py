@@ -4,14 +4,20 @@ from __future__ import annotations
 
 import os
 import secrets
+import shutil
+import signal
 import ssl
+import subprocess
 import sys
+import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from typing import NamedTuple
 
 from confluent_kafka import Consumer, Message, Producer, TopicPartition
 from tests.support.apache_kafka import ApacheKafka
@@ -25,11 +31,13 @@ from bench.fleet.key_exchange import only_x25519
 from bench.parts import resident_mib
 from tidegate_admin.fleet.sites.registry import SiteRegistry
 from tidegate_admin.trust.ca.authority import read_authority
+from tidegate_admin.trust.ca.folder import CaFolder
+from tidegate_admin.trust.contexts.store import CONTEXT_VARIABLE
 from tidegate_bridge.settings import BridgeSettings
 from tidegate_devtools.local import topology
 from tidegate_devtools.local.processes import TIDEGATE
 from tidegate_runtime.enrolment import SITES_STREAM
-from tidegate_runtime.enrolment.signing import Signer, Statement, fingerprint, new_key, pem
+from tidegate_runtime.enrolment.signing import PublicKey, Signer, Statement, fingerprint, new_key, pem
 from tidegate_runtime.enrolment.site_list import SiteRecord
 from tidegate_runtime.tls.identity import TlsIdentity, unverified_context
 from tidegate_wire.uplink.event import HEADER_EDGE, HEADER_SEQUENCE
@@ -43,10 +51,57 @@ VARIANTS = {
 START_S_MAX = 120.0
 
 
+class CommandRun(NamedTuple):
+    """What a command has printed, and what it has taken."""
+
+    exit_code: int
+    output: str
+    seconds: float
+    cpu_s: float
+    peak_mib: float
+
+
+class Joins:
+    """Does for a site what the CA and a bridge do when it joins."""
+
+    def __init__(self, pki: Path) -> None:
+        site_authority = CaFolder(pki).site_ca.key
+        self._signer, self._site_signer = read_authority(pki), Signer.read(site_authority, site_authority)
+        self._addresses = SiteRegistry(pki).addressed(Statement(kind="join", expires_s=1))
+        self._starts = datetime.now(UTC).replace(microsecond=0) - timedelta(hours=1)
+
+    def record(self, site: str, key: PublicKey) -> str:
+        """Return the site's record in the site list."""
+        starts_s = int(self._starts.timestamp())
+        token = replace(self._addresses, name=site, starts_s=starts_s, expires_s=starts_s, nonce=secrets.token_hex(8))
+        return SiteRecord(token, self._signer.state(token), fingerprint(key)).encode()
+
+    def join(self, site: str) -> tuple[str, ssl.SSLContext]:
+        """Return the site's record, and a TLS context with its certificate."""
+        key, ends = new_key(), self._starts + timedelta(days=365)
+        certificate = self._site_signer.certify(site, key.public_key(), starts=self._starts, ends=ends, role="edge")
+        context = unverified_context()
+        with os.fdopen(os.memfd_create(site), "wb", buffering=0) as file:
+            file.write(pem(certificate) + pem(key))
+            context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
+        return self.record(site, key.public_key()), context
+
+
 class FleetGateway:
     """In the variants with TLS, all connections use mutual TLS, and every site has joined and is in the site list."""
 
-    def __init__(self, variant: str, sites: Sequence[str], directory: Path, stack: ExitStack, bridges: int = 1) -> None:
+    def __init__(
+        self,
+        variant: str,
+        sites: Sequence[str],
+        directory: Path,
+        stack: ExitStack,
+        bridges: int = 1,
+        *,
+        connections: int = 0,
+    ) -> None:
+        """`connections` is how many sites a bridge must admit, if the caller lists them later with `list_sites`."""
+        self.pki = directory / "pki"
         self._directory, self._stack = directory, stack
         self.port, core_port, self.join_port = free_ports(3)
         self.bridge_ports = {"bridge": [self.port, self.join_port]}
@@ -63,8 +118,8 @@ class FleetGateway:
         self._client: dict[str, str | int] = {"log_level": 0}
         self._login: list[str] = []
         self._bridge_options: list[str] = []
-        if len(sites) > BridgeSettings.model_fields["connections_max"].default:
-            self._bridge_options += ["--connections-max", str(len(sites))]
+        if (connections := max(connections, len(sites))) > BridgeSettings.model_fields["connections_max"].default:
+            self._bridge_options += ["--connections-max", str(connections)]
         identity = self._secure(f"127.0.0.1:{self.join_port}") if variant.endswith("tls") else None
         if variant.startswith("kafka"):
             self._start_kafka(identity, core_port)
@@ -75,7 +130,7 @@ class FleetGateway:
         for bridge in [self.start_bridge(name) for name in self.bridge_ports]:
             bridge.wait_ready(START_S_MAX)
         self.empty_mib = {name: resident_mib(self.pids[name]) for name in self.bridge_ports}
-        if identity:
+        if identity and sites:
             with only_x25519(directory):
                 self._enrol(sites)
 
@@ -89,6 +144,30 @@ class FleetGateway:
     def start_reader(self, name: str, *arguments: str) -> TidegatePart:
         """Start a sink or the alarm service."""
         return self._start(name, [*arguments, "--core", self.core, *self._login])
+
+    def run_command(self, *arguments: str, seconds: float = 5 * START_S_MAX) -> CommandRun:
+        """Run a `tidegate` command with a context that names the CA's folder. Interrupt it after so many seconds."""
+        home = self._directory / "operator"
+        env = os.environ | {"XDG_CONFIG_HOME": str(home), "TIDEGATE_ROOT": str(home), CONTEXT_VARIABLE: "bench"}
+        if not home.exists():
+            home.mkdir()
+            context = ["context", "add", "bench", "--core", self.core, "--dir", str(self.pki), *self._login]
+            subprocess.run([*TIDEGATE, *context], env=env, check=True, capture_output=True)
+        log, began_s = home / f"{arguments[0]}-{time.monotonic_ns()}.log", time.monotonic()
+        with log.open("wb") as output:
+            process = subprocess.Popen([*TIDEGATE, *arguments], env=env, stdout=output, stderr=output)
+        interrupt = threading.Timer(seconds, os.kill, (process.pid, signal.SIGINT))
+        interrupt.start()
+        try:
+            _, status, usage = os.wait4(process.pid, 0)
+        finally:
+            interrupt.cancel()
+        process.returncode = os.waitstatus_to_exitcode(status)
+        cpu_s, seconds = usage.ru_utime + usage.ru_stime, time.monotonic() - began_s
+        return CommandRun(process.returncode, log.read_text(), seconds, cpu_s, usage.ru_maxrss / 1024)
+
+    def producer(self, **settings: str | int) -> Producer:
+        return Producer(self._client | {"allow.auto.create.topics": False} | settings)
 
     def start_monitor(self) -> Process:
         """Start `tidegate tui` on its screen of edges. It draws as usual, but into no terminal."""
@@ -164,7 +243,7 @@ class FleetGateway:
 
     def _secure(self, join: str) -> TlsIdentity:
         """Create the CAs and the servers' certificates, and return the core's identity."""
-        authority = Authority(self._directory / "pki")
+        authority = Authority(self.pki)
         self._site_authority = SiteRegistry(authority.directory).open(
             join=join, uplink=f"mqtts://127.0.0.1:{self.port}"
         )
@@ -183,36 +262,40 @@ class FleetGateway:
         return authority.identity("core", role="node")
 
     def _enrol(self, sites: Sequence[str]) -> None:
-        """Give each site a certificate, and write its join into the site list, as a bridge does."""
-        signer = read_authority(self._directory / "pki")
-        site_signer = Signer.read(self._site_authority, self._site_authority)
-        starts = datetime.now(UTC).replace(microsecond=0) - timedelta(hours=1)
-        producer = Producer(self._client | {"batch.num.messages": 50, "allow.auto.create.topics": False})
-        starts_s = int(starts.timestamp())
-
-        def join(site: str) -> ssl.SSLContext:
-            key = new_key()
-            token = Statement(kind="join", name=site, starts_s=starts_s, expires_s=starts_s, nonce=secrets.token_hex(8))
-            record = SiteRecord(token, signer.state(token), fingerprint(key.public_key()))
-            producer.produce(SITES_STREAM, record.encode(), site, partition=0)
-            ends = starts + timedelta(days=365)
-            certificate = site_signer.certify(site, key.public_key(), starts=starts, ends=ends, role="edge")
-            context = unverified_context()
-            with os.fdopen(os.memfd_create(site), "wb", buffering=0) as file:
-                file.write(pem(certificate) + pem(key))
-                context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
-            return context
-
         with ThreadPoolExecutor(2) as pool:  # OpenSSL loads a certificate without holding the interpreter's lock.
-            self.contexts = dict(zip(sites, pool.map(join, sites), strict=True))
+            joined = dict(zip(sites, pool.map(Joins(self.pki).join, sites), strict=True))
+        self.contexts = {site: context for site, (_, context) in joined.items()}
         self.anonymous = unverified_context()
-        version = Statement(kind="version", starts_s=starts_s, expires_s=1)
-        self.version = signer.state(version)
-        producer.produce(SITES_STREAM, SiteRecord(version, self.version).encode(), "", partition=0)
+        self.list_sites({site: record for site, (record, _) in joined.items()})
+
+    def list_sites(self, records: Mapping[str, str]) -> None:
+        """Write the sites' joins and a version into the site list, and wait until each bridge has read them."""
+        producer = self.producer(**{"batch.num.messages": 50, "queue.buffering.max.messages": 0})
+        for site, record in records.items():
+            producer.produce(SITES_STREAM, record, site, partition=0)
+        version = Statement(kind="version", starts_s=int(time.time()) - 3_600, expires_s=1)
+        self.version = read_authority(self.pki).state(version)
+        last = SiteRecord(version, self.version).encode()
+        producer.produce(SITES_STREAM, last, "", partition=0)
         assert not producer.flush(START_S_MAX)
         copies = [self._site_list(name) for name in self.bridge_ports]
         wait_until(
-            lambda: all(copy.exists() and copy.read_bytes().count(b"\n") > len(sites) for copy in copies),
-            START_S_MAX,
+            lambda: all(_ends_with(copy, f"{last}\n".encode()) for copy in copies),
+            5 * START_S_MAX,
             "each bridge has read the site list",
         )
+
+    def copy_site_list(self, sites: Sequence[str]) -> None:
+        """Give the CA's folder what `tidegate site add` and `site list` would have left there."""
+        folder = CaFolder(self.pki)
+        shutil.copy(self._site_list("bridge"), folder.site_list)
+        for site in sites:
+            folder.add_site(site)
+
+
+def _ends_with(path: Path, end: bytes) -> bool:
+    if not path.exists():
+        return False
+    with path.open("rb") as file:
+        file.seek(max(0, path.stat().st_size - len(end)))
+        return file.read() == end

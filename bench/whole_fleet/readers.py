@@ -33,7 +33,7 @@ _SEQUENCES = "SELECT edge, count(*), count(DISTINCT sequence), min(sequence), ma
 
 
 class Readers:
-    """Its methods block, so the benchmark calls them beside the sites' thread."""
+    """The processes that read the sites' events."""
 
     def __init__(self, gateway: FleetGateway, sinks: int, silent_s: int, directory: Path, stack: ExitStack) -> None:
         self._gateway = gateway

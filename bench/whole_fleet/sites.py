@@ -1,42 +1,57 @@
-"""Simulates TLS sites with one sensor each, which are divided among the gateway's bridges."""
+"""Simulates TLS sites with one sensor each. Each bridge's sites have a process, because its open files are limited."""
 
 from __future__ import annotations
 
 import gc
+import multiprocessing
 import random
 import time
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
 from dataclasses import replace
-from itertools import cycle
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any, Concatenate, NamedTuple, ParamSpec, TypeVar
 
 from bench.fleet import FIRST_SOURCE, SERVED_S_MAX
 from bench.fleet.certificate_checks import CertificateChecks, Habits
 from bench.fleet.edge import BATCH_INTERVAL_S, Edge
-from bench.fleet.gateway import FleetGateway
+from bench.fleet.gateway import FleetGateway, Joins
+from bench.fleet.key_exchange import only_x25519
 from bench.fleet.link import Route
-from bench.fleet.loop import Loop
+from bench.fleet.loop import CHECK_INTERVAL_S, Loop
 from bench.fleet.tally import Tally
 from tidegate_edge.uplink.settings import UplinkSettings
+from tidegate_runtime.tls.identity import unverified_context
 from tidegate_wire.uplink.messages import Feature
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 VALUES_PER_EVENT = 3
 PROMPT_S = 1.0
-_STARTED_PER_S = 400
+_ADDED_EVENTS_PER_S = 40
+"""While the sensors start, the fleet's rate grows by this much each second."""
 _TURNS_PER_PING = UplinkSettings.model_fields["keepalive_s"].default // BATCH_INTERVAL_S
 _CONNECTING_MAX = 300
 """With more sites connecting at once, handshakes would time out. The benchmark `fleet` measures that storm."""
 
 
 class Site(Edge):
-    """An edge whose sensor sends a reading every 10 s."""
+    """An edge that has a turn every 10 s. Its sensor sends a reading in each turn, or in every so many."""
 
     batch_events = 1
+    turns_per_reading = 1
+    turn = 0
     _silent_turns = 0
     celsius: float | None = None
     """What the sensor measures. With None it is silent, while the edge stays connected."""
 
     def _batch_is_due(self, due_s: float) -> None:
-        if self.celsius is not None:
+        self.turn += 1
+        if self.celsius is not None and self.turn % self.turns_per_reading == 0:
+            self._silent_turns = 0
             super()._batch_is_due(due_s)
             return
         self._plan_batch(due_s + BATCH_INTERVAL_S)
@@ -49,70 +64,168 @@ class Site(Edge):
         return b"sensor-0", b'{"celsius":%.2f,"humidity":%d,"battery":%.2f}' % values
 
 
-class Sites:
-    """All sites of a run. They work only while `loop` runs."""
+class _Plan(NamedTuple):
+    """What one process simulates."""
 
-    def __init__(self, gateway: FleetGateway, names: Sequence[str]) -> None:
-        assert gateway.anonymous is not None
-        self.loop, self.tally = Loop(), Tally()
-        self.all: list[Site] = []
-        habits = Habits(True, False, gateway.version, gateway.anonymous)
-        for number, (name, (port, join_port)) in enumerate(zip(names, cycle(gateway.bridge_ports.values()))):
-            route = Route(str(FIRST_SOURCE + number), port, gateway.contexts[name], self.tally.handshakes)
-            checks = CertificateChecks(name, self.loop, self.tally, replace(route, port=join_port), habits)
-            self.all.append(Site(name, self.loop, self.tally, route, checks=checks, features=tuple(Feature)))
+    numbers: dict[str, int]
+    """Each site's number in the fleet, by its name."""
+    ports: Sequence[int]
+    pki: Path
+    directory: Path
+    interval_s: float
+    processes: int
+
+
+class _News(NamedTuple):
+    latencies_s: list[float]
+    waiting_s: list[float]
+    setbacks: Counter[str]
+
+
+class _Share:
+    """The sites of one process. They work only while `loop` runs."""
+
+    def __init__(self, plan: _Plan) -> None:
+        self.loop, self._tally, self._plan = Loop(), Tally(), plan
+        self._sites: dict[str, Site] = {}
         gc.disable()  # A full collection would stop all sites, and count as the gateway's latency.
 
-    def close(self) -> None:
-        for site in self.all:
-            site.close()
-        self.loop.close()
-        gc.enable()
+    def join(self) -> dict[str, str]:
+        """Give each site a certificate, and return its record for the site list."""
+        joins = Joins(self._plan.pki)
+        with only_x25519(self._plan.directory):
+            joined = {name: joins.join(name) for name in self._plan.numbers}
+            self._anonymous = unverified_context()
+        self._contexts = {name: context for name, (_, context) in joined.items()}
+        return {name: record for name, (record, _) in joined.items()}
 
-    def connect(self) -> None:
+    def connect(self, version: str) -> None:
         """Return when all sites are served. Their sensors are still silent."""
-        for number, site in enumerate(self.all):
-            self._until_served(number - _CONNECTING_MAX)
+        plan, tally, habits = self._plan, self._tally, Habits(True, False, version, self._anonymous)
+        port, join_port = plan.ports
+        for count, (name, number) in enumerate(plan.numbers.items()):
+            route = Route(str(FIRST_SOURCE + number), port, self._contexts[name], tally.handshakes)
+            checks = CertificateChecks(name, self.loop, tally, replace(route, port=join_port), habits)
+            site = self._sites[name] = Site(name, self.loop, tally, route, checks=checks, features=tuple(Feature))
+            site.turns_per_reading = round(plan.interval_s / BATCH_INTERVAL_S)
+            site.turn = random.randrange(site.turns_per_reading)
+            self._until_served(count - _CONNECTING_MAX // plan.processes)
             site.start()
-        self._until_served(len(self.all))
+        self._until_served(len(self._sites))
 
     def _until_served(self, count: int) -> None:
-        tally = self.tally
+        tally = self._tally
         is_served = self.loop.run_until(lambda: min(len(tally.served), len(tally.certified)) >= count, SERVED_S_MAX)
-        assert is_served, f"only {len(tally.served):,} sites are served: {tally.setbacks}"
+        assert is_served, f"only {len(tally.served):,} sites of a bridge are served: {tally.setbacks}"
 
     def start_sensors(self, celsius: float) -> None:
         """Raise the load in steps, and give the gateway a minute to keep up. A Kafka that has just started is slow."""
-        deadline_s = time.monotonic() + SERVED_S_MAX / 3
-        for first in range(0, len(self.all), _STARTED_PER_S):
-            while self.longest_wait_s > PROMPT_S and time.monotonic() < deadline_s:
+        deadline_s, sites = time.monotonic() + SERVED_S_MAX / 3, list(self._sites.values())
+        step = round(_ADDED_EVENTS_PER_S * self._plan.interval_s / self._plan.processes)
+        for first in range(0, len(sites), step):
+            while max(self._waiting_s(), default=0) > PROMPT_S and time.monotonic() < deadline_s:
                 self.loop.run_for(1)
-            for site in self.all[first : first + _STARTED_PER_S]:
+            for site in sites[first : first + step]:
                 site.celsius = celsius
             self.loop.run_for(1)
 
-    def stop_sensors(self) -> None:
-        for site in self.all:
-            site.celsius = None
+    def set_sensors(self, celsius: float | None, only: str | None) -> None:
+        for name, site in self._sites.items():
+            if only in (None, name):
+                site.celsius = celsius
 
-    @property
-    def longest_wait_s(self) -> float:
-        """The age of the oldest batch that is not acknowledged."""
+    def take_news(self) -> _News:
+        news = _News(self._tally.latencies_s[:], self._waiting_s(), self._tally.setbacks.copy())
+        self._tally.latencies_s.clear()
+        self._tally.setbacks.clear()
+        return news
+
+    def acknowledged_events(self) -> dict[str, int]:
+        return {name: site.acknowledged_events for name, site in self._sites.items()}
+
+    def _waiting_s(self) -> list[float]:
         now_s = time.monotonic()
-        return max((now_s - site.due_s[0] for site in self.all if site.due_s), default=0.0)
+        return [now_s - due_s for site in self._sites.values() for due_s in site.due_s]
+
+
+def _simulate(plan: _Plan, pipe: Connection) -> None:
+    """Run the sites, and between their turns the calls that arrive, until the pipe is closed."""
+    share = _Share(plan)
+    with suppress(EOFError, KeyboardInterrupt):
+        while True:
+            while not pipe.poll():
+                share.loop.run_for(CHECK_INTERVAL_S)
+            method, arguments, options = pipe.recv()
+            pipe.send(method(share, *arguments, **options))
+
+
+class Sites:
+    """All sites of a run. Their figures are those of the last call of `update`."""
+
+    def __init__(self, gateway: FleetGateway, names: Sequence[str], interval_s: float, stack: ExitStack) -> None:
+        """Start the processes, and let every site join."""
+        self.names, self.interval_s = names, interval_s
+        self.pids: list[int] = []
+        self.waiting_s: list[float] = []
+        """The age of each batch that is not acknowledged."""
+        self._gateway, self._latencies_s, self._setbacks = gateway, list[float](), Counter[str]()
+        self._pipes: list[Connection] = []
+        context, count = multiprocessing.get_context("spawn"), len(gateway.bridge_ports)
+        for index, (bridge, ports) in enumerate(gateway.bridge_ports.items()):
+            (directory := gateway.pki.with_name(f"sites-of-{bridge}")).mkdir()
+            numbers = {names[number]: number for number in range(index, len(names), count)}
+            ours, theirs = context.Pipe()
+            plan = _Plan(numbers, ports, gateway.pki, directory, interval_s, count)
+            process = context.Process(target=_simulate, args=(plan, theirs))
+            process.start()
+            theirs.close()
+            stack.callback(process.join)
+            stack.callback(process.kill)
+            self._pipes.append(stack.enter_context(ours))
+            self.pids.append(process.pid or 0)
+        gateway.list_sites({name: record for share in self._call(_Share.join) for name, record in share.items()})
+
+    def connect(self) -> None:
+        self._call(_Share.connect, self._gateway.version)
+
+    def start_sensors(self, celsius: float) -> None:
+        self._call(_Share.start_sensors, celsius)
+
+    def set_sensors(self, celsius: float | None, only: str | None = None) -> None:
+        """Change what all sensors measure, or that of one site. With None, they fall silent."""
+        self._call(_Share.set_sensors, celsius, only)
+
+    def update(self) -> None:
+        shares = self._call(_Share.take_news)
+        self.waiting_s = [seconds for news in shares for seconds in news.waiting_s]
+        for news in shares:
+            self._latencies_s += news.latencies_s
+            self._setbacks += news.setbacks
+
+    def acknowledged_events(self) -> dict[str, int]:
+        """Return each site's number of acknowledged events."""
+        return {name: count for share in self._call(_Share.acknowledged_events) for name, count in share.items()}
 
     @property
     def acknowledged(self) -> int:
         """The number of events that the bridges have acknowledged."""
-        return len(self.tally.latencies_s)
+        return len(self._latencies_s)
 
-    @property
-    def setbacks(self) -> str:
-        """The failed connections, retransmissions and errors, as a note for a row."""
-        return "; ".join(f"{times:,} x {what}" for what, times in self.tally.setbacks.items() if times)
+    def take_setbacks(self) -> str:
+        """Return the failed connections, retransmissions and errors since the last call, as a note for a row."""
+        self.update()
+        setbacks, self._setbacks = self._setbacks, Counter()
+        return "; ".join(f"{times:,} x {what}" for what, times in setbacks.items())
 
     def latencies_ms(self, first: int) -> list[float]:
         """Return the latencies from that acknowledgement on, sorted. A batch that still waits counts with its age."""
-        now_s = time.monotonic()
-        waiting_s = [now_s - due_s for site in self.all for due_s in site.due_s]
-        return sorted(1000 * seconds for seconds in self.tally.latencies_s[first:] + waiting_s)
+        return sorted(1000 * seconds for seconds in self._latencies_s[first:] + self.waiting_s)
+
+    def _call(self, method: Callable[Concatenate[_Share, P], T], *arguments: P.args, **options: P.kwargs) -> list[T]:
+        for pipe in self._pipes:
+            pipe.send((method, arguments, options))
+        try:
+            results: list[Any] = [pipe.recv() for pipe in self._pipes]
+        except EOFError as error:
+            raise AssertionError("a process of simulated sites has failed; its traceback is above") from error
+        return results

@@ -2,24 +2,22 @@
 
 from __future__ import annotations
 
-import os
+import math
 import time
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from statistics import median
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
-from bench.fleet.edge import BATCH_INTERVAL_S
 from bench.fleet.gateway import FleetGateway
 from bench.parts import cpu_seconds, resident_mib
 from bench.report import Measurement
 from bench.whole_fleet.readers import LIMIT_CELSIUS, Readers
+from bench.whole_fleet.records import command_rows, online_sites
 from bench.whole_fleet.sites import PROMPT_S, Sites
-
-T = TypeVar("T")
 
 P99_MS_MAX = 250
 SITE_KIB_MAX = 100
+STATUS_S_MAX = 10
 LAG_GROWTH_S_MAX = 1.0
 """The readers work in batches, so their lag varies by less than this when it does not grow."""
 CAUGHT_UP_S = 2.0
@@ -47,37 +45,41 @@ class Steps:
     def __init__(self, gateway: FleetGateway, sites: Sites, readers: Readers, silent_s: int) -> None:
         self.failures: list[str] = []
         self._gateway, self._sites, self._readers, self._silent_s = gateway, sites, readers, silent_s
-        self._size = len(sites.all)
-        self._provoked = {"limit": sites.all[0], "silence": sites.all[1]}
+        self._size = len(sites.names)
+        self._provoked = {"limit": sites.names[0], "silence": sites.names[1]}
 
     def start(self) -> Iterator[Measurement]:
         began_s = time.monotonic()
         self._sites.connect()
-        yield _row("setup, connecting the sites", time.monotonic() - began_s, "s", self._sites.setbacks)
+        yield _row("setup, connecting the sites", time.monotonic() - began_s, "s", self._sites.take_setbacks())
         began_s = time.monotonic()
         self._readers.start()
-        self._beside(self._readers.wait_ready)
+        self._readers.wait_ready()
         self._sites.start_sensors(_USUAL_CELSIUS)
-        self._sites.loop.run_for(BATCH_INTERVAL_S + CAUGHT_UP_S)
+        time.sleep(self._sites.interval_s + CAUGHT_UP_S)
         is_steady = self._wait(
             lambda: (
                 max(map(self._sample().lag_s.__getitem__, ("sink", "alarms"))) < CAUGHT_UP_S
                 and all(self._readers.written().values())
             )
         )
-        is_steady &= self._sites.loop.run_until(lambda: self._sites.longest_wait_s < PROMPT_S, BATCH_INTERVAL_S)
+        is_steady &= self._wait(lambda: max(self._sites.waiting_s, default=0) < PROMPT_S)
         note = "" if is_steady else "NOT REACHED"
         yield _row("setup, until the readers have caught up", time.monotonic() - began_s, "s", note)
 
     def steady(self, seconds: float) -> Iterator[Measurement]:
         sites, readers = self._sites, self._readers
-        sites.tally.setbacks.clear()
-        sites.loop.at(time.monotonic() + seconds / 2 - self._silent_s, self._provoke)
-        written, wal_bytes = self._beside(readers.written), self._beside(readers.wal_bytes)
-        samples, printed = [first := self._beside(self._sample)], 0
+        sites.take_setbacks()
+        provoke_s = time.monotonic() + seconds / 2 - self._silent_s
+        written, wal_bytes = readers.written(), readers.wal_bytes()
+        samples, printed = [first := self._sample()], 0
         while (left_s := first.time_s + seconds - time.monotonic()) > 0:
-            sites.loop.run_for(min(SAMPLE_S, left_s))
-            samples.append(self._beside(self._sample))
+            if time.monotonic() >= provoke_s:
+                provoke_s = math.inf
+                sites.set_sensors(LIMIT_CELSIUS + 10, only=self._provoked["limit"])
+                sites.set_sensors(None, only=self._provoked["silence"])
+            time.sleep(min(SAMPLE_S, left_s))
+            samples.append(self._sample())
             if samples[-1].time_s - samples[printed].time_s >= PRINT_S:
                 self._print_progress(samples[printed:], first.time_s)
                 printed = len(samples) - 1
@@ -86,20 +88,20 @@ class Steps:
             f"acknowledged for {seconds:.0f} s",
             events / (samples[-1].time_s - first.time_s),
             "events/s",
-            sites.setbacks,
+            sites.take_setbacks(),
         )
         for name, ms in _quantiles(sites.latencies_ms(first.acknowledged)).items():
             yield _row(f"batch to ack, {name}", ms, "ms", _verdict(ms, P99_MS_MAX) if name == "p99" else "")
         yield from _lag_rows(samples)
-        written = {name: count - written[name] for name, count in self._beside(readers.written).items()}
+        written = {name: count - written[name] for name, count in readers.written().items()}
         yield from self._process_rows(samples[-1].shares_since(first), written)
-        yield _row("PostgreSQL, write-ahead log", (self._beside(readers.wal_bytes) - wal_bytes) / events, "B/event")
+        yield _row("PostgreSQL, write-ahead log", (readers.wal_bytes() - wal_bytes) / events, "B/event")
 
     def check_alarms(self) -> Iterator[Measurement]:
-        readers, missing = self._readers, {(rule, site.name) for rule, site in self._provoked.items()}
+        readers, missing = self._readers, set(self._provoked.items())
         self._wait(lambda: missing <= {(alarm.rule, alarm.site) for alarm in readers.raised()})
         false = []
-        for alarm in self._beside(readers.raised):
+        for alarm in readers.raised():
             if (alarm.rule, alarm.site) in missing:
                 missing.remove((alarm.rule, alarm.site))
                 yield _row(f"{alarm.rule} alarm, from due to raised", (alarm.written_ms - alarm.raised_ms) / 1000, "s")
@@ -108,27 +110,32 @@ class Steps:
             else:
                 print(f"  The alarm service reports about the gateway: {alarm.text}", flush=True)
         self.failures += [*(f"the rule {rule} raised no alarm at {site}" for rule, site in missing), *false[:3]]
-        yield _row("false alarms", len(false), "alarms", f"{self._beside(readers.watched_series):,.0f} series watched")
+        yield _row("false alarms", len(false), "alarms", f"{readers.watched_series():,.0f} series watched")
+
+    def check_status(self) -> Iterator[Measurement]:
+        """The sites go on sending meanwhile."""
+        run = self._gateway.run_command("status")
+        if (online := online_sites(run)) != self._size:
+            self.failures.append(f"`tidegate status` has only {online:,} sites online")
+        yield from command_rows("tidegate status", run, _verdict(run.seconds, STATUS_S_MAX))
 
     def check_tables(self) -> Iterator[Measurement]:
         sites, readers = self._sites, self._readers
-        sites.stop_sensors()
-        if not self._wait(lambda: not any(site.due_s for site in sites.all)):
+        sites.set_sensors(None)
+        if not self._wait(lambda: not sites.waiting_s):
             self.failures.append("some batches were never acknowledged")
         self._wait(lambda: sum(readers.written().values()) >= sites.acknowledged)
-        differences = readers.differences({site.name: site.acknowledged_events for site in sites.all})
+        differences = readers.differences(sites.acknowledged_events())
         self.failures += differences
         note = "; ".join(differences) or "each is there once, with its values"
         yield _row("acknowledged and checked in PostgreSQL", sites.acknowledged, "events", note)
 
-    def _provoke(self) -> None:
-        self._provoked["limit"].celsius, self._provoked["silence"].celsius = LIMIT_CELSIUS + 10, None
-
     def _process_rows(self, shares: dict[str, float], written: dict[str, float]) -> Iterator[Measurement]:
         """Yield the columns of the table in docs/install/sizing.md."""
         bridges = self._gateway.empty_mib
-        memory_mib = {name: resident_mib(pid) for name, pid in self._pids().items()}
-        memory_mib["PostgreSQL"] = self._beside(self._readers.postgres_mib)
+        memory_mib = {name: resident_mib(pid) for name, pid in self._gateway.pids.items()}
+        memory_mib["load"] = sum(map(resident_mib, self._sites.pids))
+        memory_mib["PostgreSQL"] = self._readers.postgres_mib()
         own_sites = dict.fromkeys(bridges, self._size / len(bridges))
         own_sites |= {name: self._size * count / max(1, sum(written.values())) for name, count in written.items()}
         for name, share in shares.items():
@@ -150,27 +157,24 @@ class Steps:
         print(f"{last.time_s - began_s:5.0f} s | lag, s: {lags} | ack, ms: {acks} | CPU, %: {shares}", flush=True)
 
     def _sample(self) -> _Sample:
-        handled, acknowledged = self._readers.handled(), self._sites.acknowledged
-        lag_s = {name: max(0, acknowledged - count) * BATCH_INTERVAL_S / self._size for name, count in handled.items()}
-        lag_s["sites"] = sum(len(site.due_s) for site in self._sites.all) * BATCH_INTERVAL_S / self._size
-        cpu_s = {name: cpu_seconds(pid) for name, pid in self._pids().items()}
-        return _Sample(time.monotonic(), acknowledged, cpu_s | {"PostgreSQL": self._readers.postgres_cpu_s()}, lag_s)
-
-    def _pids(self) -> dict[str, int]:
-        return {"load": os.getpid()} | self._gateway.pids
-
-    def _beside(self, call: Callable[[], T]) -> T:
-        """Make a blocking call on another thread, while the sites go on working."""
-        with ThreadPoolExecutor(1) as pool:
-            future = pool.submit(call)
-            self._sites.loop.run_until(future.done, float("inf"))
-            return future.result()
+        handled, sites = self._readers.handled(), self._sites
+        sites.update()
+        waiting = {name: max(0, sites.acknowledged - count) for name, count in handled.items()}
+        waiting["sites"] = len(sites.waiting_s)
+        lag_s = {name: events * sites.interval_s / self._size for name, events in waiting.items()}
+        cpu_s = {"load": sum(map(cpu_seconds, sites.pids))}
+        cpu_s |= {name: cpu_seconds(pid) for name, pid in self._gateway.pids.items()}
+        cpu_s["PostgreSQL"] = self._readers.postgres_cpu_s()
+        return _Sample(time.monotonic(), sites.acknowledged, cpu_s, lag_s)
 
     def _wait(self, condition: Callable[[], bool]) -> bool:
         deadline_s = time.monotonic() + WAIT_S_MAX
-        while not (holds := self._beside(condition)) and time.monotonic() < deadline_s:
-            self._sites.loop.run_for(1)
-        return holds
+        while time.monotonic() < deadline_s:
+            self._sites.update()
+            if condition():
+                return True
+            time.sleep(1)
+        return False
 
 
 def _lag_rows(samples: Sequence[_Sample]) -> Iterator[Measurement]:
