@@ -34,7 +34,7 @@ def measure(directory: Path, size: int) -> Iterator[Measurement]:
     with ExitStack() as stack:
         title, options = f"{size:,} sites, {BRIDGES} bridges", ("--spread-sites", "--spread-window-s", str(WINDOW_S))
         fleet = ServedFleet(title, directory, size, stack, bridges=BRIDGES, bridge_options=options)
-        uplinks = {name: f"127.0.0.1:{ports[0]}" for name, ports in fleet.gateway.bridge_ports.items()}
+        uplinks = fleet.gateway.uplinks
         yield _settle(fleet, uplinks.values(), "settled after the last site's start")
         before = _places(fleet)
         shares = sorted(Counter(before).values())

@@ -99,6 +99,7 @@ class FleetGateway:
         bridges: int = 1,
         *,
         connections: int = 0,
+        bridge_options: Sequence[str] = (),
     ) -> None:
         """`connections` is how many sites a bridge must admit, if the caller lists them later with `list_sites`."""
         self.pki = directory / "pki"
@@ -117,7 +118,7 @@ class FleetGateway:
         self.pids: dict[str, int] = {}
         self._client: dict[str, str | int] = {"log_level": 0}
         self._login: list[str] = []
-        self._bridge_options: list[str] = []
+        self._bridge_options = list(bridge_options)
         if (connections := max(connections, len(sites))) > BridgeSettings.model_fields["connections_max"].default:
             self._bridge_options += ["--connections-max", str(connections)]
         identity = self._secure(f"127.0.0.1:{self.join_port}") if variant.endswith("tls") else None
@@ -133,6 +134,11 @@ class FleetGateway:
         if identity and sites:
             with only_x25519(directory):
                 self._enrol(sites)
+
+    @property
+    def uplinks(self) -> dict[str, str]:
+        """The address that each bridge advertises."""
+        return {name: f"127.0.0.1:{ports[0]}" for name, ports in self.bridge_ports.items()}
 
     def start_bridge(self, name: str = "bridge") -> TidegatePart:
         uplink, join = (f"127.0.0.1:{port}" for port in self.bridge_ports[name])

@@ -43,6 +43,8 @@ class Variant(NamedTuple):
 
 
 SECONDS = 600.0
+_ROOM = 1.25
+"""A bridge admits this many times its share of the sites."""
 VARIANTS = {
     "core": Variant("built-in core", "tls", sites=10_000, bridges=1, sinks=1, interval_s=10),
     "kafka": Variant("Apache Kafka", "kafka-tls", sites=10_000, bridges=2, sinks=2, interval_s=10),
@@ -66,13 +68,21 @@ def measure(directory: Path, variant: Variant, seconds: float) -> Iterator[Measu
     """Run one variant, and yield each row as soon as it is known."""
     if postgres_programs() is None:
         raise Skipped("PostgreSQL is not installed")
-    allow_sockets(connections := math.ceil(variant.sites / variant.bridges))
+    allow_sockets(connections := min(variant.sites, math.ceil(_ROOM * variant.sites / variant.bridges)))
     directory.mkdir(parents=True)
     names, began_s = [f"site-{number:05}" for number in range(variant.sites)], time.monotonic()
     silent_s = round(2 * variant.interval_s) + 40  # the rule's `silent_for`; a short run takes half of that
     silent_s = silent_s if seconds >= 2 * silent_s else silent_s // 2
     with ExitStack() as stack:
-        gateway = FleetGateway(variant.kind, (), directory, stack, bridges=variant.bridges, connections=connections)
+        gateway = FleetGateway(
+            variant.kind,
+            (),
+            directory,
+            stack,
+            bridges=variant.bridges,
+            connections=connections,
+            bridge_options=["--spread-sites"] * (variant.bridges > 1),
+        )
         readers = Readers(gateway, variant.sinks, silent_s, directory, stack)
         steps = Steps(gateway, Sites(gateway, names, variant.interval_s, stack), readers, silent_s)
         gateway.copy_site_list(names)

@@ -24,6 +24,7 @@ from bench.fleet.loop import CHECK_INTERVAL_S, Loop
 from bench.fleet.tally import Tally
 from tidegate_edge.uplink.settings import UplinkSettings
 from tidegate_runtime.tls.identity import unverified_context
+from tidegate_wire.uplink.bridge_list import ranked
 from tidegate_wire.uplink.messages import Feature
 
 P = ParamSpec("P")
@@ -163,7 +164,7 @@ class Sites:
     """All sites of a run. Their figures are those of the last call of `update`."""
 
     def __init__(self, gateway: FleetGateway, names: Sequence[str], interval_s: float, stack: ExitStack) -> None:
-        """Start the processes, and let every site join."""
+        """Start the processes, and let every site join. Each begins at its own bridge, as after a restart."""
         self.names, self.interval_s = names, interval_s
         self.pids: list[int] = []
         self.waiting_s: list[float] = []
@@ -171,9 +172,11 @@ class Sites:
         self._gateway, self._latencies_s, self._setbacks = gateway, list[float](), Counter[str]()
         self._pipes: list[Connection] = []
         context, count = multiprocessing.get_context("spawn"), len(gateway.bridge_ports)
-        for index, (bridge, ports) in enumerate(gateway.bridge_ports.items()):
+        uplinks = gateway.uplinks
+        own = [ranked(name, uplinks.values())[0] for name in names]
+        for bridge, ports in gateway.bridge_ports.items():
             (directory := gateway.pki.with_name(f"sites-of-{bridge}")).mkdir()
-            numbers = {names[number]: number for number in range(index, len(names), count)}
+            numbers = {names[number]: number for number, uplink in enumerate(own) if uplink == uplinks[bridge]}
             ours, theirs = context.Pipe()
             plan = _Plan(numbers, ports, gateway.pki, directory, interval_s, count)
             process = context.Process(target=_simulate, args=(plan, theirs))
