@@ -179,6 +179,15 @@ def check_bridges(user, *names):
     assert user.open_ports(ADDRESS, BRIDGE_PORTS) == set(BRIDGE_PORTS[: len(names) - 1])
 
 
+def check_site_moves(user):
+    """The hash of this site's name chooses the second bridge."""
+    user.admin("tidegate server install --set bridge.spread_window_s=1")
+    moved = re.compile(rf'(?m)^(?=.*"uplink.connected").*:{BRIDGE_PORTS[0]}"')
+    wait_until(lambda: moved.search(user.engine.logs("edge")), DEADLINE_S, "the site moves", every_s=1)
+    user.check_readings()
+    check_bridges(user, "bridge-1", "bridge-1.2", "bridge-1.3")
+
+
 def check_health_of_further_bridges(user):
     container = f"{user.project}-bridge-1"
     check = ("docker", "exec", container, "python", "-IS", "/opt/healthcheck.py", "/dev/shm/ready.json")
@@ -242,6 +251,7 @@ def test_a_gateway_keeps_every_reading_through_its_whole_life(user, record_prope
         user.check_readings()
         check_outer_ports(user)
         check_bridges(user, "bridge-1", "bridge-1.2", "bridge-1.3")
+        check_site_moves(user)
         check_health_of_further_bridges(user)
         assert "setup failed" not in user.admin("tidegate status")
 

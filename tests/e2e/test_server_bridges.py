@@ -1,5 +1,6 @@
 """A server with real services runs several bridges, and a site delivers through a further one."""
 
+import asyncio
 import json
 import os
 import re
@@ -13,8 +14,13 @@ from paho.mqtt import publish
 from tests.e2e.servers import lose
 from tests.support.ports import free_ports
 from tests.support.server import PATIENCE_S, Machine, systemctl
-from tests.support.waiting import wait_until
+from tests.support.waiting import until, wait_until
+from tidegate_admin.install.bridges.files import BridgeFiles
+from tidegate_admin.install.bridges.plan import further_bridges
+from tidegate_admin.install.bridges.process import BridgeProcess
 from tidegate_admin.observe.doctor.ports import find_holders
+from tidegate_bridge.settings import BridgeSettings
+from tidegate_runtime.tasks import cancel_and_wait
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -33,6 +39,12 @@ def pid_at(port):
     return next((int(holder.split()[0]) for holder in find_holders(port)), None)
 
 
+def metrics_port():
+    """Return a free port for the first of three bridges, whose metrics ports derive from it."""
+    ports = set(free_ports(300))
+    return next(port for port in ports if {port + 100, port + 200} <= ports)
+
+
 def delivers(plant, server, number):
     publish.single("pump", f"event {number}", qos=1, hostname="127.0.0.1", port=plant.ports["devices"])
     return f"event {number}" in server.must("tail", "events", "--from=earliest", f"--count={number + 1}").stdout
@@ -41,7 +53,7 @@ def delivers(plant, server, number):
 def test_a_further_bridge_serves_a_site_through_a_crash_a_ca_rotation_and_a_restore(tmp_path):
     with Machine(tmp_path / "server") as server, Machine(tmp_path / "plant-1") as plant:
         (second, third), backups = free_ports(2), tmp_path / "backups"
-        metrics = f"--set=bridge.metrics_listen=127.0.0.1:{server.ports['metrics']}"
+        metrics = f"--set=bridge.metrics_listen=127.0.0.1:{metrics_port()}"
         server.must(*server.server_install(f"--set=bridge.further_ports={second},{third}", metrics))
         wait_for_bridges(server, "bridge-1", "bridge-1.2", "bridge-1.3")
         found = " ".join(server.must("doctor", "bridge").stdout.split())
@@ -79,6 +91,9 @@ def test_a_further_bridge_serves_a_site_through_a_crash_a_ca_rotation_and_a_rest
         assert delivers(plant, server, 3)
         assert re.search(r'plant-1.*"bridge_id": "bridge-1.2"', log.read_text()[before:])
 
+        server.must("server", "install", "--host=127.0.0.1")
+        wait_until(lambda: f"127.0.0.1:{second}" in known.read_text(), PATIENCE_S, "the edge learns the new name")
+
         server.must("server", "install", "--bridges=1")
         wait_for_bridges(server, "bridge-1")
         assert delivers(plant, server, 4)
@@ -105,3 +120,20 @@ def test_an_added_server_leaves_with_its_further_bridges(tmp_path):
 
         server.must("server", "remove", "bridge-2")
         wait_for_bridges(server, "bridge-1")
+
+
+async def test_a_further_bridge_that_hangs_is_killed_and_started_again(tmp_path, monkeypatch):
+    nobody, port = free_ports(2)
+    first = BridgeSettings(bridge_id="gw", listen="127.0.0.1:0", core=[f"127.0.0.1:{nobody}"], further_ports=[port])
+    process = BridgeProcess(*further_bridges(dict(first)), BridgeFiles(first, tmp_path, port))
+    running = asyncio.create_task(process.run())
+    try:
+        hung = await until(lambda: pid_at(port), "the bridge listens", PATIENCE_S, every_s=0.5)
+        os.kill(hung, signal.SIGSTOP)
+        monkeypatch.setattr("tidegate_admin.install.bridges.process.WATCHDOG_S", 0.4)
+        await until(lambda: "gw.2 has exited: it hung" in process.obstacle, "the bridge is killed", PATIENCE_S)
+        monkeypatch.undo()
+        await until(lambda: pid_at(port) not in (None, hung), "the bridge listens again", PATIENCE_S, every_s=0.5)
+    finally:
+        await cancel_and_wait([running])
+    assert pid_at(port) is None

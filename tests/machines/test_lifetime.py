@@ -4,6 +4,7 @@ import json
 import re
 import time
 from contextlib import ExitStack
+from functools import partial
 
 import pytest
 
@@ -74,8 +75,10 @@ def test_the_number_of_bridges_is_raised_and_lowered(lab, pump):
     assert "running bridge-1.3: is ready" in server.run("sudo tidegate doctor bridge")
     server.run("sudo systemctl stop tidegate-bridge")
     assert ":888" not in server.run("ss -ltn")
-    server.run("sudo tidegate server install --bridges 2")
+    server.run("sudo tidegate server install --bridges 2 --set bridge.spread_window_s=1")
     wait_for_bridges(lab, "bridge-1.2")
+    connections = partial(lab["plant-1"].run, "ss -tnH state established")
+    wait_until(connections, PATIENCE_S, "the site is at its own bridge", every_s=1, holds=lambda text: ":8885" in text)
     assert "further_bridge_failed" not in server.run("sudo journalctl --unit tidegate-bridge")
     assert_table_is_complete(lab, pump)
 

@@ -112,12 +112,14 @@ def test_a_further_bridge_starts_from_the_files_of_the_first_and_can_neither_sig
     files = BridgeFiles(first, state, bridge.listen.port)
     state.mkdir()
     (state / "site-list.jsonl").write_text("a revocation")
+    (state / "site-list.rotation").write_text("2 plant-1\n")
     files.path("cluster.json").write_text("a cluster that the operator has given up")
 
     own = BridgeSettings.model_validate(tomllib.loads(files.write(bridge).read_text()))
     assert (own.name, own.join, own.join_listen) == ("bridge-1.2", f"localhost:{server.ports['join']}", None)
     assert (shared_values(own), own.further_ports) == (shared_values(first), ())
     assert (own.site_list_file.read_text(), own.cluster_file.exists()) == ("a revocation", False)
+    assert own.site_list_file.with_suffix(".rotation").read_text() == "2 plant-1\n"
     assert "PRIVATE KEY" not in own.site_authority.read_text()
     replace_file(first.tls_certificate, b"renewed by the first", mode=0o644)
     assert own.tls_certificate.read_text() == "renewed by the first"
