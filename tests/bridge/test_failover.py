@@ -7,7 +7,7 @@ from pydantic import ValidationError
 
 from tests.bridge.conftest import stop
 from tests.bridge.fake_edge import FakeEdge
-from tests.bridge.real_site import site  # noqa: F401 # a fixture
+from tests.bridge.real_site import EDGE, site  # noqa: F401 # a fixture
 from tests.support.ports import free_port
 from tests.support.waiting import until  # a fixture
 from tidegate_bridge.kafka.dispatcher import Dispatcher
@@ -16,11 +16,12 @@ from tidegate_bridge.status import bridge_directory, own_reports
 from tidegate_bridge.status.bridge_directory import FORGOTTEN_MS, Advertisement, BridgeDirectory, current_bridges
 from tidegate_bridge.status.edge_roster import EdgeRoster
 from tidegate_bridge.uplink import service
+from tidegate_bridge.uplink.overload import Overload
 from tidegate_edge.uplink import failover, window
 from tidegate_edge.uplink.known_bridges import KnownBridges
 from tidegate_edge.uplink.reconnects import Reconnects
 from tidegate_runtime.address import Address
-from tidegate_wire.uplink.bridge_list import BridgeAddresses, BridgeList
+from tidegate_wire.uplink.bridge_list import BridgeAddresses, BridgeList, ranked
 from tidegate_wire.uplink.bridge_report import BridgeReport
 from tidegate_wire.uplink.event import BRIDGES_STREAM, EDGES_STREAM
 from tidegate_wire.uplink.status_report import StatusReport
@@ -137,6 +138,24 @@ async def test_moves_with_batches_in_flight_duplicate_no_event_and_write_no_last
         reports = await site.until_read(EDGES_STREAM, bool)
         assert {(one.online, one.twin_address) for one in map(StatusReport.decode, reports)} == {(True, "")}
         assert not site.said("uplink.disconnected")
+
+
+@pytest.mark.slow
+async def test_an_edge_does_not_move_to_a_bridge_that_waits_for_the_core(site, bridges, monkeypatch):  # noqa: F811
+    uplinks = [f"127.0.0.1:{port}" for port in (site.port, free_port())]
+    own, other = (Address.parse(one).port for one in ranked(EDGE, uplinks))
+    for port in (own, other):
+        await bridges(port, spread_sites=True, spread_window_s=1)
+    with monkeypatch.context() as stall:
+        stall.setattr(Overload, "waits_for_core", True)
+        async with site.edge(other) as edge:
+            await until(lambda: site.said("uplink.not_moved"))
+            assert edge.uplink.condition.connects == 1
+            stall.undo()
+            await until(lambda: site.said("uplink.moved"))
+            await site.publish(edge, 20)
+            await site.all_arrive(edge)
+            assert all(StatusReport.decode(one).online for one in await site.until_read(EDGES_STREAM, bool))
 
 
 def spread_among(site):  # noqa: F811

@@ -57,7 +57,7 @@ from tidegate_runtime.enrolment.renewal import check_soon
 from tidegate_wire.mqtt.errors import ReasonCode
 from tidegate_wire.mqtt.states import State
 from tidegate_wire.uplink.bridge_list import MOVED, BridgeList
-from tidegate_wire.uplink.busy import Busy
+from tidegate_wire.uplink.busy import WAITS_FOR_CORE, Busy
 from tidegate_wire.uplink.certificate_check import NOTIFICATION, CheckAnswer
 from tidegate_wire.uplink.latest import LATEST_PREFIX
 from tidegate_wire.uplink.messages import DIRECT, Ack, Feature, UplinkMessageError, Welcome
@@ -276,6 +276,10 @@ class Uplink:
                 client = await self._connector.open_beside(bridge, self._status.will(session).encode())
             except BrokerUnreachable as error:
                 log.info("uplink.not_moved", address=str(bridge), reason=str(error))
+                continue
+            if WAITS_FOR_CORE in client.mqtt.granted.user_properties:
+                log.info("uplink.not_moved", address=str(bridge), reason="that bridge gets no answer from the core")
+                await client.close(CLOSE_TIMEOUT_S)
             else:
                 self._next = _Connection(client, bridge, session)
                 self._lost(f"the edge moves to the bridge at {bridge}")
