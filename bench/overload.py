@@ -15,6 +15,7 @@ import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
 from bench.fleet.loop import Loop
@@ -35,19 +36,27 @@ def run(directory: Path) -> list[Measurement]:
     return [*pause_core(directory / "pause", PAUSED_SITES), *freeze_bridge(directory / "freeze", FROZEN_SITES)]
 
 
-def pause_core(directory: Path, size: int, *, older_edges: bool = False) -> Iterator[Measurement]:
+def pause_core(
+    directory: Path, size: int, *, older_edges: bool = False, variant: str = "tls", bridges: int = 1
+) -> Iterator[Measurement]:
     """Stop the core, and measure what the sites do and how long their backlog takes."""
     with ExitStack() as stack:
         fleet = ServedFleet(
-            f"{size:,} sites, core paused for {PAUSE_S:.0f} s", directory, size, stack, older_edges=older_edges
+            f"{size:,} sites, core paused for {PAUSE_S:.0f} s",
+            directory,
+            size,
+            stack,
+            older_edges=older_edges,
+            variant=variant,
+            bridges=bridges,
         )
-        yield fleet.row("bridge's CPU before", 100 * fleet.steady_share(), "% of a core")
-        core, tally = fleet.gateway.parts["core"], fleet.tally
-        core.send_signal(signal.SIGSTOP)
+        yield fleet.row("first bridge's CPU before", 100 * fleet.steady_share(), "% of a core")
+        core, tally = fleet.gateway.pids["core"], fleet.tally
+        os.kill(core, signal.SIGSTOP)
         try:
             fleet.loop.run_for(PAUSE_S)
         finally:
-            core.send_signal(signal.SIGCONT)
+            os.kill(core, signal.SIGCONT)
         resumed_s = time.monotonic()
         yield fleet.row("bridge's memory at its end", resident_mib(fleet.gateway.pids["bridge"]), "MiB RSS")
         yield fleet.time_until("backlog gone after", lambda: fleet.oldest_due_s() > resumed_s, resumed_s)
@@ -132,9 +141,12 @@ def main() -> None:
     parser.add_argument("fault", choices=("pause", "freeze"), help="pause the core, or freeze the bridge")
     parser.add_argument("--sites", type=int, help="the number of sites")
     parser.add_argument("--older-edges", action="store_true", help="the edges behave like those of version 0.5.0")
+    parser.add_argument("--on", choices=("tls", "kafka-tls"), default="tls", help="for a pause: the kind of gateway")
+    parser.add_argument("--bridges", type=int, default=1, help="for a pause: the bridges that the sites know")
     parser.add_argument("--keep", type=Path, metavar="DIR", help="a new folder in which logs and data are kept")
     arguments = parser.parse_args()
-    measure, size = (pause_core, PAUSED_SITES) if arguments.fault == "pause" else (freeze_bridge, FROZEN_SITES)
+    pause = partial(pause_core, variant=arguments.on, bridges=arguments.bridges)
+    measure, size = (pause, PAUSED_SITES) if arguments.fault == "pause" else (freeze_bridge, FROZEN_SITES)
     with tempfile.TemporaryDirectory(prefix="tidegate-bench-overload-") as temporary:
         directory = (arguments.keep or Path(temporary, "run")).absolute()
         try:

@@ -36,6 +36,7 @@ class ServedFleet:
         size: int,
         stack: ExitStack,
         *,
+        variant: str = "tls",
         older_edges: bool = False,
         bridges: int = 1,
         bridge_options: Sequence[str] = (),
@@ -44,7 +45,7 @@ class ServedFleet:
         directory.mkdir(parents=True)
         names = [f"site-{number:05}" for number in range(size)]
         self._title = title + (", edges of 0.5.0" if older_edges else "")
-        self.gateway = gateway = FleetGateway("tls", names, directory, stack, bridges, bridge_options=bridge_options)
+        self.gateway = gateway = FleetGateway(variant, names, directory, stack, bridges, bridge_options=bridge_options)
         self.loop, self.tally = Loop(), Tally()
         assert gateway.anonymous is not None
         habits = Habits(True, False, gateway.version, gateway.anonymous)

@@ -17,6 +17,7 @@ from tidegate_bridge.uplink.unanswered import Unanswered, key_of
 from tidegate_bridge.uplink.waiting_room import ENTRY_BYTES, RECALLED_S, HeldBatch, WaitingRoom
 from tidegate_edge.uplink.link import DIRECT_MIN_MS
 from tidegate_edge.uplink.window import UNANSWERED_MS
+from tidegate_wire.uplink.busy import CORE_SILENT, CORE_SLOW
 from tidegate_wire.uplink.messages import Feature, Hello
 
 BATCH = checked(1, 0)
@@ -147,11 +148,18 @@ async def test_a_bridge_answers_another_with_tls_and_no_other_role(stage, tmp_pa
     core = await stage.core(**identity_settings(authority.identity("node-1", role="node")))
     address = (await stage.bridge(core, **identity_settings(authority.identity("bridge-1", role="bridge"))))["listen"]
     other = authority.identity("bridge-2", role="bridge")
-    for waits, finding in ((False, Finding.SERVING), (True, Finding.NO_BETTER)):
-        monkeypatch.setattr(Overload, "waits_for_core", waits)
-        assert await ask_bridge(address, other) is finding
-    assert await ask_bridge(address, authority.identity("analyst")) is Finding.UNKNOWN
-    assert await ask_bridge(f"127.0.0.1:{free_port()}", other) is Finding.NO_BETTER
+    slow, silent = (CORE_SLOW,), (CORE_SLOW, CORE_SILENT)
+    for own, theirs, finding in (
+        (slow, (), Finding.SERVING),
+        (slow, slow, Finding.NO_BETTER),
+        (slow, silent, Finding.NO_BETTER),
+        (silent, slow, Finding.SERVING),
+        (silent, silent, Finding.NO_BETTER),
+    ):
+        monkeypatch.setattr(Overload, "troubles", theirs)
+        assert await ask_bridge(address, other, own) is finding
+    assert await ask_bridge(address, authority.identity("analyst"), slow) is Finding.UNKNOWN
+    assert await ask_bridge(f"127.0.0.1:{free_port()}", other, slow) is Finding.NO_BETTER
 
 
 @pytest.mark.parametrize(("cpu_share", "late_s", "percent"), [(0.3, 0.001, 30), (0.9, 0.001, 90), (0.1, 0.2, 100)])

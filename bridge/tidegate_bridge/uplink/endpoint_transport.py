@@ -34,7 +34,7 @@ from tidegate_runtime.tls.identity import TlsIdentity
 from tidegate_wire.errors import RefusedError, TidegateError
 from tidegate_wire.mqtt import ReceivedMessage
 from tidegate_wire.mqtt.errors import ProtocolViolationError, ReasonCode
-from tidegate_wire.uplink.busy import URGENT_PROTOCOLS, WAITS_FOR_CORE
+from tidegate_wire.uplink.busy import URGENT_PROTOCOLS
 from tidegate_wire.uplink.certificate_check import OFFER
 from tidegate_wire.uplink.deflate import DEFLATE_OFFER
 from tidegate_wire.uplink.messages import DIRECT
@@ -144,13 +144,9 @@ class EndpointTransport:
     def _offers(self) -> tuple[tuple[str, str], ...]:
         answers_checks = self._service is not None and self._service.certificate_checks is not None
         has_tls = self._tls is not None
-        offers = {
-            DIRECT: has_tls,
-            OFFER: has_tls and answers_checks,
-            DEFLATE_OFFER: self._deflates,
-            WAITS_FOR_CORE: self._service is not None and self._service.overload.waits_for_core,
-        }
-        return tuple(offer for offer, applies in offers.items() if applies)
+        offers = {DIRECT: has_tls, OFFER: has_tls and answers_checks, DEFLATE_OFFER: self._deflates}
+        troubles = () if self._service is None else self._service.overload.troubles
+        return (*(offer for offer, applies in offers.items() if applies), *troubles)
 
     def _gather_s(self) -> float:
         return min(_GATHER_S_MAX, len(self._endpoint.connected) // 1_000 * _GATHER_S_PER_THOUSAND_EDGES)

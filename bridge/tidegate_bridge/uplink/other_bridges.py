@@ -2,7 +2,7 @@
 
 If the core itself has paused, edges must stay, because their move would be a reconnect storm. If only this bridge is
 cut off, they must leave. The bridge can't tell the two apart by itself, so it connects to the other bridges as an MQTT
-client. Each says in its CONNACK whether it waits for the core too.
+client. Each says in its CONNACK whether it has the same troubles with the core.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from tidegate_wire.mqtt.encode import encode
 from tidegate_wire.mqtt.errors import MqttError, ReasonCode
 from tidegate_wire.mqtt.packets import Connack, Connect, Disconnect, ProtocolVersion
 from tidegate_wire.mqtt.states import ClientConnection
-from tidegate_wire.uplink.busy import URGENT_PROTOCOLS, WAITS_FOR_CORE
+from tidegate_wire.uplink.busy import URGENT_PROTOCOLS
 
 ANSWER_S: Final = 3.0
-SERVING_S: Final = 6.0
+SERVING_S: Final = 8.0
 """Edges are sent away once another bridge has been served by the core for this long, and this one has not.
 
 An idle bridge needs a few seconds to notice a pause, and bridges don't notice its end at the same moment.
@@ -62,8 +62,8 @@ class Comparison:
         self.sends_away = is_outdone or (Finding.UNKNOWN in findings and stalled_s >= UNKNOWN_S)
 
 
-async def ask_bridge(address: str, identity: TlsIdentity | None) -> Finding:
-    """Ask the bridge that accepts uplinks at HOST:PORT."""
+async def ask_bridge(address: str, identity: TlsIdentity | None, troubles: Collection[tuple[str, str]]) -> Finding:
+    """Ask the bridge that accepts uplinks at HOST:PORT. `troubles` are the properties in this bridge's own CONNACK."""
     try:
         async with asyncio.timeout(ANSWER_S):
             connack = await _connack(Address.parse(address), identity)
@@ -75,7 +75,7 @@ async def ask_bridge(address: str, identity: TlsIdentity | None) -> Finding:
         return Finding.NO_BETTER
     if connack.reason_code:  # An older bridge admits no other bridge.
         return Finding.UNKNOWN
-    return Finding.NO_BETTER if WAITS_FOR_CORE in connack.properties.user_properties else Finding.SERVING
+    return Finding.NO_BETTER if set(troubles) <= set(connack.properties.user_properties) else Finding.SERVING
 
 
 async def _connack(address: Address, identity: TlsIdentity | None) -> Connack:

@@ -16,10 +16,11 @@ from tidegate_bridge.uplink.handshake import Handshakes
 from tidegate_bridge.uplink.other_bridges import Comparison, Finding, ask_bridge
 from tidegate_bridge.uplink.unanswered import LATE_S, Unanswered
 from tidegate_wire.uplink.bridge_report import BridgeLoad
+from tidegate_wire.uplink.busy import CORE_SILENT, CORE_SLOW
 
 TICK_S: Final = 0.25
-ASK_S: Final = 1.0
-"""The pause between two questions to the other bridges."""
+ASK_S: Final = 0.3
+"""The pause for each bridge that was asked, because a question costs a TLS handshake."""
 
 _log = structlog.get_logger()
 
@@ -67,13 +68,18 @@ class Overload:
         self._other_bridges = other_bridges
         self._load = Load(time.monotonic(), time.thread_time())
         self._stalls = _Stall(), _Stall(), _Stall()
-        self._stalled_s = 0.0
+        self._stalled_s = self._report_stalled_s = 0.0
         self._comparison = Comparison()
 
     @property
     def waits_for_core(self) -> bool:
         """Whether a request to the core gets no answer."""
         return self._stalled_s >= LATE_S
+
+    @property
+    def troubles(self) -> tuple[tuple[str, str], ...]:
+        """What this bridge tells other bridges about the core."""
+        return (CORE_SLOW,) * self.waits_for_core + (CORE_SILENT,) * (self._report_stalled_s >= LATE_S)
 
     def load(self) -> BridgeLoad:
         """Return the facts that tell a busy bridge from a slow core."""
@@ -100,7 +106,8 @@ class Overload:
                 self._handshakes.oldest_in_progress,
                 self._has_unwritten_report() or None,
             )
-            self._stalled_s = max(stall.seconds(one, now_s) for stall, one in zip(self._stalls, oldest, strict=True))
+            stalls_s = [stall.seconds(one, now_s) for stall, one in zip(self._stalls, oldest, strict=True)]
+            self._stalled_s, self._report_stalled_s = max(stalls_s), stalls_s[-1]
             if not self.waits_for_core:
                 self._comparison = Comparison()
             if self.waits_for_core != did_wait:
@@ -110,12 +117,14 @@ class Overload:
     async def compare(self) -> None:
         """Ask the other bridges while edges wait here for the core, until cancelled."""
         while True:
-            await asyncio.sleep(ASK_S if self.waits_for_core else TICK_S)
+            await asyncio.sleep(TICK_S)
             if not (self.waits_for_core and self._unanswered.edges):
                 continue
             comparison, did_send_away, others = self._comparison, self._comparison.sends_away, self._other_bridges()
-            findings = await asyncio.gather(*(ask_bridge(one, self._settings.tls_identity) for one in others or ()))
+            identity, troubles = self._settings.tls_identity, self.troubles
+            findings = await asyncio.gather(*(ask_bridge(one, identity, troubles) for one in others or ()))
             comparison.found([Finding.UNKNOWN] if others is None else findings, time.monotonic(), self._stalled_s)
             if comparison.sends_away and not did_send_away:
                 found = {address: one.name.lower() for address, one in zip(others or (), findings, strict=True)}
                 _log.warning("edges_sent_away", reason="the core does not answer this bridge", other_bridges=found)
+            await asyncio.sleep(ASK_S * len(findings))

@@ -26,8 +26,12 @@ URGENT_PROTOCOLS: Final = ("mqtt", "tidegate-urgent")
 A bridge sees the second name before it spends any time on the handshake. It selects neither.
 """
 
-WAITS_FOR_CORE: Final = ("core", "slow")
-"""A user property in the CONNACK of a bridge whose requests to the core are unanswered. Other bridges read it."""
+CORE_SLOW: Final = ("core", "slow")
+CORE_SILENT: Final = ("core", "silent")
+"""User properties in a bridge's CONNACK, which other bridges read.
+
+The first means that some request to the core gets no answer. The second is added if not even its own report does.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
