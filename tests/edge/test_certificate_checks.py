@@ -54,7 +54,6 @@ async def test_a_bridge_on_another_host_can_hide_news_for_only_a_week(monkeypatc
     day, asked = 0, []
     monkeypatch.setattr(certificate_checks, "time", SimpleNamespace(monotonic=lambda: day * DAY_S))
     monkeypatch.setattr(certificate_checks, "random", SimpleNamespace(uniform=max))
-    monkeypatch.setattr(certificate_checks, "_is_bridge", lambda _client: True)
 
     async def join_port(question):
         asked.append((day, question["seen"]))
@@ -67,7 +66,7 @@ async def test_a_bridge_on_another_host_can_hide_news_for_only_a_week(monkeypatc
 
     checks = CertificateChecks("north", "mqtts://gateway:8883", "gateway:8884")
     mqtt = SimpleNamespace(granted=SimpleNamespace(user_properties=[OFFER]))
-    checks.connected(SimpleNamespace(mqtt=mqtt, publish=deny_news), Address(host, 8883))
+    checks.connected(SimpleNamespace(mqtt=mqtt, publish=deny_news, peer_role="bridge"), Address(host, 8883))
     while day < 20:
         with suppress(UnreachableError):
             answer = await checks.ask(join_port, {"ask": "check", "wait": False, "step": 0, "seen": 5})

@@ -20,7 +20,15 @@ from tidegate_runtime.address import Address
 from tidegate_runtime.failures import detached
 from tidegate_runtime.proxy import ProxyError, ProxyUrl, connection_failure, dial
 from tidegate_runtime.tasks import closing_timeout
-from tidegate_runtime.tls.identity import CA_NOT_TRUSTED, CA_RETIRED, ClientTls, TlsFault, tls_failure, tls_fault
+from tidegate_runtime.tls.identity import (
+    CA_NOT_TRUSTED,
+    CA_RETIRED,
+    ClientTls,
+    TlsFault,
+    peer_role,
+    tls_failure,
+    tls_fault,
+)
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.mqtt.encode import encode
 from tidegate_wire.mqtt.errors import ConnectReturnCode, MqttError, ReasonCode
@@ -180,6 +188,11 @@ class BrokerClient(asyncio.BufferedProtocol):
         finally:
             if not self._is_open:
                 self.abort()
+
+    @property
+    def peer_role(self) -> str | None:
+        """The role in the other side's certificate, if it has one."""
+        return None if self._transport is None else peer_role(self._transport)
 
     def publish(self, topic: str, payload: bytes, answered: Answered | None = None, *, retain: bool = False) -> None:
         """Publish with QoS 1; nothing happens if the connection is gone."""

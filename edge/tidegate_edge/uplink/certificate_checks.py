@@ -22,7 +22,6 @@ from tidegate_runtime.address import Address, MqttUrl
 from tidegate_runtime.enrolment import ANSWER_TIMEOUT_S, WAIT_S
 from tidegate_runtime.enrolment.renewal import Ask
 from tidegate_runtime.tasks import first_of
-from tidegate_runtime.tls.identity import peer_role
 from tidegate_wire.uplink.certificate_check import OFFER, Check, CheckAnswer
 from tidegate_wire.uplink.topics import UplinkKind, topic
 
@@ -65,7 +64,7 @@ class CertificateChecks:
     def connected(self, client: BrokerClient, address: Address) -> None:
         """Note the uplink's new connection."""
         self._is_at_other_host = address.host.lower() != self._trusted_host
-        is_trusted = self._trusted_host is not None and (not self._is_at_other_host or _is_bridge(client))
+        is_trusted = self._trusted_host is not None and (not self._is_at_other_host or client.peer_role == "bridge")
         self._is_expected = is_trusted and OFFER in client.mqtt.granted.user_properties
         self._client = client if self._is_expected else None
         self._changed.set()
@@ -171,11 +170,6 @@ class CertificateChecks:
                 while not condition():
                     self._changed.clear()
                     await self._changed.wait()
-
-
-def _is_bridge(client: BrokerClient) -> bool:
-    transport = client._transport  # only checks depend on the peer's role
-    return transport is not None and peer_role(transport) == "bridge"
 
 
 def _join_port_form(answer: CheckAnswer | None, step: int) -> Answer | None:

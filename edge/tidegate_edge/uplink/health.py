@@ -48,9 +48,9 @@ REASONS_MAX: Final = 100
 NO_BRIDGE: Final = (
     "connected, but no bridge answers: check that a bridge runs, reaches the core, and is allowed by the broker's ACL"
 )
-CORE_SLOW: Final = "the bridge keeps the edge waiting, because the core does not answer it"
-BRIDGE_BUSY: Final = "the bridge keeps the edge waiting, because it is busy"
-UNANSWERED: Final = (NO_BRIDGE, CORE_SLOW, BRIDGE_BUSY)
+WAITS_FOR_CORE: Final = "the bridge keeps the edge waiting, because the core does not answer it"
+WAITS_FOR_BRIDGE: Final = "the bridge keeps the edge waiting, because it is busy"
+UNANSWERED: Final = (NO_BRIDGE, WAITS_FOR_CORE, WAITS_FOR_BRIDGE)
 STALLED: Final = "the link seems to be down: sent data is not acknowledged"
 
 log = structlog.get_logger()

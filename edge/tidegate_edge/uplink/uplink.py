@@ -24,11 +24,11 @@ from tidegate_edge.uplink.failover import Failover
 from tidegate_edge.uplink.forwarder import Forwarder
 from tidegate_edge.uplink.handshakes import Handshakes
 from tidegate_edge.uplink.health import (
-    BRIDGE_BUSY,
-    CORE_SLOW,
     NO_BRIDGE,
     STALLED,
     UNANSWERED,
+    WAITS_FOR_BRIDGE,
+    WAITS_FOR_CORE,
     Condition,
     Reporter,
     StatusSource,
@@ -57,7 +57,7 @@ from tidegate_runtime.enrolment.renewal import check_soon
 from tidegate_wire.mqtt.errors import ReasonCode
 from tidegate_wire.mqtt.states import State
 from tidegate_wire.uplink.bridge_list import MOVED, BridgeList
-from tidegate_wire.uplink.busy import WAITS_FOR_CORE, Busy
+from tidegate_wire.uplink.busy import CORE_SLOW, Busy
 from tidegate_wire.uplink.certificate_check import NOTIFICATION, CheckAnswer
 from tidegate_wire.uplink.latest import LATEST_PREFIX
 from tidegate_wire.uplink.messages import DIRECT, Ack, Feature, UplinkMessageError, Welcome
@@ -277,7 +277,7 @@ class Uplink:
             except BrokerUnreachable as error:
                 log.info("uplink.not_moved", address=str(bridge), reason=str(error))
                 continue
-            if WAITS_FOR_CORE in client.mqtt.granted.user_properties:
+            if CORE_SLOW in client.mqtt.granted.user_properties:
                 log.info("uplink.not_moved", address=str(bridge), reason="that bridge gets no answer from the core")
                 await client.close(CLOSE_TIMEOUT_S)
             else:
@@ -427,7 +427,7 @@ class Uplink:
             if (busy := self._window.busy) is None:
                 self.condition.fails("uplink.no_bridge", NO_BRIDGE)
             else:
-                self.condition.fails("uplink.waiting", CORE_SLOW if busy.is_core_slow else BRIDGE_BUSY)
+                self.condition.fails("uplink.waiting", WAITS_FOR_CORE if busy.is_core_slow else WAITS_FOR_BRIDGE)
             if (busy is None or busy.try_another) and self._reconnects.leaves_silent_bridge(time.monotonic()):
                 self._lost("the bridge does not answer, so the edge tries another one")
         elif self._window.is_welcomed:
