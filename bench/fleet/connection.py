@@ -55,7 +55,8 @@ class Connection(Link):
         """The owner sets it to accept the offer of deflate."""
         self._packet_id = 1
         self._unconfirmed = 0
-        self._still_since_s = 0.0
+        self._still_since_s = self._sent_s = 0.0
+        self._keep_alive_s = connect.keep_alive_s
         self._open(CONNECT_TIMEOUT_S, HANDSHAKE_TIMEOUT_S)
 
     @property
@@ -86,9 +87,6 @@ class Connection(Link):
         self._send(Publish(topic=topic, payload=payload, qos=1, retain=retain, packet_id=self._packet_id))
         return self._packet_id
 
-    def ping(self) -> None:
-        self._send(Pingreq())
-
     def _check_liveness(self) -> None:
         if self.is_closed:
             return
@@ -96,8 +94,10 @@ class Connection(Link):
         since_s = self._still_since_s if self._unconfirmed else now_s
         if now_s >= since_s + GIVE_UP_S:
             self.fail("no PUBACK")
-        else:
-            self._loop.at(since_s + GIVE_UP_S, self._check_liveness)
+            return
+        if now_s >= self._sent_s + self._keep_alive_s:
+            self._send(Pingreq())
+        self._loop.at(min(since_s + GIVE_UP_S, self._sent_s + self._keep_alive_s), self._check_liveness)
 
     def _begin(self) -> None:
         self.stage = "CONNACK"
@@ -131,4 +131,5 @@ class Connection(Link):
             self.fail(f"{type(packet).__name__.upper()} {getattr(packet, 'reason_code', '')!r}")
 
     def _send(self, packet: Packet) -> None:
+        self._sent_s = time.monotonic()
         self._write(encode(packet, self._version))

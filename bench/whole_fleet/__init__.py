@@ -81,7 +81,7 @@ def measure(directory: Path, variant: Variant, seconds: float) -> Iterator[Measu
             stack,
             bridges=variant.bridges,
             connections=connections,
-            bridge_options=["--spread-sites"] * (variant.bridges > 1),
+            bridge_options=["--spread-sites"] if variant.bridges > 1 else [],
         )
         readers = Readers(gateway, variant.sinks, silent_s, directory, stack)
         steps = Steps(gateway, Sites(gateway, names, variant.interval_s, stack), readers, silent_s)

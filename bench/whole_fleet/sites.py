@@ -22,7 +22,6 @@ from bench.fleet.key_exchange import only_x25519
 from bench.fleet.link import Route
 from bench.fleet.loop import CHECK_INTERVAL_S, Loop
 from bench.fleet.tally import Tally
-from tidegate_edge.uplink.settings import UplinkSettings
 from tidegate_runtime.tls.identity import unverified_context
 from tidegate_wire.uplink.bridge_list import ranked
 from tidegate_wire.uplink.messages import Feature
@@ -34,7 +33,6 @@ VALUES_PER_EVENT = 3
 PROMPT_S = 1.0
 _ADDED_EVENTS_PER_S = 40
 """While the sensors start, the fleet's rate grows by this much each second."""
-_TURNS_PER_PING = UplinkSettings.model_fields["keepalive_s"].default // BATCH_INTERVAL_S
 _CONNECTING_MAX = 300
 """With more sites connecting at once, handshakes would time out. The benchmark `fleet` measures that storm."""
 
@@ -45,20 +43,15 @@ class Site(Edge):
     batch_events = 1
     turns_per_reading = 1
     turn = 0
-    _silent_turns = 0
     celsius: float | None = None
     """What the sensor measures. With None it is silent, while the edge stays connected."""
 
     def _batch_is_due(self, due_s: float) -> None:
         self.turn += 1
         if self.celsius is not None and self.turn % self.turns_per_reading == 0:
-            self._silent_turns = 0
             super()._batch_is_due(due_s)
-            return
-        self._plan_batch(due_s + BATCH_INTERVAL_S)
-        self._silent_turns += 1
-        if self._silent_turns % _TURNS_PER_PING == 0 and self._connection is not None and self._is_welcomed:
-            self._connection.ping()
+        else:
+            self._plan_batch(due_s + BATCH_INTERVAL_S)
 
     def _reading(self, sequence: int) -> tuple[bytes, bytes]:
         values = (self.celsius or 0) + random.random(), 40 + sequence % 20, random.uniform(3.5, 3.7)

@@ -79,7 +79,9 @@ class Overload:
     @property
     def troubles(self) -> tuple[tuple[str, str], ...]:
         """What this bridge tells other bridges about the core."""
-        return (CORE_SLOW,) * self.waits_for_core + (CORE_SILENT,) * (self._report_stalled_s >= LATE_S)
+        if self._report_stalled_s >= LATE_S:
+            return CORE_SLOW, CORE_SILENT
+        return (CORE_SLOW,) if self.waits_for_core else ()
 
     def load(self) -> BridgeLoad:
         """Return the facts that tell a busy bridge from a slow core."""
