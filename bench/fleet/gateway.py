@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import os
+import re
 import secrets
 import shutil
-import signal
 import ssl
 import subprocess
 import sys
-import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -37,6 +36,7 @@ from tidegate_bridge.settings import BridgeSettings
 from tidegate_devtools.local import topology
 from tidegate_devtools.local.processes import TIDEGATE
 from tidegate_runtime.enrolment import SITES_STREAM
+from tidegate_runtime.enrolment.lasting_keys import lasting_key
 from tidegate_runtime.enrolment.signing import PublicKey, Signer, Statement, fingerprint, new_key, pem
 from tidegate_runtime.enrolment.site_list import SiteRecord
 from tidegate_runtime.tls.identity import TlsIdentity, unverified_context
@@ -151,8 +151,8 @@ class FleetGateway:
         """Start a sink or the alarm service."""
         return self._start(name, [*arguments, "--core", self.core, *self._login])
 
-    def run_command(self, *arguments: str, seconds: float = 5 * START_S_MAX) -> CommandRun:
-        """Run a `tidegate` command with a context that names the CA's folder. Interrupt it after so many seconds."""
+    def run_command(self, *arguments: str) -> CommandRun:
+        """Run a `tidegate` command with a context that names the CA's folder."""
         home = self._directory / "operator"
         env = os.environ | {"XDG_CONFIG_HOME": str(home), "TIDEGATE_ROOT": str(home), CONTEXT_VARIABLE: "bench"}
         if not home.exists():
@@ -162,15 +162,18 @@ class FleetGateway:
         log, began_s = home / f"{arguments[0]}-{time.monotonic_ns()}.log", time.monotonic()
         with log.open("wb") as output:
             process = subprocess.Popen([*TIDEGATE, *arguments], env=env, stdout=output, stderr=output)
-        interrupt = threading.Timer(seconds, os.kill, (process.pid, signal.SIGINT))
-        interrupt.start()
+        peak_kib = 0  # `ru_maxrss` would include this process's memory at the fork
         try:
-            _, status, usage = os.wait4(process.pid, 0)
+            while not (ended := os.wait4(process.pid, os.WNOHANG))[0]:
+                assert time.monotonic() < began_s + 5 * START_S_MAX, f"{arguments} does not end"
+                if found := re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{process.pid}/status").read_text()):
+                    peak_kib = int(found[1])
+                time.sleep(0.05)
+            process.returncode = os.waitstatus_to_exitcode(ended[1])
         finally:
-            interrupt.cancel()
-        process.returncode = os.waitstatus_to_exitcode(status)
-        cpu_s, seconds = usage.ru_utime + usage.ru_stime, time.monotonic() - began_s
-        return CommandRun(process.returncode, log.read_text(), seconds, cpu_s, usage.ru_maxrss / 1024)
+            process.kill()
+        cpu_s, seconds = ended[2].ru_utime + ended[2].ru_stime, time.monotonic() - began_s
+        return CommandRun(process.returncode, log.read_text(), seconds, cpu_s, peak_kib / 1024)
 
     def producer(self, **settings: str | int) -> Producer:
         return Producer(self._client | {"allow.auto.create.topics": False} | settings)
@@ -278,11 +281,11 @@ class FleetGateway:
         """Write the sites' joins and a version into the site list, and wait until each bridge has read them."""
         producer = self.producer(**{"batch.num.messages": 50, "queue.buffering.max.messages": 0})
         for site, record in records.items():
-            producer.produce(SITES_STREAM, record, site, partition=0)
+            producer.produce(SITES_STREAM, record, lasting_key(site.encode(), record.encode()), partition=0)
         version = Statement(kind="version", starts_s=int(time.time()) - 3_600, expires_s=1)
         self.version = read_authority(self.pki).state(version)
         last = SiteRecord(version, self.version).encode()
-        producer.produce(SITES_STREAM, last, "", partition=0)
+        producer.produce(SITES_STREAM, last, lasting_key(b"", last.encode()), partition=0)
         assert not producer.flush(START_S_MAX)
         copies = [self._site_list(name) for name in self.bridge_ports]
         wait_until(

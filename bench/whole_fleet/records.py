@@ -11,7 +11,7 @@ import re
 import secrets
 import threading
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -36,6 +36,7 @@ from tidegate_wire.uplink.upgrade import UpgradeReport, UpgradeState
 SITES = 100_000
 STARTS = 3
 _IDLE_S = 10
+_MONITOR_SITES_PER_S = 2_000
 _BUSY_SHARE = 0.5
 _LOOKS, _LOOK_S = 100, 0.03
 _NAME = "site-XXXXXX"
@@ -105,14 +106,12 @@ class _Run:
         run = gateway.run_command("status")
         assert online_sites(run) == size, run.output
         yield from command_rows("status", run)
-        monitor, began_s = gateway.start_monitor(), time.monotonic()
-        self._wait_until_idle(["monitor"])
-        assert monitor.running(), monitor.output()
-        note = f"{cpu_seconds(monitor.pid):.0f} s of CPU time, {resident_mib(monitor.pid):,.0f} MiB"
-        yield Measurement(
-            subject="monitor, until it has read all", value=time.monotonic() - began_s, unit="s", note=note
-        )
-        monitor.kill()
+        picture, seconds = gateway.pki.with_name("monitor.svg"), 10 + size // _MONITOR_SITES_PER_S
+        run = gateway.run_command("tui", "--screenshot", str(picture), "--seconds", str(seconds))
+        assert run.exit_code == 0, run.output
+        shown = "it shows all sites" if f"{size:,}" in picture.read_text() else "NOT REACHED: it lacks sites"
+        note = f"at most {run.peak_mib:,.0f} MiB; {shown}"
+        yield Measurement(subject=f"monitor's first {seconds} s, CPU time", value=run.cpu_s, unit="s", note=note)
 
     def rollout(self) -> Iterator[Measurement]:
         """The first site never answers, so the rollout stays in its first wave."""
@@ -147,8 +146,8 @@ class _Run:
     def _cpu_s(self, names: Iterable[str]) -> dict[str, float]:
         return {name: cpu_seconds(self._gateway.pids[name]) for name in names}
 
-    def _wait_until_idle(self, names: Sequence[str] = ()) -> None:
-        pids = [self._gateway.pids[name] for name in names or self._gateway.bridge_ports]
+    def _wait_until_idle(self) -> None:
+        pids = [self._gateway.pids[name] for name in self._gateway.bridge_ports]
         deadline_s = time.monotonic() + 5 * START_S_MAX
         while time.monotonic() < deadline_s:
             busy = 0
