@@ -227,6 +227,7 @@ async def test_a_bridge_skips_and_logs_what_it_cannot_read_in_its_own_streams(st
     ]
     with capture_logs() as logs:
         async with running_bridge(stage) as (service, published):
+            service.roster.note(REPORT, 0)  # a bridge decodes only the reports of its own sites
             for stream, good in goods.items():
                 for batch in unreadable if stream in (COMMANDS_STREAM, OUTCOMES_STREAM, WATCHES_STREAM) else ():
                     await service.client.produce(stream, 0, batch)  # The core refuses them in a compacted stream.
@@ -243,6 +244,7 @@ async def test_a_bridge_skips_and_logs_what_it_cannot_read_in_its_own_streams(st
 async def test_setting_the_clock_of_the_bridge_expires_no_command(stage, monkeypatch):
     async with running_bridge(stage) as (service, published):
         await assert_serves(service, published)
+        service.downlink.greeted(EDGE, knows_commands=True)
         await write(service, COMMANDS_STREAM, EDGE.encode(), [COMMAND.encode()])
         await until(lambda: (topic(EDGE, UplinkKind.COMMAND), b"{}") in published, "the edge is notified")
         next_year = SimpleNamespace(time_ns=lambda: time.time_ns() + 365 * 86_400 * 10**9)

@@ -35,6 +35,9 @@ On your own Kafka, it lists each promise that the cluster's settings weaken.
 The exit code is 0 if the cluster answered. With --check, it is 3 if anything needs attention.
 """
 
+_OBJECTS_PER_SITE: Final = 40
+"""All of them are needed until the command ends, so a garbage collection would find nothing."""
+
 _ANSWER_S: Final = 5.0
 """The timeout for each request, so that a hung node does not delay the report about it for long."""
 
@@ -58,7 +61,8 @@ def status(
     from tidegate_admin.recovery.backup.report import backup_report
     from tidegate_admin.recovery.lost_data import cluster_alerts, diagnose
     from tidegate_cli import status_report
-    from tidegate_runtime.gc_pacing import BATCH_OBJECTS, paced_collections
+    from tidegate_runtime.gc_pacing import paced_collections
+    from tidegate_wire.fleet_size import SITES_MAX
 
     probe_backups(with_records=True)  # `backup_report` lists its warnings with all that needs attention
     ca_dir = login.context.ca_dir if login.context else None
@@ -69,7 +73,7 @@ def status(
         return snapshot, returned, [*returned.notes, *await failed_probe_notes(admin)], await read_tenancy(admin)
 
     try:
-        with paced_collections(young_objects_min=BATCH_OBJECTS):
+        with paced_collections(young_objects_min=_OBJECTS_PER_SITE * SITES_MAX):
             snapshot, returned, notes, tenancy = ask_core(core, login, read, _ANSWER_S)
     except TidegateError as error:
         if lost := diagnose(core, answers=False):

@@ -421,7 +421,7 @@ class StoredSiteList(SiteList):
     def add(self, record: SiteRecord) -> bool:
         """Add a record in memory; `save` writes it."""
         if is_new := super().add(record):
-            self._unsaved.append(record.encode())
+            self._unsaved.append(self.records.get(record.identity) or record.encode())
         return is_new
 
     def replace_signature(self, record: SiteRecord) -> bool:
