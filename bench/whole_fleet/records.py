@@ -26,6 +26,7 @@ from tidegate_admin.trust.ca.folder import CaFolder
 from tidegate_bridge.status.report_digests import HEADER
 from tidegate_bridge.uplink.producer_progress import ProducerRecord
 from tidegate_devtools.local.topology import STREAM
+from tidegate_runtime.desired.records import PROGRESS_STREAM
 from tidegate_runtime.enrolment.signing import new_key
 from tidegate_wire.uplink.bridge_report import BridgeProcess
 from tidegate_wire.uplink.event import BRIDGES_STREAM, EDGES_STREAM, LOSS_STREAM, PRODUCERS_STREAM
@@ -36,7 +37,7 @@ from tidegate_wire.uplink.upgrade import UpgradeReport, UpgradeState
 SITES = 100_000
 STARTS = 3
 _IDLE_S = 10
-_MONITOR_SITES_PER_S = 2_000
+_MONITOR_SITES_PER_S = 1_000
 _BUSY_SHARE = 0.5
 _LOOKS, _LOOK_S = 100, 0.03
 _NAME = "site-XXXXXX"
@@ -95,7 +96,7 @@ class _Run:
         yield Measurement(subject="two bridges, start until ready", value=time.monotonic() - began_s, unit="s")
         self._wait_until_idle()
         yield Measurement(subject="bridge, CPU time of the start", value=cpu_seconds(gateway.pids["bridge"]), unit="s")
-        yield from self._idle("")
+        yield from self._idle()
 
     def commands(self) -> Iterator[Measurement]:
         gateway, size = self._gateway, len(self._names)
@@ -109,29 +110,39 @@ class _Run:
         picture, seconds = gateway.pki.with_name("monitor.svg"), 10 + size // _MONITOR_SITES_PER_S
         run = gateway.run_command("tui", "--screenshot", str(picture), "--seconds", str(seconds))
         assert run.exit_code == 0, run.output
-        shown = "it shows all sites" if f"{size:,}" in picture.read_text() else "NOT REACHED: it lacks sites"
+        shown = "it shows all sites" if f"{DEVICES * size:,}" in picture.read_text() else "NOT REACHED: it lacks sites"
         note = f"at most {run.peak_mib:,.0f} MiB; {shown}"
         yield Measurement(subject=f"monitor's first {seconds} s, CPU time", value=run.cpu_s, unit="s", note=note)
 
     def rollout(self) -> Iterator[Measurement]:
-        """The first site never answers, so the rollout stays in its first wave."""
-        run = self._gateway.run_command("site", "upgrade", "9.9.9", "--all", "--wait", "1s")
+        """No site answers, so this ends when the bridge with the lease has judged each site once."""
+        gateway, before_s = self._gateway, self._cpu_s(self._gateway.bridge_ports)
+        run = gateway.run_command("site", "upgrade", "9.9.9", "--all", "--wait", "1s")
         assert self._names[0] in run.output, run.output[-2_000:]
         yield from command_rows("site upgrade --all --wait 1s", run)
-        self._wait_until_idle()
-        yield from self._idle(" during a rollout")
-
-    def _idle(self, when: str) -> Iterator[Measurement]:
-        """Of the two bridges, the larger one holds the lease, if any does."""
-        gateway, before_s = self._gateway, self._cpu_s(self._gateway.bridge_ports)
-        time.sleep(_IDLE_S)
+        deadline_s, names = time.monotonic() + 5 * START_S_MAX, {name.encode() for name in self._names}
+        while unjudged := names - {record.key() for record in gateway.records(PROGRESS_STREAM)}:
+            assert time.monotonic() < deadline_s, f"{len(unjudged):,} sites were not judged"
+            time.sleep(_IDLE_S / 2)
         for name, cpu_s in self._cpu_s(gateway.bridge_ports).items():
-            share, mib = (cpu_s - before_s[name]) / _IDLE_S, resident_mib(gateway.pids[name])
-            kib = 1024 * (mib - gateway.empty_mib[name]) / len(self._names)
-            yield Measurement(subject=f"{name}{when}, CPU", value=100 * share, unit="% of a core")
+            yield Measurement(subject=f"{name}, CPU time for the rollout", value=cpu_s - before_s[name], unit="s")
+            yield self._memory(name, " in the rollout")
+
+    def _idle(self) -> Iterator[Measurement]:
+        before_s = self._cpu_s(self._gateway.bridge_ports)
+        time.sleep(_IDLE_S)
+        for name, cpu_s in self._cpu_s(self._gateway.bridge_ports).items():
             yield Measurement(
-                subject=f"{name}{when}, memory for each site", value=kib, unit="KiB", note=f"{mib:,.0f} MiB"
+                subject=f"{name}, CPU", value=100 * (cpu_s - before_s[name]) / _IDLE_S, unit="% of a core"
             )
+            yield self._memory(name)
+
+    def _memory(self, bridge: str, when: str = "") -> Measurement:
+        mib = resident_mib(self._gateway.pids[bridge])
+        kib = 1024 * (mib - self._gateway.empty_mib[bridge]) / len(self._names)
+        return Measurement(
+            subject=f"{bridge}{when}, memory for each site", value=kib, unit="KiB", note=f"{mib:,.0f} MiB"
+        )
 
     @contextmanager
     def _cost(self, what: str) -> Iterator[list[Measurement]]:
