@@ -59,6 +59,7 @@ from tidegate_runtime.tls.certificates import REVOKED, Certificate, pem_blocks
 from tidegate_runtime.tls.identity import ListenerContext, trusted_in
 from tidegate_runtime.tls.rotations import STUCK, is_abandoned, last_number, offered_steps
 from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
+from tidegate_wire.fleet_size import SITES_MAX
 from tidegate_wire.uplink.certificate_check import Check, CheckAnswer
 
 LATE_MAX: Final = timedelta(days=365)
@@ -69,7 +70,7 @@ CHECK_INTERVAL_S: Final = 86_400
 PAGE_RECORDS_MAX: Final = 1_000
 """The most records in one answer to `records`."""
 
-_UNLISTED_MAX: Final = 10_000
+_UNLISTED_MAX: Final = SITES_MAX
 _NEW_TOKEN: Final = "`tidegate site add` makes a new token"
 
 _log = structlog.get_logger()
