@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping, Set
 from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
@@ -39,6 +39,39 @@ class _Memberships(Mapping[str, Membership]):
         return len(self._sites)
 
 
+class _JoinsInDoubt(Set[str]):
+    """Looks into each site's folder when that is needed, which is only after a restore."""
+
+    def __init__(self, folder: CaFolder) -> None:
+        self._folder = folder
+
+    @cached_property
+    def _sites(self) -> frozenset[str]:
+        """A marked site stays in doubt if its token or the site list can't be read."""
+        marked: list[str] = []
+        with suppress(ConfigError, OSError):
+            if marked := self._folder.sites_in_doubt():
+                return self._still_open()
+        return frozenset(marked)
+
+    def _still_open(self) -> frozenset[str]:
+        try:
+            from tidegate_admin.trust.ca.lost_joins import joins_in_doubt  # noqa: PLC0415 # these need `cryptography`
+            from tidegate_runtime.enrolment.site_list import StoredSiteList  # noqa: PLC0415
+        except ModuleNotFoundError:
+            return frozenset()
+        return frozenset(joins_in_doubt(self._folder, StoredSiteList(self._folder.site_list)))
+
+    def __contains__(self, site: object) -> bool:
+        return site in self._sites
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._sites)
+
+    def __len__(self) -> int:
+        return len(self._sites)
+
+
 class CaFolderReader:
     """Reads a CA's folder. It parses a file again only after the file has changed."""
 
@@ -48,7 +81,7 @@ class CaFolderReader:
         self._list_version: object = None
         self._revoked: dict[str, int] = {}
         self._memberships: Mapping[str, Membership] = {}
-        self._in_doubt: frozenset[str] = frozenset()
+        self._in_doubt: Set[str] = frozenset()
 
     def read(self) -> CaFolderView:
         """Return the folder's content. A folder that is not on this machine is empty."""
@@ -78,17 +111,7 @@ class CaFolderReader:
         for file in (self._folder.issued(name).certificate for name in self._revoked if "/" not in name):
             if file.exists():
                 read_certificate(file)  # `memberships` needs its role
-        self._in_doubt, self._list_version = frozenset(self._joins_in_doubt()), version
-
-    def _joins_in_doubt(self) -> Iterable[str]:
-        if not self._folder.sites_in_doubt():
-            return ()
-        try:
-            from tidegate_admin.trust.ca.lost_joins import joins_in_doubt  # noqa: PLC0415 # these need `cryptography`
-            from tidegate_runtime.enrolment.site_list import StoredSiteList  # noqa: PLC0415
-        except ModuleNotFoundError:
-            return ()
-        return joins_in_doubt(self._folder, StoredSiteList(self._folder.site_list))
+        self._in_doubt, self._list_version = _JoinsInDoubt(self._folder), version
 
     def _read_accounts(self, errors: list[str]) -> None:
         inventory, before = Inventory(self._folder.path), self._histories

@@ -220,10 +220,10 @@ class FeedState:
         """Sum up a loss in the core, but only if something has changed, or a minute has passed."""
         folder, restores = self.ca_folder, self.edges.restores
         is_rolled_back = bool(restores) and self.streams.is_rolled_back()
-        memberships = folder.memberships if restores else None
+        members = (folder.joins_in_doubt, folder.memberships) if restores else None
         losses, others, known = (
             self._losses(),
-            (unreported, len(restores), is_rolled_back, now_ms // 60_000, folder.joins_in_doubt, memberships),
+            (unreported, len(restores), is_rolled_back, now_ms // 60_000, members),
             self._repair_of,
         )
         if known[0] is not edges or known[1] is not losses or known[2] != others:

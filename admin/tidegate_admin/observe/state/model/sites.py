@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Set
 from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import Final, NamedTuple
@@ -270,7 +270,7 @@ class CaFolderView:
     """When each name was last revoked. The site may have joined again since."""
     memberships: Mapping[str, Membership] = field(default_factory=dict)
     """When each site joined and was revoked."""
-    joins_in_doubt: frozenset[str] = frozenset()
+    joins_in_doubt: Set[str] = frozenset()
     """The sites that may have joined between a backup and its restore."""
     is_retiring: bool = False
     """Whether the retirement of an old CA has begun and not finished."""
