@@ -62,7 +62,8 @@ WAITING_EDGES: Final = gauge(
 )
 BUSY_NOTICES: Final = counter("tidegate_bridge_busy_notices_total", "Requests to an edge to wait.")
 CORE_WAIT: Final = gauge(
-    "tidegate_bridge_core_wait_seconds", "How long the oldest batch in flight has waited for the core."
+    "tidegate_bridge_core_wait_seconds",
+    "The longest wait of a batch or a handshake for the core, in the last 5 seconds.",
 )
 LOAD: Final = gauge(
     "tidegate_bridge_load_ratio", "The share of the last 15 seconds in which the bridge had no time to spare."

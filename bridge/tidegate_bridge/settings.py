@@ -232,12 +232,13 @@ class BridgeSettings(BaseModel):
     in_flight_bytes_max: int = Field(
         default=64 * 1024 * 1024,
         ge=1_024,
-        description="The most bytes of unacknowledged batches. At this limit the bridge asks edges to wait.",
+        description="The most bytes of batches on their way to the core, at least batch_bytes_max. At this limit the "
+        "bridge asks edges to wait, and keeps as many bytes again for them.",
     )
     in_flight_batches_max: int = Field(
         default=4_096,
         ge=1,
-        description="The most unacknowledged batches. At this limit the bridge asks edges to wait.",
+        description="The most batches on their way to the core. At this limit the bridge asks edges to wait.",
     )
     request_timeout_ms: int = Field(
         default=10_000,

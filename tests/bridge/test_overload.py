@@ -119,6 +119,14 @@ def test_an_older_edge_gets_one_error_for_a_transmission_before_it_gives_up():
     assert unanswered.edges == 0
 
 
+def test_an_older_edge_without_tls_hears_before_its_third_round_ends():
+    unanswered = waiting_edge()
+    unanswered.add(key_of(BATCH), BATCH, 1)
+    assert [now_s for now_s, _ in notices(unanswered, 1, 3)] == [2]
+    unanswered.add(key_of(BATCH), BATCH, 3)
+    assert [now_s for now_s, _ in notices(unanswered, 3, 30)] == [13]
+
+
 def test_an_edge_learns_at_once_that_it_should_leave_or_stay():
     unanswered = waiting_edge(Feature.BUSY)
     notices(unanswered, 0, 100)

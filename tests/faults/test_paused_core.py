@@ -3,6 +3,7 @@
 import signal
 import time
 from contextlib import contextmanager
+from functools import partial
 
 import pytest
 
@@ -15,7 +16,7 @@ from tests.support.waiting import wait_until
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
 PAUSE_S = 45
-"""An edge that hears nothing leaves after 15 s, and reconnects after 35 s. A bridge's `retry_ms` is 30 s."""
+"""An edge that hears nothing leaves after 15 s, and reconnects within 35 s. A bridge's `retry_ms` is 30 s."""
 
 
 @contextmanager
@@ -49,7 +50,10 @@ def test_no_edge_reconnects_or_pays_twice_during_a_pause(tmp_path):
                 lambda name=name: gateway.address("bridge-2") in gateway.part(name).output(), 60, "it knows both"
             )
         fleets = {name: gateway.start_fleet(devices=2, rate_hz=10, name=name, site=name) for name in sites}
+        stored = partial(value_of, name="tidegate_bridge_stored_batches_total")
         wait_until(lambda: all(map(gateway.acknowledged, sites)), 60, "the devices publish")
+        before = stored(scrape(metrics_at["bridge"]))
+        wait_until(lambda: stored(scrape(metrics_at["bridge"])) > before + 200, 60, "the edges know their round trips")
         with paused(gateway.part("core")):
             time.sleep(6)
             sent_bytes = metered.relay.bytes_up

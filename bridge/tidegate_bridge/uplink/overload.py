@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import deque
 from collections.abc import Callable, Hashable, Sequence
 from typing import Final, NamedTuple
 
@@ -15,7 +16,7 @@ from tidegate_bridge.uplink.batch_intake import BatchIntake
 from tidegate_bridge.uplink.handshake import Handshakes
 from tidegate_bridge.uplink.other_bridges import Comparison, Finding, ask_bridge
 from tidegate_bridge.uplink.unanswered import LATE_S, Unanswered
-from tidegate_wire.uplink.bridge_report import BridgeLoad
+from tidegate_wire.uplink.bridge_report import INTERVAL_MS, BridgeLoad
 from tidegate_wire.uplink.busy import CORE_SILENT, CORE_SLOW
 
 TICK_S: Final = 0.25
@@ -70,6 +71,8 @@ class Overload:
         self._stalls = _Stall(), _Stall(), _Stall()
         self._stalled_s = self._report_stalled_s = 0.0
         self._comparison = Comparison()
+        self._core_waits_s = deque([0.0], maxlen=round(INTERVAL_MS / 1000 / TICK_S))
+        """The longest wait of a batch or a handshake, at each tick since the bridge's last report."""
 
     @property
     def waits_for_core(self) -> bool:
@@ -85,11 +88,11 @@ class Overload:
 
     def load(self) -> BridgeLoad:
         """Return the facts that tell a busy bridge from a slow core."""
-        now_s, connections, oldest_s = time.monotonic(), self.connections(), self._batches.oldest_in_flight_s
+        now_s, connections = time.monotonic(), self.connections()
         return BridgeLoad(
             recent_percent=self._load.recent_percent,
             lasting_percent=self._load.lasting_percent,
-            core_wait_ms=0 if oldest_s is None else round(1000 * (now_s - oldest_s)),
+            core_wait_ms=round(1000 * max(self._core_waits_s)),
             waiting_edges=self._unanswered.late_edges(now_s),
             waiting_connections=connections.waiting,
             connections=connections.open,
@@ -103,13 +106,12 @@ class Overload:
             await asyncio.sleep(TICK_S)
             now_s, did_wait = time.monotonic(), self.waits_for_core
             self._load.sample(now_s, time.thread_time(), due_s)
-            oldest = (
-                self._batches.oldest_in_flight_s,
-                self._handshakes.oldest_in_progress,
-                self._has_unwritten_report() or None,
-            )
+            batch_s = self._batches.oldest_in_flight_s
+            oldest = batch_s, self._handshakes.oldest_in_progress, self._has_unwritten_report() or None
             stalls_s = [stall.seconds(one, now_s) for stall, one in zip(self._stalls, oldest, strict=True)]
-            self._stalled_s, self._report_stalled_s = max(stalls_s), stalls_s[-1]
+            _, handshake_s, self._report_stalled_s = stalls_s
+            self._stalled_s = max(stalls_s)
+            self._core_waits_s.append(max(handshake_s, 0.0 if batch_s is None else now_s - batch_s))
             if not self.waits_for_core:
                 self._comparison = Comparison()
             if self.waits_for_core != did_wait:

@@ -1,8 +1,8 @@
 """Tracks each edge's unanswered batches and handshake, and decides when the edge is told to wait. No I/O.
 
-An edge that hears nothing sends its batches again after 5 s, tries another bridge after 15 s, and reconnects after
-35 s. One that has offered `Feature.BUSY` gets a notice before all that, and further ones at growing intervals. Any
-other edge can only be kept by an error for one of its batches, which makes it send that batch again.
+An edge that hears nothing sends its batches again, tries another bridge after 15 s, and reconnects after three
+transmissions. One that has offered `Feature.BUSY` gets a notice before all that, and further ones at growing
+intervals. Any other edge can only be kept by an error for one of its batches, which makes it send that batch again.
 """
 
 from __future__ import annotations
@@ -24,7 +24,10 @@ WAIT_S_MIN: Final = 15.0
 RENEWED_BEFORE_S: Final = 6.0
 """A wait is extended this long before it ends."""
 ERROR_AFTER_S: Final = 10.0
-"""An edge that repeats its batches gets an error this long after a transmission."""
+"""An edge that repeats its batches gets an error this long after a transmission.
+
+A batch's first repetition gets one at once, because an edge without TLS reconnects after 7 s if it has heard nothing.
+"""
 ANSWERS_MAX: Final = 3
 """Each transmission of a batch gets an answer, up to this many."""
 PRIORITIES_MAX: Final = 100
@@ -62,6 +65,7 @@ class _Request:
     batch: CheckedBatch | None = None
     transmissions: int = 1
     """How many of its transmissions have had no answer."""
+    was_repeated: bool = False
 
 
 @dataclass(slots=True)
@@ -121,7 +125,10 @@ class Unanswered:
         if is_new:
             waits.requests[key] = _Request(now_s, batch)
         else:
-            waits.requests[key].transmissions += 1
+            request = waits.requests[key]
+            if not request.was_repeated:
+                waits.unheard_since_s = -math.inf
+            request.transmissions, request.was_repeated = request.transmissions + 1, True
             waits.renew_s = 0.0
         if not (is_new and self.traits(batch.edge).takes_notices):
             waits.unheard_since_s = min(waits.unheard_since_s, now_s)

@@ -23,7 +23,11 @@ def findings(**load):
 @pytest.mark.parametrize(
     ("load", "cause", "words"),
     [
-        ({"recent_percent": 30, "core_wait_ms": 9_000, "waiting_edges": 40}, causes.PRODUCE_SLOW, "would not help"),
+        (
+            {"recent_percent": 30, "core_wait_ms": 9_000, "waiting_edges": 40},
+            causes.PRODUCE_SLOW,
+            "waited 9.0 s for it",
+        ),
         ({"recent_percent": 99, "core_wait_ms": 9_000, "waiting_edges": 40}, causes.BRIDGE_BUSY, "If it lasts"),
         ({"recent_percent": 99, "waiting_connections": 900}, causes.BRIDGE_BUSY, "900 sites"),
         ({"recent_percent": 70, "lasting_percent": 85}, causes.BRIDGE_BUSY, "Add a bridge"),

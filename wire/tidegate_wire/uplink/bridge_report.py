@@ -75,7 +75,7 @@ class BridgeLoad:
     lasting_percent: int = 0
     """The same for `LASTING_LOAD_S`."""
     core_wait_ms: int = 0
-    """How long the oldest batch in flight has waited for the core."""
+    """The longest that a batch or a handshake has waited for the core, during the last `INTERVAL_MS`."""
     waiting_edges: int = 0
     """The connected edges whose batch or handshake has been unanswered for two seconds."""
     waiting_connections: int = 0

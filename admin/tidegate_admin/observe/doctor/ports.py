@@ -102,6 +102,11 @@ def judge_port(state: PortState, *, component: str, service: Service | None = No
     """Report whether the component could listen on the port, or its running `service` does."""
     check = f"port {state.address}"
     flag = state.setting if "[" in state.setting else "--" + state.setting.replace("_", "-")
+    elsewhere = f"{flag} HOST:PORT"
+    if state.setting.startswith("further_ports["):
+        elsewhere = "another port in further_ports"
+    elif state.setting.startswith("metrics_listen["):  # a further bridge's port derives from the first one's
+        elsewhere = "--metrics-listen HOST:PORT"
     if not state.error:
         only = "; IPv6 only (use 0.0.0.0 for IPv4)" if state.address.host == "::" else ""
         return ok(check, ("any free one" if state.address.port == 0 else "free") + only)
@@ -117,9 +122,9 @@ def judge_port(state: PortState, *, component: str, service: Service | None = No
             return warning(
                 check,
                 f"taken by {who}",
-                f"this is expected if that process is this {component}; otherwise use {flag} HOST:PORT",
+                f"this is expected if that process is this {component}; otherwise use {elsewhere}",
             )
-        return failed(check, f"taken by {who}", f"stop that process, or listen elsewhere with {flag} HOST:PORT")
+        return failed(check, f"taken by {who}", f"stop that process, or listen elsewhere with {elsewhere}")
     if state.error == errno.EACCES:
         return failed(
             check,

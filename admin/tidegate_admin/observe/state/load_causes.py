@@ -21,13 +21,15 @@ def overloads(snapshot: Snapshot) -> Iterator[Finding]:
         yield from _of_bridge(name, load)
     if held_up := {name: load for name, load in loads.items() if _waits_for_core(load)}:
         name = max(held_up, key=lambda one: held_up[one].core_wait_ms)
-        sites = number_of(sum(load.waiting_edges for load in held_up.values()), "sites")
-        text = (
-            f"The core is slow: bridge {name} has time to spare, but has waited {span(held_up[name].core_wait_ms)} for "
-            f"it. The events of {sites} wait."
-        )
+        waited = span(held_up[name].core_wait_ms / 1000)
+        waits = _about_waiting(sum(load.waiting_edges for load in held_up.values()))
+        text = f"The core is slow: bridge {name} has time to spare, but has waited {waited} for it.{waits}"
         hint = "Check the core's disks, CPU and network. Another bridge would not help."
         yield Finding(causes.PRODUCE_SLOW, "cluster:", text, hint)
+
+
+def _about_waiting(sites: int) -> str:
+    return f" The events of {number_of(sites, 'sites')} wait." if sites else ""
 
 
 def _is_busy(percent: int) -> bool:
@@ -40,7 +42,7 @@ def _waits_for_core(load: BridgeLoad) -> bool:
 
 def _of_bridge(name: str, load: BridgeLoad) -> Iterator[Finding]:
     subject, waiting = f"bridge:{name}", load.waiting_edges + load.waiting_connections
-    waits = f" The events of {number_of(waiting, 'sites')} wait." if waiting else ""
+    waits = _about_waiting(waiting)
     if _is_busy(load.lasting_percent):
         text = f"Bridge {name} was busy for {load.lasting_percent} % of the last {LASTING_LOAD_S // 60} minutes.{waits}"
         yield Finding(causes.BRIDGE_BUSY, subject, text, f"Add a bridge on a free CPU core; {_HOW_TO_ADD}.")
