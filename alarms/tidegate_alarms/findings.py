@@ -45,7 +45,8 @@ async def watch_status(cluster: Cluster, journal: Journal, problems: Problems, e
         evaluation.offline = {edge.name for edge in snapshot.edges if not edge.online}
         found = problems_in(snapshot, alerts, evaluation.problems(), evaluation.offline_ms)
         changes = problems.update(found, journal.open.values(), wall_ms(), _hidden_in(snapshot, alerts))
-        await journal.publish(with_unwatched(alarm, evaluation.table()) for alarm in changes)
+        table = evaluation.table()  # once, because it lists all offline sites, and each may have an alarm
+        await journal.publish(with_unwatched(alarm, table) for alarm in changes)
         summaries = {one.key: one.details() for one in found if one.sites}
         await journal.refresh(
             {key: summaries[one.field] for key, one in journal.open.items() if one.field in summaries and one.sites}

@@ -56,6 +56,7 @@ class Connection(Link):
         self._packet_id = 1
         self._unconfirmed = 0
         self._still_since_s = self._sent_s = 0.0
+        self._is_checking = False
         self._keep_alive_s = connect.keep_alive_s
         self._open(CONNECT_TIMEOUT_S, HANDSHAKE_TIMEOUT_S)
 
@@ -82,22 +83,25 @@ class Connection(Link):
         if not self._unconfirmed:
             self._still_since_s = time.monotonic()
         self._unconfirmed += 1
+        if not self._is_checking:
+            self._check_liveness()
         if self.codec is not None:
             topic, payload = self.codec.deflate(topic, payload)
         self._send(Publish(topic=topic, payload=payload, qos=1, retain=retain, packet_id=self._packet_id))
         return self._packet_id
 
     def _check_liveness(self) -> None:
-        if self.is_closed:
-            return
-        now_s = time.monotonic()
-        since_s = self._still_since_s if self._unconfirmed else now_s
-        if now_s >= since_s + GIVE_UP_S:
+        self._is_checking = bool(self._unconfirmed) and not self.is_closed
+        if self._is_checking and time.monotonic() >= self._still_since_s + GIVE_UP_S:
             self.fail("no PUBACK")
-            return
-        if now_s >= self._sent_s + self._keep_alive_s:
-            self._send(Pingreq())
-        self._loop.at(min(since_s + GIVE_UP_S, self._sent_s + self._keep_alive_s), self._check_liveness)
+        elif self._is_checking:
+            self._loop.at(self._still_since_s + GIVE_UP_S, self._check_liveness)
+
+    def _keep_alive(self) -> None:
+        if not self.is_closed:
+            if time.monotonic() >= self._sent_s + self._keep_alive_s:
+                self._send(Pingreq())
+            self._loop.at(self._sent_s + self._keep_alive_s, self._keep_alive)
 
     def _begin(self) -> None:
         self.stage = "CONNACK"
@@ -124,7 +128,7 @@ class Connection(Link):
             self._send(Subscribe(packet_id=1, subscriptions=subscriptions))
         elif isinstance(packet, Suback) and not max(packet.reason_codes).is_error:
             self.stage = "open"
-            self._check_liveness()
+            self._keep_alive()
             self._owner.subscribed()
         elif not isinstance(packet, Pingresp):
             self.stage = "refused"

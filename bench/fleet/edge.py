@@ -96,6 +96,7 @@ class Edge:
     """Sends a batch at a fixed interval. Those that had to wait are sent as one, as a real edge does."""
 
     batch_events = BATCH_EVENTS
+    interval_s = BATCH_INTERVAL_S
 
     def __init__(
         self,
@@ -149,7 +150,7 @@ class Edge:
         self._watched_until_s = -math.inf
 
     def start(self) -> None:
-        self._plan_batch(time.monotonic() + random.uniform(0, BATCH_INTERVAL_S))
+        self._plan_batch(time.monotonic() + random.uniform(0, self.interval_s))
         self._loop.at(time.monotonic() + LOOK_INTERVAL_S, self._report)  # once the devices are back
         self._connect()
         if self._checks is not None:
@@ -378,7 +379,7 @@ class Edge:
 
     def _batch_is_due(self, due_s: float) -> None:
         self.due_s.append(due_s)
-        self._plan_batch(due_s + BATCH_INTERVAL_S)
+        self._plan_batch(due_s + self.interval_s)
         if len(self.due_s) == 1 and self._is_welcomed:
             self._send_next()
 

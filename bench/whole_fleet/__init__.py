@@ -39,7 +39,7 @@ class Variant(NamedTuple):
     bridges: int
     sinks: int
     interval_s: float
-    """The time between two readings of a site, a multiple of 10 s."""
+    """The time between two readings of a site."""
 
 
 SECONDS = 600.0

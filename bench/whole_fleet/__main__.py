@@ -6,7 +6,6 @@ import argparse
 import tempfile
 from pathlib import Path
 
-from bench.fleet.edge import BATCH_INTERVAL_S
 from bench.report import Skipped, print_row
 from bench.whole_fleet import SECONDS, VARIANTS, measure, records
 
@@ -27,8 +26,8 @@ def main() -> None:
     variant = variant._replace(
         sites=arguments.sites or variant.sites, interval_s=arguments.interval or variant.interval_s
     )
-    if variant.interval_s <= 0 or variant.interval_s % BATCH_INTERVAL_S:
-        parser.error(f"--interval must be a multiple of {BATCH_INTERVAL_S:.0f}")
+    if variant.interval_s <= 0:
+        parser.error("--interval must be at least 1")
     if variant.sites < _SITES_MIN or arguments.seconds < variant.interval_s:
         parser.error(f"a run needs at least {_SITES_MIN} sites and {variant.interval_s:.0f} seconds")
     with tempfile.TemporaryDirectory(prefix="tidegate-bench-whole-fleet-") as temporary:

@@ -16,7 +16,7 @@ from typing import Any, Concatenate, NamedTuple, ParamSpec, TypeVar
 
 from bench.fleet import FIRST_SOURCE, SERVED_S_MAX
 from bench.fleet.certificate_checks import CertificateChecks, Habits
-from bench.fleet.edge import BATCH_INTERVAL_S, Edge
+from bench.fleet.edge import Edge
 from bench.fleet.gateway import FleetGateway, Joins
 from bench.fleet.key_exchange import only_x25519
 from bench.fleet.link import Route
@@ -38,20 +38,17 @@ _CONNECTING_MAX = 300
 
 
 class Site(Edge):
-    """An edge that has a turn every 10 s. Its sensor sends a reading in each turn, or in every so many."""
+    """An edge whose sensor sends a reading at each interval."""
 
     batch_events = 1
-    turns_per_reading = 1
-    turn = 0
     celsius: float | None = None
     """What the sensor measures. With None it is silent, while the edge stays connected."""
 
     def _batch_is_due(self, due_s: float) -> None:
-        self.turn += 1
-        if self.celsius is not None and self.turn % self.turns_per_reading == 0:
+        if self.celsius is not None:
             super()._batch_is_due(due_s)
         else:
-            self._plan_batch(due_s + BATCH_INTERVAL_S)
+            self._plan_batch(due_s + self.interval_s)
 
     def _reading(self, sequence: int) -> tuple[bytes, bytes]:
         values = (self.celsius or 0) + random.random(), 40 + sequence % 20, random.uniform(3.5, 3.7)
@@ -101,8 +98,7 @@ class _Share:
             route = Route(str(FIRST_SOURCE + number), port, self._contexts[name], tally.handshakes)
             checks = CertificateChecks(name, self.loop, tally, replace(route, port=join_port), habits)
             site = self._sites[name] = Site(name, self.loop, tally, route, checks=checks, features=tuple(Feature))
-            site.turns_per_reading = round(plan.interval_s / BATCH_INTERVAL_S)
-            site.turn = random.randrange(site.turns_per_reading)
+            site.interval_s = plan.interval_s
             self._until_served(count - _CONNECTING_MAX // plan.processes)
             site.start()
         self._until_served(len(self._sites))

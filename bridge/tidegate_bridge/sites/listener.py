@@ -57,7 +57,7 @@ class JoinListener:
             queueing=_QUEUEING,
         )
         try:
-            server = await listen(acceptor, address, waiting_max=STRANGERS_MAX)
+            server = await listen(acceptor, address, waiting_max=STRANGERS_MAX, is_tls=True)
         except OSError as error:
             raise ConfigError(f"join_listen = {address}: {error.strerror}", hint="choose another port") from error
         try:

@@ -185,7 +185,7 @@ class MqttEndpoint:
             )
             self._acceptors.append(make)
         sockets_max = self._limits.connections_max + self._limits.spare_sockets_max
-        listener = await listen(make, address, waiting_max=sockets_max)
+        listener = await listen(make, address, waiting_max=sockets_max, is_tls=tls is not None)
         self._listeners.append(listener)
         if self._tick_handle is None:
             self._tick_handle = loop.call_later(_TICK_S, self._tick, loop)
