@@ -40,7 +40,7 @@ STORED_BYTES: Final = counter(
 )
 REFUSED: Final = counter(
     "tidegate_bridge_refused_batches_total",
-    "Batches answered with an error, by error name. Many are retried and then stored.",
+    "Batches that failed, by error name. Many are retried, by the edge or by the bridge, and then stored.",
     "reason",
 )
 UNREADABLE: Final = counter(

@@ -9,6 +9,8 @@ import asyncio
 import json
 import re
 import shutil
+import signal
+import time
 from collections.abc import Callable
 from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime, timedelta
@@ -45,8 +47,10 @@ from tidegate_admin.observe.state.causes import NEEDED
 from tidegate_admin.trust.ca.authority import issue
 from tidegate_devtools.alert_rules import TEMPLATE
 from tidegate_devtools.local import topology
+from tidegate_runtime.causes import BRIDGE_LOAD_MAX
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.tls.identity import TlsIdentity
+from tidegate_wire.uplink.bridge_report import RECENT_LOAD_S
 from tidegate_wire.uplink.device_accounts import ACCOUNTS_HANDLER, Account, AccountUpdate
 
 pytestmark = [pytest.mark.peer("promtool"), pytest.mark.slow, pytest.mark.timeout(600)]
@@ -321,6 +325,21 @@ def test_a_core_whose_disk_is_slow(site):
             lambda now: is_well(now) and now("bridge_produce_seconds_sum") > well("bridge_produce_seconds_sum") + 1
         )
     assert site.alerts(well, slow.lasting(20, "bridge_produce_seconds")) == ["ProduceSlow"]
+
+
+def test_a_bridge_that_gets_no_cpu_time(rig):
+    rig.start_bridge()
+    well = rig.when(lambda now: now("bridge_core_connections") and not now("core_leaderless_partitions"))
+    rig.bridge.send_signal(signal.SIGSTOP)
+    time.sleep(2 * RECENT_LOAD_S)
+    rig.bridge.send_signal(signal.SIGCONT)
+    busy = rig.when(lambda now: now("bridge_load_ratio") > BRIDGE_LOAD_MAX and now("bridge_core_connections"))
+    assert rig.alerts(well, busy.lasting(20)) == ["BridgeBusy"]
+
+
+def test_a_bridge_at_its_limit_of_connections(rig):
+    rig.start_bridge("--connections-max", "1")
+    assert rig.alerts(rig.start_edge().lasting(20)) == ["BridgeNearlyFull"]
 
 
 @pytest.mark.peer("strace")

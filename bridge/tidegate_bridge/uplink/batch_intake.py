@@ -244,9 +244,14 @@ class BatchIntake:
             self._authorizer.admit(result, partial(self._produced, held, result))
 
     def _produced(self, held: HeldBatch, batch: CheckedBatch, offset: int | None, error: AckError | None) -> None:
-        """Keep a batch that the core has not answered, because its edge would only send the same bytes again."""
+        """Keep a batch that the core has not answered, because its edge would only send the same bytes again.
+
+        The metrics count that as the error and the retransmission which it replaces.
+        """
         if error is not None and error.code in _NO_ANSWER and self.keeps_waiting(batch.edge):
             self._refusals.refused(batch.edge, batch.stream, error.reason, time.monotonic(), is_temporary=True)
+            self._stats.refused[error.code] += 1
+            self._stats.batches += 1
             asyncio.get_running_loop().call_later(AGAIN_S, self._produce_again, held, batch, error)
         else:
             self._settle(held, batch, offset, error)

@@ -85,14 +85,14 @@ class BridgeFiles:
             return {}
         certificate.symlink_to(first.tls_certificate.absolute())
         steps_file(certificate).symlink_to(steps_file(first.tls_certificate.absolute()))
-        (without_key := self.path("site-authority.crt")).write_bytes(b"".join(map(pem, read_pem(first.site_authority))))
+        (without_key := self.path("sites-ca.crt")).write_bytes(b"".join(map(pem, read_pem(first.site_authority))))
         site_list = first.site_list_file or default_copy_file(first.tls_certificate)
         # Without the sites' progress in a CA rotation, it would send each of them to the join port after each start.
-        self._copy(site_list.with_suffix(".rotation"), "site-list.rotation")
+        self._copy(site_list.with_suffix(".rotation"), "sites.rotation")
         return {
             "tls_certificate": certificate,
             "site_authority": without_key,
-            "site_list_file": self._copy(site_list, "site-list.jsonl"),
+            "site_list_file": self._copy(site_list, "sites.jsonl"),
             "join": first.join or _join_address(first, hosts_of(read_pem(first.tls_certificate)[0])),
         }
 
