@@ -22,9 +22,13 @@ ELECTION = r"\S+-\d+ +node \d"
 
 
 def _all_is_well() -> str:
-    """Return the pattern of a healthy gateway's screen, on which a full disk's warning replaces the usual line."""
+    """Return the pattern of a healthy gateway's screen, on which a full disk's warning replaces the usual line.
+
+    So does the alert that nobody gets the boilers' alarm, which comes and goes. It must then be the only alert.
+    """
+    only_boiler = r"|(?s:No destination asks for \d+ open alarm.*\s1 alert\s)"
     only_disk = r"|(?s:\A(?!.*has been offline).*its disk is \d+ % full)"
-    return "All is well" + (only_disk if is_machine_disk_nearly_full() else "")
+    return "All is well" + only_boiler + (only_disk if is_machine_disk_nearly_full() else "")
 
 
 @pytest.mark.timeout(300)
