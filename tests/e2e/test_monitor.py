@@ -14,6 +14,7 @@ from tests.e2e.dev_environment import Dev
 from tests.e2e.terminal import Terminal
 from tests.support.machine_disk import is_machine_disk_nearly_full
 from tests.support.waiting import wait_until
+from tidegate_devtools.dev.data_dir import DataDir
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("tmux")]
 
@@ -22,18 +23,17 @@ ELECTION = r"\S+-\d+ +node \d"
 
 
 def _all_is_well() -> str:
-    """Return the pattern of a healthy gateway's screen, on which a full disk's warning replaces the usual line.
-
-    So does the alert that nobody gets the boilers' alarm, which comes and goes. It must then be the only alert.
-    """
-    only_boiler = r"|(?s:No destination asks for \d+ open alarm.*\s1 alert\s)"
+    """Return the pattern of a healthy gateway's screen, on which a full disk's warning replaces the usual line."""
     only_disk = r"|(?s:\A(?!.*has been offline).*its disk is \d+ % full)"
-    return "All is well" + only_boiler + (only_disk if is_machine_disk_nearly_full() else "")
+    return "All is well" + (only_disk if is_machine_disk_nearly_full() else "")
 
 
 @pytest.mark.timeout(300)
 def test_an_operator_watches_an_outage_and_a_leaders_death_and_sees_that_nothing_is_lost(tmp_path: Path) -> None:
     with Dev(tmp_path) as dev:
+        (data_dir := DataDir(dev.data_dir)).path.mkdir()
+        data_dir.prepare()
+        data_dir.alarm_rules.write_text('status_after = "30s"\n')  # The usual rule's alarm would come and go.
         dev.start_and_wait()
         fields = dev.status()
         command = [*TIDEGATE, "tui", "--core", fields["kafka"]]
