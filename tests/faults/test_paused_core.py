@@ -61,7 +61,7 @@ def test_no_edge_reconnects_or_pays_twice_during_a_pause(tmp_path):
             metrics = scrape(metrics_at["bridge"])
             assert metered.relay.bytes_up - sent_bytes < 2_000, "at most a status report"
         assert value_of(metrics, "tidegate_bridge_waiting_edges") == len(sites)
-        assert value_of(metrics, "tidegate_bridge_core_wait_seconds") > 10
+        assert value_of(metrics, "tidegate_bridge_core_wait_seconds") > PAUSE_S - 10
         for name, fleet in fleets.items():
             gateway.end_fleet(fleet, name)
         gateway.assert_holds()

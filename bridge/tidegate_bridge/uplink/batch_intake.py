@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial
 from typing import Final
@@ -98,8 +97,7 @@ class BatchIntake:
         self._is_direct = settings.listen is not None
         self._edge_batches_max = settings.window_batches_max * WINDOWS_PER_EDGE
         self._waiting = WaitingRoom(settings.in_flight_bytes_max)
-        self._in_flight: OrderedDict[HeldBatch, float] = OrderedDict()
-        """When each batch entered the window, oldest first."""
+        self._in_flight: set[HeldBatch] = set()
         self._is_core_slow = self._sends_away = False
         self._publish = publish
         self._verifier = verifier
@@ -132,8 +130,8 @@ class BatchIntake:
 
     @property
     def oldest_in_flight_s(self) -> float | None:
-        """When the oldest batch in flight entered the window."""
-        return next(iter(self._in_flight.values()), None)
+        """When the oldest batch in flight arrived. Its time in the waiting room was a wait for the core too."""
+        return min((held.arrived_s for held in self._in_flight), default=None)
 
     @property
     def is_stopping(self) -> bool:
@@ -190,13 +188,13 @@ class BatchIntake:
         if self._unanswered.count(edge) > self._edge_batches_max:
             self._answer(held, checked.ack(error=_TOO_MANY))
         elif may_pass and self._window.take(edge, checked.message_bytes):
-            self._start(held, now_s)
+            self._start(held)
         elif not self._waiting.add(held, may_use_reserve=traits.is_metered or held.priority > PRIORITY_DEFAULT):
             self._answer(held, checked.ack(error=_NO_ROOM))
         else:
             if checked.message_bytes >= LARGE_BYTES and (notice := self._unanswered.notice_now(edge, now_s)):
                 self._tell(notice)
-            self._fill_window(now_s)
+            self._fill_window()
 
     def tell_edges(self, *, is_core_slow: bool, sends_away: bool) -> None:
         """Ask edges to wait whose answers are late, and ask again for the batches that could not be kept."""
@@ -225,12 +223,12 @@ class BatchIntake:
         )
         self._publish(topic(notice.edge, UplinkKind.WELCOME), busy.encode())
 
-    def _fill_window(self, now_s: float) -> None:
+    def _fill_window(self) -> None:
         while self._waiting.batches and self.has_room and (held := self._waiting.next_batch(self._window.take)):
-            self._start(held, now_s)
+            self._start(held)
 
-    def _start(self, held: HeldBatch, now_s: float) -> None:
-        self._in_flight[held] = now_s
+    def _start(self, held: HeldBatch) -> None:
+        self._in_flight.add(held)
         self._verifier.verify(held.batch, partial(self._verified, held))
 
     def _verified(self, held: HeldBatch, result: CheckedBatch | AckError) -> None:
@@ -264,7 +262,7 @@ class BatchIntake:
 
     def _settle(self, held: HeldBatch, batch: CheckedBatch, offset: int | None, error: AckError | None) -> None:
         now_s = time.monotonic()
-        del self._in_flight[held]
+        self._in_flight.remove(held)
         self._window.release(batch.edge, held.batch.message_bytes)
         must_check, may_be_duplicate = self._fence.refuses(batch), self._duplicates.may_be_duplicate(batch)
         ack = acknowledge(batch, offset, error, must_check=must_check, may_be_duplicate=may_be_duplicate)
@@ -275,7 +273,7 @@ class BatchIntake:
         self._answer(held, ack)
         if self._waiting.batches:
             self._waiting.released(batch.edge)
-            self._fill_window(now_s)
+            self._fill_window()
 
     def _answer(self, held: HeldBatch, ack: Ack) -> None:
         for _ in range(self._unanswered.answered(held.batch.edge, held.key, time.monotonic())):
