@@ -1,4 +1,4 @@
-"""Measures what 100,000 sites cost a bridge that serves none of them, and the commands that cover all sites.
+"""Measures what 100,000 sites cost a bridge that serves none of them, the commands, and the alarm service.
 
 No site connects. The benchmark writes the records that the sites' own bridges would have written: a join, status
 reports, and the producer ids of three starts. `python -m bench.whole_fleet --on records --sites 50000` runs it.
@@ -22,8 +22,8 @@ from bench.fleet.edge import DEVICES
 from bench.fleet.gateway import START_S_MAX, CommandRun, FleetGateway, Joins
 from bench.parts import cpu_seconds, resident_mib
 from bench.report import Measurement
+from tidegate.alarms import ALARMS_STREAM, Alarm
 from tidegate_admin.trust.ca.folder import CaFolder
-from tidegate_admin.units import count
 from tidegate_bridge.status.report_digests import HEADER
 from tidegate_bridge.uplink.producer_progress import ProducerRecord
 from tidegate_devtools.local.topology import STREAM
@@ -41,7 +41,7 @@ _IDLE_S = 10
 _MONITOR_SITES_PER_S = 1_000
 _BUSY_SHARE = 0.5
 _LOOKS, _LOOK_S = 100, 0.03
-_NAME = "site-XXXXXX"
+_NAME, _SESSION = "site-XXXXXX", "0123456789abcdef"
 
 
 def measure(directory: Path, size: int) -> Iterator[Measurement]:
@@ -49,7 +49,7 @@ def measure(directory: Path, size: int) -> Iterator[Measurement]:
     directory.mkdir(parents=True)
     with ExitStack() as stack:
         run = _Run(FleetGateway("tls", (), directory, stack, bridges=2), size, stack)
-        for step in (run.fill, run.restart, run.commands, run.rollout):
+        for step in (run.fill, run.restart, run.commands, run.rollout, run.outage):
             yield from (replace(row, subject=f"records of {size:,} sites: {row.subject}") for row in step())
 
 
@@ -111,7 +111,7 @@ class _Run:
         picture, seconds = gateway.pki.with_name("monitor.svg"), 10 + size // _MONITOR_SITES_PER_S
         run = gateway.run_command("tui", "--screenshot", str(picture), "--seconds", str(seconds))
         assert run.exit_code == 0, run.output
-        has_all = count(DEVICES * size) in picture.read_text().replace("&#160;", " ")
+        has_all = f"/{size}" in picture.read_text()  # the sites that are online, of all sites
         shown = "it shows all sites" if has_all else "NOT REACHED: it lacks sites"
         note = f"at most {run.peak_mib:,.0f} MiB; {shown}"
         yield Measurement(subject=f"monitor's first {seconds} s, CPU time", value=run.cpu_s, unit="s", note=note)
@@ -129,6 +129,21 @@ class _Run:
         for name, cpu_s in self._cpu_s(gateway.bridge_ports).items():
             yield Measurement(subject=f"{name}, CPU time for the rollout", value=cpu_s - before_s[name], unit="s")
             yield self._memory(name, " in the rollout")
+
+    def outage(self) -> Iterator[Measurement]:
+        """All sites lose their links at once, and the alarm service raises an alarm for each."""
+        gateway = self._gateway
+        gateway.start_reader("alarms", "alarms", "--status-after", "10s").wait_ready(START_S_MAX)
+        self._write_for_each_site(StatusReport(edge=_NAME, online=False, session=_SESSION))
+        began_s, unreported = time.monotonic(), set(self._names)
+        while unreported:
+            assert time.monotonic() < began_s + 5 * START_S_MAX, f"{len(unreported):,} outages have no alarm"
+            time.sleep(_IDLE_S)
+            unreported -= {Alarm.decode(record.value() or b"").site for record in gateway.records(ALARMS_STREAM)}
+        pid, subject = gateway.pids["alarms"], "alarm service, until every outage is raised"
+        yield Measurement(subject=f"{subject}, time", value=time.monotonic() - began_s, unit="s")
+        note = f"{resident_mib(pid):,.0f} MiB"
+        yield Measurement(subject=f"{subject}, CPU time", value=cpu_seconds(pid), unit="s", note=note)
 
     def _idle(self) -> Iterator[Measurement]:
         before_s = self._cpu_s(self._gateway.bridge_ports)
@@ -190,7 +205,7 @@ class _Run:
         report = StatusReport(
             edge=_NAME,
             online=True,
-            session="0123456789abcdef",
+            session=_SESSION,
             time_ms=now_ms,
             started_ms=self._writer.started_ms,
             interval_ms=6 * 3_600_000,
@@ -208,10 +223,14 @@ class _Run:
                 DeviceStatus(name=f"sensor-{number}", connected=True, events=1, last_event_time_ms=now_ms)
                 for number in range(DEVICES)
             ),
-        ).encode()
+        )
+        self._write_for_each_site(report)
+
+    def _write_for_each_site(self, report: StatusReport) -> None:
+        payload = report.encode()
         headers = [(key.decode(), value) for key, value in (*self._writer.headers(), (HEADER, b"0123456789abcdef"))]
         for name in self._names:
-            self._producer.produce(EDGES_STREAM, report.replace(_NAME.encode(), name.encode()), name, headers=headers)
+            self._producer.produce(EDGES_STREAM, payload.replace(_NAME.encode(), name.encode()), name, headers=headers)
         assert not self._producer.flush(START_S_MAX)
 
     @contextmanager

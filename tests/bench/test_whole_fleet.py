@@ -22,5 +22,6 @@ def test_every_event_of_a_few_sites_at_four_bridges_is_in_postgresql(tmp_path):
 @pytest.mark.long
 @pytest.mark.timeout(600)
 def test_the_commands_cover_the_sites_whose_records_were_written(tmp_path):
-    subjects = [row.subject for row in records.measure(tmp_path / "run", 30)]
-    assert "records of 30 sites: status, time" in subjects
+    notes = {row.subject.partition(": ")[2]: row.note for row in records.measure(tmp_path / "run", 30)}
+    assert {"status, time", "alarm service, until every outage is raised, time"} <= notes.keys()
+    assert notes["monitor's first 10 s, CPU time"].endswith("it shows all sites")
