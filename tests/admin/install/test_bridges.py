@@ -1,10 +1,12 @@
 """What `server install --bridges` writes and refuses, and what a further bridge starts with. No service runs here."""
 
+import re
 import socket
 import tomllib
 
 import pytest
 
+from tests.support.commits import CHECKOUT
 from tests.support.ports import free_ports
 from tests.support.server import Machine
 from tidegate_admin.install.bridges.files import BridgeFiles
@@ -14,6 +16,8 @@ from tidegate_bridge.settings import BridgeSettings
 from tidegate_bridge.shared_settings import shared_values
 from tidegate_runtime.files import replace_file
 from tidegate_wire.errors import ConfigError
+
+UPGRADE_PAGE = "docs/operate/upgrade.md"
 
 
 @pytest.mark.parametrize(
@@ -80,6 +84,15 @@ def test_the_number_stays_until_it_is_given_again(server):
     assert (settings(server).further_ports, settings(server).spread_sites) == ((ports[0],), False)
     server.must("server", "install", "--bridges=1")
     assert "further_ports" not in (server.etc / "bridge.toml").read_text()
+
+
+@pytest.mark.slow
+def test_the_step_before_a_downgrade_leaves_no_setting_that_an_earlier_version_would_refuse(server):
+    before = server.installed()
+    server.must(*with_ports(*free_ports(2)), "--set=bridge.spread_window_s=1m")
+    (step,) = re.findall(r"`sudo tidegate (server install --bridges 1.*?)`", (CHECKOUT / UPGRADE_PAGE).read_text())
+    server.must(*step.split())
+    assert server.installed() == before
 
 
 @pytest.mark.slow
