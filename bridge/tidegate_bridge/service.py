@@ -32,6 +32,8 @@ from tidegate_wire.uplink.topics import UplinkKind, topic
 if TYPE_CHECKING:
     from tidegate_bridge.sites.enrolment import Sites
 
+Warnings = Callable[[], tuple[str, ...]]
+
 _NO_BROKER = "it is not connected to its broker, or the broker refuses its subscription"
 _NOT_ADVERTISED = "it has spread_sites, but no edge can choose it; set advertise to the address at which edges reach it"
 
@@ -39,10 +41,11 @@ _log = structlog.get_logger()
 
 
 @supervised()
-async def run(settings: BridgeSettings) -> None:
+async def run(settings: BridgeSettings, *, warnings: Warnings = tuple) -> None:
     """Serve until cancelled, and then answer the batches in flight for at most a few seconds.
 
     While the core does not answer, the bridge waits for it. Edges then get no `Welcome`, and keep their events.
+    The bridge's reports include what `warnings()` returns.
 
     Raises:
         ConfigError: the address can't be listened on, or a file of the TLS identity can't be used.
@@ -54,25 +57,26 @@ async def run(settings: BridgeSettings) -> None:
         settings.tls_identity.client_context()  # raises now if its files are wrong, not at the first connection
     shared = SharedSettings(settings)
     if settings.join is None:
-        await _serve(shared, chance)
+        await _serve(shared, chance, warnings)
         return
     await shared.refresh()
     while True:
-        await first_of(_serve(shared, chance), shared.until_changed())
+        await first_of(_serve(shared, chance, warnings), shared.until_changed())
 
 
-async def _serve(shared: SharedSettings, chance: Chance) -> None:
+async def _serve(shared: SharedSettings, chance: Chance, of_caller: Warnings) -> None:
+    def warnings() -> tuple[str, ...]:
+        return shared.warnings + of_caller()
+
     settings = shared.settings
     if settings.listen is not None:
-        await _listen(settings, Address.parse(settings.listen), chance, lambda: shared.warnings)
+        await _listen(settings, Address.parse(settings.listen), chance, warnings)
     else:
         assert settings.broker is not None, "the settings check that there is one of the two"
-        await _subscribe(settings, MqttUrl.parse(settings.broker), chance, lambda: shared.warnings)
+        await _subscribe(settings, MqttUrl.parse(settings.broker), chance, warnings)
 
 
-async def _listen(
-    settings: BridgeSettings, address: Address, chance: Chance, warnings: Callable[[], tuple[str, ...]]
-) -> None:
+async def _listen(settings: BridgeSettings, address: Address, chance: Chance, warnings: Warnings) -> None:
     identity, gate = settings.tls_identity, UplinkGate()
     transport = EndpointTransport(
         batch_bytes_max=settings.batch_bytes_max,
@@ -123,9 +127,7 @@ async def _listen(
             _log.info("bridge_stopped", **service.stats.to_log())
 
 
-async def _subscribe(
-    settings: BridgeSettings, broker: MqttUrl, chance: Chance, warnings: Callable[[], tuple[str, ...]]
-) -> None:
+async def _subscribe(settings: BridgeSettings, broker: MqttUrl, chance: Chance, warnings: Warnings) -> None:
     transport = BrokerTransport(
         broker,
         tls=settings.broker_tls,

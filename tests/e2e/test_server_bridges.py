@@ -35,6 +35,10 @@ def wait_for_bridges(server, *names):
     wait_until(states, PATIENCE_S, str(names), every_s=1, holds=dict.fromkeys(names, "online").__eq__)
 
 
+def findings(server):
+    return server.must("status", "--all").stdout
+
+
 def pid_at(port):
     return next((int(holder.split()[0]) for holder in find_holders(port)), None)
 
@@ -108,6 +112,7 @@ def test_an_added_server_leaves_with_its_further_bridges(tmp_path):
         options = [f"--set={name}=127.0.0.1:{port}" for name, port in ports.items()]
         added.must("server", "join", token, *options, f"--set=further_ports={added.ports['devices']}")
         wait_for_bridges(server, "bridge-1", "bridge-2", "bridge-2.2")
+        os.kill(pid_at(added.ports["devices"]), signal.SIGSTOP)
         added.kill()
         wait_until(lambda: not pid_at(added.ports["devices"]), PATIENCE_S, "the further bridge exits with the first")
 
@@ -116,7 +121,10 @@ def test_an_added_server_leaves_with_its_further_bridges(tmp_path):
             status = added.root / "tidegate-bridge.status"
             reason = f"waiting: bridge-2.2 has exited: listen = 127.0.0.1:{added.ports['devices']}"
             wait_until(status.read_text, PATIENCE_S, "the reason", holds=lambda text: text.startswith(reason))
+            finding = f"Bridge bridge-2: its further bridge {reason.removeprefix('waiting: ')}"
+            wait_until(lambda: finding in findings(server), PATIENCE_S, "status has the reason", every_s=1)
         wait_until(lambda: "has passed" in status.read_text(), PATIENCE_S, "the service works")
+        wait_until(lambda: "further bridge" not in findings(server), PATIENCE_S, "the finding is gone", every_s=1)
 
         server.must("server", "remove", "bridge-2")
         wait_for_bridges(server, "bridge-1")

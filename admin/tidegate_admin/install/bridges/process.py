@@ -38,7 +38,9 @@ class BridgeProcess:
     def __init__(self, bridge: FurtherBridge, files: BridgeFiles) -> None:
         self.name, self.files = bridge.name(files.first.name), files
         self._bridge = bridge
-        self._status = self._failure = ""
+        self.failure = ""
+        """Why the bridge has exited, until it listens again."""
+        self._status = ""
         self._heard_s = 0.0
 
     @property
@@ -48,7 +50,7 @@ class BridgeProcess:
             return ""
         if self._status.startswith(WAITING):
             return f"{self.name}: {self._status.removeprefix(WAITING)}"
-        return f"{self.name} {self._failure or 'is starting'}"
+        return f"{self.name} {self.failure or 'is starting'}"
 
     async def run(self) -> None:
         """Run until cancelled, and then wait until the bridge has stopped. Its failures never end the first bridge."""
@@ -56,9 +58,9 @@ class BridgeProcess:
             try:
                 code = await self._run_once(await asyncio.to_thread(self.files.write, self._bridge))
                 has_reason = self._status.startswith(EXITED)
-                self._failure = f"has {self._status}" if has_reason else f"has exited with the code {code}"
+                self.failure = f"has {self._status}" if has_reason else f"has exited with the code {code}"
             except (OSError, ConfigError) as error:
-                self._failure = f"can't be started: {error}"
+                self.failure = f"can't be started: {error}"
             self._status = ""
             _log.error("further_bridge_failed", reason=self.obstacle, restart_s=RESTART_S)
             await asyncio.sleep(RESTART_S)
@@ -72,8 +74,8 @@ class BridgeProcess:
                 *(sys.executable, "-m", "tidegate", "bridge", "--config", str(config)),
                 stdin=asyncio.subprocess.DEVNULL,
                 env=_environment(os.environ, "@" + notifications.getsockname()[1:].decode()),
-                # If the first bridge is killed, this one has to release its port for the next start.
-                preexec_fn=lambda: prctl(_PR_SET_PDEATHSIG, int(signal.SIGTERM)),
+                # If the first bridge is killed, this one has to release its port for the next start, even if it hangs.
+                preexec_fn=lambda: prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL)),
             )
             _log.info("further_bridge_started", name=self.name, listen=str(self._bridge.listen), pid=process.pid)
             self._heard_s = loop.time()
@@ -111,6 +113,7 @@ class BridgeProcess:
                 if any(_CREDENTIALS.unpack_from(data)[0] == pid for _, _, data in senders):
                     fields = dict(line.partition("=")[::2] for line in message.decode(errors="replace").split("\n"))
                     self._status = fields.get("STATUS", self._status)
+                    self.failure = "" if "READY" in fields else self.failure
                     self._heard_s = asyncio.get_running_loop().time()
 
 

@@ -37,7 +37,7 @@ def name_in_logs(settings: BridgeSettings, config: Path | None) -> None:
         structlog.contextvars.bind_contextvars(bridge_id=settings.name)
 
 
-async def run_with_further_bridges(run: Callable[[BridgeSettings], Awaitable[None]], first: BridgeSettings) -> None:
+async def run_with_further_bridges(run: Callable[..., Awaitable[None]], first: BridgeSettings) -> None:
     """Call `run` for the first bridge. When that is cancelled or fails, all bridges stop together."""
     remembered = cluster_file(first)
     record = remembered and remembered.with_name(f"{remembered.stem}-further-bridges.json")
@@ -51,7 +51,7 @@ async def run_with_further_bridges(run: Callable[[BridgeSettings], Awaitable[Non
     from tidegate_admin.install.bridges.process import BridgeProcess  # noqa: PLC0415
 
     async def run_first() -> None:
-        await run(first)
+        await run(first, warnings=lambda: tuple(f"its further bridge {one.obstacle}" for one in bridges if one.failure))
 
     with ExitStack() as stack:
         folder = record.parent.absolute() if record else Path(stack.enter_context(TemporaryDirectory()))
