@@ -18,6 +18,7 @@ from tidegate_admin.observe.state.integrity import AuditResult
 from tidegate_admin.observe.state.model import Alert, Health, LinkState, Source
 from tidegate_admin.observe.state.tracker import FeedState
 from tidegate_cli.status_report import to_text
+from tidegate_wire.uplink.bridge_report import BridgeLoad, BridgeReport
 from tidegate_wire.uplink.certificate_expiry import CertificateExpiry
 from tidegate_wire.uplink.event import BRIDGES_STREAM, EDGES_STREAM, LOSS_STREAM
 
@@ -427,6 +428,16 @@ def test_offline_sites_do_not_hide_a_failed_card(world: FeedState) -> None:
         report(world, status_report(f"farm-{number}", online=False), NOW_MS - 60_000)
     report(world, status_report("oslo-4", disk_trouble="disk I/O error"), NOW_MS)
     assert _alerts(world, NOW_MS)[0].kind == "disk failed"
+
+
+def test_offline_sites_hide_neither_an_overload_nor_a_warning(world: FeedState) -> None:
+    for number in range(ALERTS_MAX + 10):
+        report(world, last_will(f"farm-{number}"), NOW_MS - 60_000)
+    load = BridgeLoad(lasting_percent=90)
+    world.bridges.add(BridgeReport(bridge="b", online=True, time_ms=NOW_MS, load=load, warnings=("w",)), NOW_MS)
+    first, *sites, warning, more = _alerts(world, NOW_MS)
+    assert (first.kind, {one.kind for one in sites}, warning.text) == ("busy", {"offline"}, "Bridge b: w.")
+    assert more.text == f"{ALERTS_MAX + 10 - len(sites)} more alerts are not listed."
 
 
 def test_a_sinks_report_keeps_the_certificates_that_expire_first():

@@ -6,7 +6,7 @@ first appeared.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from tidegate_admin.observe.state.causes import FINDERS, has_no_bridge, integrity, of_edge
@@ -18,6 +18,8 @@ from tidegate_runtime import causes
 
 ALERTS_MAX: Final = 200
 """The most alerts that are listed. The others are only counted."""
+_OVERLOAD: Final = (causes.BRIDGE_BUSY, causes.PRODUCE_SLOW)
+_UNHEARD: Final = (causes.OFFLINE, causes.SILENT)
 
 
 class AlertTracker:
@@ -29,7 +31,8 @@ class AlertTracker:
     def look(self, snapshot: Snapshot) -> tuple[Alert, ...]:
         """Return the current alerts.
 
-        Components that are down come first, then offline sites, and groups last. Otherwise the oldest comes first.
+        Components that are down or overloaded come first, then offline sites, and groups last. Otherwise the oldest
+        comes first.
         """
         since: dict[tuple[str, str], int] = {}
         alerts: list[Alert] = []
@@ -42,9 +45,9 @@ class AlertTracker:
         offline = {alert.subject for alert in alerts if alert.cause is causes.OFFLINE}
         alerts.sort(
             key=lambda alert: (
-                alert.health is not Health.DOWN,
+                alert.health is not Health.DOWN and alert.cause not in _OVERLOAD,
                 alert.kind != DISK_FULL,
-                not alert.subject.startswith(("status:", "bridge:")),  # these explain other alerts
+                not alert.subject.startswith(("status:", "bridge:")) or alert.cause in _OVERLOAD,  # they explain others
                 alert.subject.startswith("group:"),
                 alert.subject in offline,  # a large fleet always has some, and they keep their events
                 alert.since_ms,
@@ -52,17 +55,15 @@ class AlertTracker:
                 alert.text,
             )
         )
-        if len(alerts) + unlisted > ALERTS_MAX:
-            more = len(alerts) + unlisted - (ALERTS_MAX - 1)
-            alerts[ALERTS_MAX - 1 :] = [
-                Alert(
-                    health=Health.WARNING,
-                    text=f"{count(more)} more alerts are not listed.",
-                    subject="",
-                    since_ms=alerts[-1].since_ms,
-                )
-            ]
-        return tuple(alerts)
+        return tuple(_shortened(alerts, unlisted) if len(alerts) + unlisted > ALERTS_MAX else alerts)
+
+
+def _shortened(alerts: Sequence[Alert], unlisted: int) -> list[Alert]:
+    """Leave out the sites that are not online first, because a large fleet always has enough to fill the list."""
+    kept = sorted(range(len(alerts)), key=lambda place: alerts[place].cause in _UNHEARD)[: ALERTS_MAX - 1]
+    text = f"{count(len(alerts) + unlisted - len(kept))} more alerts are not listed."
+    more = Alert(health=Health.WARNING, text=text, subject="", since_ms=alerts[-1].since_ms)
+    return [*(alerts[place] for place in sorted(kept)), more]
 
 
 def all_findings(snapshot: Snapshot) -> Iterator[Finding]:
