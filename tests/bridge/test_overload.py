@@ -9,7 +9,9 @@ import pytest
 from tests.bridge.batches import checked
 from tests.support.certificates import Authority, identity_settings
 from tests.support.ports import free_port
+from tests.support.waiting import until
 from tidegate_bridge.status.load import Load
+from tidegate_bridge.uplink.batch_intake import BatchIntake
 from tidegate_bridge.uplink.in_flight_window import InFlightWindow
 from tidegate_bridge.uplink.other_bridges import SERVING_S, UNKNOWN_S, Comparison, Finding, ask_bridge
 from tidegate_bridge.uplink.overload import Overload
@@ -168,6 +170,16 @@ async def test_a_bridge_answers_another_with_tls_and_no_other_role(stage, tmp_pa
         assert await ask_bridge(address, other, own) is finding
     assert await ask_bridge(address, authority.identity("analyst"), slow) is Finding.UNKNOWN
     assert await ask_bridge(f"127.0.0.1:{free_port()}", other, slow) is Finding.NO_BETTER
+
+
+@pytest.mark.parametrize(("load_percent", "blames_core"), [(30, True), (100, False)])
+async def test_only_a_bridge_with_time_to_spare_blames_the_core(stage, monkeypatch, load_percent, blames_core):
+    told = []
+    monkeypatch.setattr(Overload, "waits_for_core", True)
+    monkeypatch.setattr(Load, "recent_percent", load_percent)
+    monkeypatch.setattr(BatchIntake, "tell_edges", lambda _, is_core_slow, **_others: told.append(is_core_slow))
+    await stage.bridge(await stage.core())
+    assert await until(lambda: told[:1]) == [blames_core]
 
 
 @pytest.mark.parametrize(("cpu_share", "late_s", "percent"), [(0.3, 0.001, 30), (0.9, 0.001, 90), (0.1, 0.2, 100)])

@@ -1,4 +1,4 @@
-"""Real edges stay with their bridges while the core is paused, and leave a bridge that alone gets no answer."""
+"""Real edges stay with their bridges while the core is paused."""
 
 import signal
 import time

@@ -16,6 +16,7 @@ from tidegate_bridge.uplink.batch_intake import BatchIntake
 from tidegate_bridge.uplink.handshake import Handshakes
 from tidegate_bridge.uplink.other_bridges import Comparison, Finding, ask_bridge
 from tidegate_bridge.uplink.unanswered import LATE_S, Unanswered
+from tidegate_runtime.causes import BRIDGE_LOAD_MAX
 from tidegate_wire.uplink.bridge_report import INTERVAL_MS, BridgeLoad
 from tidegate_wire.uplink.busy import CORE_SILENT, CORE_SLOW
 
@@ -116,7 +117,9 @@ class Overload:
                 self._comparison = Comparison()
             if self.waits_for_core != did_wait:
                 _log.info("core_stalls" if self.waits_for_core else "core_answers", edges=self._unanswered.edges)
-            self._batches.tell_edges(is_core_slow=self.waits_for_core, sends_away=self._comparison.sends_away)
+            # A bridge that is short of time is late in reading the core's answers, so it can't blame the core.
+            is_core_slow = self.waits_for_core and self._load.recent_percent <= 100 * BRIDGE_LOAD_MAX
+            self._batches.tell_edges(is_core_slow=is_core_slow, sends_away=self._comparison.sends_away)
 
     async def compare(self) -> None:
         """Ask the other bridges while edges wait here for the core, until cancelled."""

@@ -439,4 +439,4 @@ def _reason(packet: Connack | Disconnect) -> str:
 def _handshake_failure(error: Exception) -> str:
     if isinstance(error, ssl.SSLError):
         return f"no TLS: {tls_failure(error)}"
-    return "no TLS: the handshake was not answered; if the server does not use TLS, set uplink to mqtt://"
+    return "no TLS: the handshake was not answered, because the server is busy, hangs, or needs uplink to be mqtt://"

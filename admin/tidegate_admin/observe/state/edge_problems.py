@@ -62,7 +62,8 @@ def _duplicate_id(cause: Cause, own: StatusReport) -> EdgeProblem:
 
 
 def _hears_no_bridge(cause: Cause, _: StatusReport) -> EdgeProblem:
-    return EdgeProblem(cause, "it is connected, but no bridge answers. Check the broker's ACL and the bridge's log.")
+    text = "it is connected, but no bridge answers. Check the bridge's log. If you run a broker, check its ACL."
+    return EdgeProblem(cause, text)
 
 
 def _volatile_storage(cause: Cause, own: StatusReport) -> EdgeProblem:

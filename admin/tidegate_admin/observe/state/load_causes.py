@@ -29,7 +29,7 @@ def overloads(snapshot: Snapshot) -> Iterator[Finding]:
 
 
 def _about_waiting(sites: int) -> str:
-    return f" The events of {number_of(sites, 'sites')} wait." if sites else ""
+    return f" Events wait at {number_of(sites, 'sites')}." if sites else ""
 
 
 def _is_busy(percent: int) -> bool:

@@ -23,7 +23,7 @@ from tidegate_admin.observe.state.newest_reports import needed_reports
 from tidegate_admin.observe.state.poller import Poller, wall_ms
 from tidegate_admin.observe.state.readers import CatchUp
 from tidegate_admin.observe.state.tracker import LOSSES_MAX, FeedState
-from tidegate_runtime.causes import FIRST_BRIDGE_REPORT_MS
+from tidegate_runtime.causes import CORE_WAIT_MS, FIRST_BRIDGE_REPORT_MS
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_wire.uplink.event import BRIDGES_STREAM, EDGES_STREAM, LOSS_STREAM
 
@@ -57,7 +57,7 @@ async def take_snapshot(
         raise
     folder = CaFolderView() if ca_dir is None else await asyncio.to_thread(CaFolderReader(ca_dir).read)
     state, now_ms = await _read_all(admin, core, login, folder, followed)
-    if state.lacks_bridge(now_ms):
+    if _awaits_bridge(state, now_ms):
         await _wait_for_bridge(admin, state, login)
         since_ms = state.link.since_ms
         state, now_ms = await _read_all(admin, core, login, folder, followed)
@@ -85,10 +85,18 @@ async def _read_all(
     return state, now_ms
 
 
+def _awaits_bridge(state: FeedState, now_ms: int) -> bool:
+    """Whether no bridge has reported yet, or one is overdue while another reports that the core has kept it waiting."""
+    online = [one for one in (state.bridge_records() or {}).values() if one.report.online]
+    loads = [one.report.load for one in online if one.is_running(now_ms)]
+    was_paused = any(load and load.core_wait_ms >= CORE_WAIT_MS for load in loads)
+    return state.lacks_bridge(now_ms) or (was_paused and len(loads) < len(online))
+
+
 async def _wait_for_bridge(admin: KafkaAdmin, state: FeedState, login: Login | None) -> None:
-    """Give a bridge that has just started the time for its first report."""
+    """Give a bridge the time for its first report after its start, or after a pause of the core."""
     poller = Poller(admin, state, lambda: None, tuple)
-    while state.lacks_bridge(wall_ms()) and 0 <= wall_ms() - state.link.since_ms <= FIRST_BRIDGE_REPORT_MS:
+    while _awaits_bridge(state, wall_ms()) and 0 <= wall_ms() - state.link.since_ms <= FIRST_BRIDGE_REPORT_MS:
         await asyncio.sleep(_BRIDGE_POLL_S)
         await poller.poll_once()
         await _read_reports(BRIDGES_STREAM, state, login)
