@@ -28,7 +28,7 @@ def test_an_edge_whose_sync_fails_says_so_and_goes_on_by_itself_when_the_disk_wo
         with failing_syncs(edge.pid, tmp_path / "strace.log", first=chance.randrange(1, 60)):
             wait_until(lambda: "EIO" in (tmp_path / "strace.log").read_text(), 90, "a sync fails")  # on a busy disk
             edge.wait_for_log("event_log.disk_failed", 20)
-            gateway.assert_holds()
+            gateway.wait_until_holds()  # The complete time stands still while the disk fails.
         assert "the event log in" in edge.output()
         assert "Traceback" not in edge.output()
         acknowledged = gateway.acknowledged()

@@ -13,6 +13,7 @@ import time
 from collections import defaultdict
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, fields
+from functools import partial
 
 from tests.cli.commands.tidegate import in_process, tidegate
 from tests.support import socket_leaks
@@ -327,11 +328,22 @@ class Gateway(ExitStack):
 
     def verify(self, timeout_s=PATIENCE_S):
         """Return what `tidegate verify` finds about the fleets' events up to now, once the gateway has settled."""
-        verification = Verification()
-        for path in self._ledgers.values():
-            for entry in read_ledger(path):
-                verification.add_ledger_entry(entry)
+        entries = self._ledger_entries()
         self.settled(timeout_s=timeout_s)
+        return self._verdict(entries)
+
+    def wait_until_holds(self, timeout_s=PATIENCE_S):
+        """Wait until the events that were acknowledged by now are in the core. That needs no complete time."""
+        verdict = partial(self._verdict, self._ledger_entries())
+        wait_until(verdict, timeout_s, "the acknowledged events arrive", every_s=0.5, holds=lambda one: one.holds)
+
+    def _ledger_entries(self):
+        return [entry for path in self._ledgers.values() for entry in read_ledger(path)]
+
+    def _verdict(self, entries):
+        verification = Verification()
+        for entry in entries:
+            verification.add_ledger_entry(entry)
         for event in self.read(DEFAULT_STREAM):
             verification.add_read(event.payload, event.stream, event.partition, event.offset)
         return verification.verdict()
