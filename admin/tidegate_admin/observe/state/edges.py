@@ -152,6 +152,11 @@ class EdgeTracker:
         edge.verdict = SiteLiveness(SiteState.ONLINE) if online else SiteLiveness(SiteState.OFFLINE, report.written_ms)
         edge.built, edge.viewed_ms = None, edge.heard_ms
 
+    def build_view(self, name: str) -> None:
+        """Build an edge's view now. Otherwise the next snapshot builds all new views at once, and delays a screen."""
+        if edge := self._edges.get(name):
+            edge.built = edge.view
+
     def remove(self, name: str, at_ms: int, offset: int | None = None) -> None:
         """Handle a tombstone. The edge is permanently removed, and its last will does not bring it back."""
         if len(self.removed) >= EDGES_MAX:

@@ -143,6 +143,7 @@ class FeedState:
         elif stream == EDGES_STREAM:
             if (edge := decode_edge(payload, written_ms, headers)) is not None:
                 self.edges.add(edge, heard_ms, offset)
+                self.edges.build_view(edge.status.edge)
         elif (bridge := BridgeReport.decode(key, payload, written_ms)) is not None:
             self.bridges.add(bridge, written_ms)
         return None
