@@ -24,6 +24,7 @@ from bench.parts import cpu_seconds, resident_mib
 from bench.report import Measurement
 from tidegate.alarms import ALARMS_STREAM, Alarm
 from tidegate_admin.trust.ca.folder import CaFolder
+from tidegate_admin.units import count
 from tidegate_bridge.status.report_digests import HEADER
 from tidegate_bridge.uplink.producer_progress import ProducerRecord
 from tidegate_devtools.local.topology import STREAM
@@ -111,7 +112,8 @@ class _Run:
         picture, seconds = gateway.pki.with_name("monitor.svg"), 10 + size // _MONITOR_SITES_PER_S
         run = gateway.run_command("tui", "--screenshot", str(picture), "--seconds", str(seconds))
         assert run.exit_code == 0, run.output
-        has_all = f"/{size}" in picture.read_text()  # the sites that are online, of all sites
+        # No site answers the monitor, so those on its screen become silent after a while.
+        has_all = re.search(rf"\b{count(size)}&#160;online|\d/{size}\b", picture.read_text()) is not None
         shown = "it shows all sites" if has_all else "NOT REACHED: it lacks sites"
         note = f"at most {run.peak_mib:,.0f} MiB; {shown}"
         yield Measurement(subject=f"monitor's first {seconds} s, CPU time", value=run.cpu_s, unit="s", note=note)
