@@ -101,8 +101,8 @@ class ServerRemoval:
                 self.notices += registry.notices
                 registry.notices.clear()
                 yield f"{name} is revoked"
-            for bridge in _with_further(name, bridges):
-                async for line in self._forget_bridge(admin, bridge, bridges[bridge]):
+            if name not in nodes:
+                async for line in self._forget_bridges(admin, name):
                     yield line
             yield self._last_line(name)
 
@@ -121,22 +121,28 @@ class ServerRemoval:
     async def _bridges(self) -> Mapping[str, BridgeRecord]:
         return (await read_bridges(self._core, self._login))[0]
 
-    async def _forget_bridge(self, admin: KafkaAdmin, name: str, record: BridgeRecord) -> AsyncIterator[str]:
-        if self._directory and name in self._hosts:
+    async def _forget_bridges(self, admin: KafkaAdmin, name: str) -> AsyncIterator[str]:
+        """Forget a server's bridges, once none of them reports.
+
+        A bridge that was down when the removal began may have started since, and it reports until the revocation
+        reaches the core. So each round reads all reports again, and no bridge is forgotten while another one reports.
+        """
+        bridges = await self._bridges()
+        if self._directory and name in self._hosts and name in bridges:
             known = BridgeAddresses.read(self._directory)
-            others = [one for one in known.joins[1:] if str(one) != record.report.join_address]
+            others = [one for one in known.joins[1:] if str(one) != bridges[name].report.join_address]
             replace(known, joins=[known.joins[0], *others]).write(self._directory)
         deadline_s = time.monotonic() + _LOCK_OUT_S
-        while record.is_running(wall_ms()):
+        while running := [one for one in _with_further(name, bridges) if bridges[one].is_running(wall_ms())]:
             if time.monotonic() > deadline_s:
                 raise RefusedError(
-                    f"{name} is revoked, but still reports, so it has a login of its own to the cluster",
+                    f"{running[-1]} is revoked, but still reports, so it has a login of its own to the cluster",
                     hint="stop it or remove that login, and run this command again",
                 )
-            yield f"waiting for the reports of {name} to stop"
+            yield f"waiting for the reports of {running[-1]} to stop"
             await asyncio.sleep(2)
-            record = (await self._bridges()).get(name, record)
-        await forget_bridges(admin, [name], core=self._core, login=self._login)
+            bridges = await self._bridges()
+        await forget_bridges(admin, _with_further(name, bridges), core=self._core, login=self._login)
 
     def _forget_node_address(self, address: str) -> None:
         """`server add` has put the address into the operator's contexts."""
