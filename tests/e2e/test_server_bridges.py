@@ -68,8 +68,9 @@ def test_a_further_bridge_serves_a_site_through_a_crash_a_ca_rotation_and_a_rest
         assert delivers(plant, server, 1)
 
         first_pid, crashed = pid_at(server.ports["uplink"]), pid_at(third)
-        os.kill(crashed, signal.SIGKILL)
+        os.kill(crashed, signal.SIGSTOP)  # A killed bridge could be back before a slow doctor asks it.
         assert "running bridge-1.3: it does not answer" in " ".join(server.run("doctor", "bridge").stdout.split())
+        os.kill(crashed, signal.SIGKILL)
         wait_until(lambda: pid_at(third) not in (None, crashed), PATIENCE_S, "the bridge is started again")
         assert pid_at(server.ports["uplink"]) == first_pid
 
