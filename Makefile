@@ -199,8 +199,9 @@ docs: $(VENV)/installed
 	cp build/docs/README.html build/docs/index.html
 	@echo "Open build/docs/index.html in a browser."
 
-# The README's picture of the monitor, made anew; takes a minute and a half.
+# The manual's pictures: the diagrams, which need Graphviz, and the real monitor, which takes a few minutes.
 picture: $(VENV)/installed
+	$(BIN)/python docs/images/diagrams.py
 	$(BIN)/python docs/images/picture.py
 
 clean:
