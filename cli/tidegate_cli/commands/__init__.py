@@ -54,7 +54,7 @@ COMMANDS: Final = {
     "context": ("context.make_app", "Save clusters with their credentials, and choose one."),
     "doctor": ("doctor.doctor", "Check the machine, settings and connections."),
     "version": ("version.version", "Show this version, or that of every component."),
-    "manual": ("manual.manual", "Print a page of the manual."),
+    "manual": ("manual.manual", "Print a page of the manual, or search it."),
     "init": ("config.init", "Write a commented configuration file."),
     "completion": ("completion.completion", "Print a shell completion script."),
     "dev": ("dev.make_app", "Run every component on this machine, for development."),
