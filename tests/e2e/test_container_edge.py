@@ -155,7 +155,7 @@ def test_a_customers_reader_gets_only_their_own_sites_as_the_manual_shows(server
     def tail(stream):
         return server.run("tail", stream, "--client-properties=acme.properties", "--from=earliest", "--count=1")
 
-    page = manual("data/customers", "For a Kafka client")
+    page = manual("data/customer-streams")
     (server.home / "fleet.toml").write_text(programs_of(page, "toml")[0].replace(', "plant-8"', ""))
     apply, *grants = (shlex.split(line)[2:] for line in programs_of(page, "sh")[0].splitlines())
     with Machine(tmp_path / "own") as own, Machine(tmp_path / "other") as other:

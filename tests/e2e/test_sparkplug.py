@@ -1,4 +1,4 @@
-"""Runs the Sparkplug B recipe of docs/data/recipes.md as printed, with only the addresses replaced."""
+"""Runs docs/data/sparkplug.md as printed, with only the addresses replaced."""
 
 import json
 import os
@@ -31,7 +31,7 @@ def test_metrics_have_names_before_and_after_the_births_are_deleted(tmp_path, mo
         gateway.part("edge").wait_for_log("uplink.producer_taken", 60)
         core = gateway.address("core")
         addresses = {"127.0.0.1:11883": gateway.address("edge"), "127.0.0.1:19092": core}
-        text = page("data/recipes", addresses, "Read Sparkplug B")
+        text = page("data/sparkplug", addresses)
         ContextFile.of_user().save(Context(name="gateway", core=core), use=True)
         lines = run("sh", "-ec", *programs_of(text, "sh"))
         for printed, line in zip(programs_of(text, "text")[0].splitlines(), lines, strict=False):

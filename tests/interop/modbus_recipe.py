@@ -12,7 +12,7 @@ from tests.support.markdown import manual, programs_of
 from tests.support.postgres import query
 from tests.support.waiting import wait_until
 
-RECIPE = manual("data/recipes", "Read Modbus devices with Telegraf")
+RECIPE = manual("data/modbus")
 FOR_TELEGRAF, FOR_EDGE = programs_of(RECIPE, "toml")
 TIMES = """
     SELECT 1000 * extract(epoch FROM v.event_time) IN (SELECT (json->>'timestamp')::numeric FROM readings)

@@ -21,7 +21,7 @@ from tests.support.processes import Process, accepts_connections
 from tests.support.waiting import wait_until
 
 ASYNCUA = "asyncua==2.1.0"
-RECIPE = manual("data/recipes", "Read an OPC UA server with Telegraf")
+RECIPE = manual("data/opc-ua")
 
 pytestmark = pytest.mark.timeout(1800)
 

@@ -44,7 +44,7 @@ def test_telegraf_writes_readings_into_influxdb(core, tmp_path):
         f'[data]\ndir = "{tmp_path}/points"\nwal-dir = "{tmp_path}/wal"\n[http]\nbind-address = "127.0.0.1:{port}"\n'
     )
     addresses = {"127.0.0.1:9092": core.address, "127.0.0.1:8086": f"127.0.0.1:{port}"}
-    text = page("data/recipes", addresses, "Copy events into InfluxDB with Telegraf")
+    text = page("data/influxdb", addresses)
     (tmp_path / "telegraf.conf").write_text(*programs_of(text, "toml"))
 
     def points():
@@ -74,7 +74,7 @@ def fetch_connect(home):
 def test_kafka_connect_writes_readings_and_sets_other_payloads_aside(core, tmp_path, monkeypatch):
     (tmp_path / "libs").symlink_to(installed("kafka-connect-4.1.0", fetch_connect))
     addresses = {"127.0.0.1:9092": core.address, "127.0.0.1:8083": f"127.0.0.1:{free_port()}"}
-    text = page("data/recipes", addresses, "Read events with Kafka Connect")
+    text = page("data/kafka-connect", addresses)
     files = ("worker.properties", "sink.properties")
     for name, content in zip(files, programs_of(text, "properties"), strict=True):
         (tmp_path / name).write_text(content)

@@ -19,7 +19,7 @@ from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer, pytest.mark.timeout(600)]
 
-RECIPE = manual("data/recipes", "Compute windows with Quix Streams")
+RECIPE = manual("data/quix-streams")
 REQUIREMENTS = Path(__file__).with_name("quix-requirements.txt")
 START = datetime(2026, 3, 2, 8, tzinfo=UTC)
 

@@ -1,4 +1,4 @@
-"""The SDK's examples run, and its page leaves nothing of the public API out."""
+"""The SDK's examples run, and its pages leave nothing of the public API out."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.support.waiting import wait_until
 from tidegate import Consumer, ConsumerLimits, Event
 from tidegate_wire.uplink.status_report import StatusReport
 
-TEXT = manual("data/python")
+TEXT = "\n".join(map(manual, ("data/python", "data/pandas", "data/exactly-once", "reference/sdk")))
 PRINTED = {
     "read_events.py": r"plant-7 d-0 plant/7/d-0 b'.*100}'",
     "highest_temperatures.py": r"shop-1 +freezers/1 .* -12\.5",
@@ -63,9 +63,13 @@ def test_an_example_prints_what_the_stream_holds(telemetry: Core, tmp_path: Path
 
 
 @pytest.mark.slow
-def test_the_fragment_on_the_page_runs() -> None:
-    (fragment,) = programs_of(TEXT)
-    assert "{'celsius': -12}" in subprocess.check_output([sys.executable, "-c", fragment], text=True)
+def test_the_fragments_on_the_pages_run() -> None:
+    values, event, _ = (
+        subprocess.check_output([sys.executable, "-c", fragment], text=True)
+        for fragment in programs_of(TEXT + manual("reference/sensor-identity"))  # the last one asserts its result
+    )
+    assert [values] == programs_of(manual("data/python", "Get the values in a payload"), "text")
+    assert "{'celsius': -12}" in event
 
 
 @pytest.mark.parametrize("name", sorted(name for name in (*dir(Event), *dir(Consumer)) if not name.startswith("_")))

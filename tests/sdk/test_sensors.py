@@ -41,7 +41,7 @@ def test_each_librarys_random_ids_are_one_device():
         "mosq-*": ["mosq-Zx81kQ0pLm3Nv7Ty2B", "mosq/a7Hd92LkQw0Zx81kQ0"],
         "Telegraf-Output-*": ["Telegraf-Output-x7Kq2", "Telegraf-Output-00aZ9"],
     }
-    manual = (CHECKOUT / "docs/data/sensors.md").read_text()
+    manual = (CHECKOUT / "docs/reference/sensor-identity.md").read_text()
     assert ids.keys() == RANDOM_IDS.keys()
     for device, some in ids.items():
         assert labels(map(EventFactory().send, some)) == [device] * 2

@@ -196,5 +196,5 @@ def test_a_wrong_setting_is_named(settings, words):
 
 
 def test_the_manual_lists_every_setting():
-    page = (Path(__file__).parents[2] / "docs/reference/payloads.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/reference/mapping-settings.md").read_text()
     assert [name for name in TopicMapping.model_fields if f"`{name}`" not in page] == []

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.sinks.rig import DEADLINE_S, event, minio, page, produce_reading
-from tests.support.markdown import programs_of
+from tests.support.markdown import manual, programs_of
 from tests.support.peers import require_peer
 from tests.support.ports import free_ports
 from tests.support.postgres import PASSWORD, query, row_count
@@ -18,6 +18,16 @@ from tests.support.server import Machine
 from tests.support.waiting import wait_until
 from tidegate_sinks.parquet.files import encode_file
 from tidegate_sinks.postgres.retention.guard import consequence
+
+POSTGRES_PAGES = (
+    "data/postgres",
+    "data/grafana",
+    "data/missing-data",
+    "data/remap",
+    "data/reload",
+    "data/retention",
+    "reference/postgres-administration",
+)
 
 
 @pytest.fixture(scope="module")
@@ -53,23 +63,30 @@ def assert_shown(printed, text):
 
 
 @pytest.mark.peer("postgres")
-def test_the_postgres_page(server, postgres):
+def test_the_postgres_pages(server, postgres):
     query(postgres.dsn(), "CREATE DATABASE sensors")
     server.etc.mkdir(parents=True, exist_ok=True)
     (server.etc / "postgres.password").write_text(PASSWORD)
-    text = page("data/postgres", {"@127.0.0.1/": f"@127.0.0.1:{postgres.port}/", "/etc/tidegate": str(server.etc)})
+    addresses = {"@127.0.0.1/": f"@127.0.0.1:{postgres.port}/", "/etc/tidegate": str(server.etc)}
+    text = "\n".join(page(name, addresses) for name in POSTGRES_PAGES)
+    text += manual("data/completeness", "Report only on complete hours")
     text = text.replace("-iu postgres psql sensors", f"psql {postgres.dsn('sensors')}")
-    # tests/machines runs --create-database, and test_postgres_erase.py runs `erase`.
-    _, install, psql, remap, retention, _, schema = programs_of(text, "sh")
+    # tests/machines runs --create-database.
+    _, psql, install, dashboards, remap, reload, retention, schema = programs_of(text, "sh")
     dsn = postgres.dsn("sensors")
-    report, gaps, problems = programs_of(text, "sql")
+    gaps, problems, report = programs_of(text, "sql")
     shell(server, f"{install.strip()} --set metrics_listen=127.0.0.1:0")
     wait_until(lambda: row_count(dsn, "readings_fields"), DEADLINE_S, "the reading is in the database")
     printed = [shell(server, psql), shell(server, remap)]
-    *outputs, question, _ = programs_of(text, "text")
+    *outputs, question = programs_of(text, "text")
     assert consequence("values", 36, "1,587") in question  # test_postgres_retention.py answers it at a terminal
     for output, shown in zip(printed, outputs, strict=True):
         assert " ".join(shown.split()) in " ".join(output.split())
+    shell(server, dashboards)
+    assert (server.home / "dashboards/readings.json").exists()
+    query(dsn, "TRUNCATE readings_values")
+    shell(server, reload)
+    assert row_count(dsn, "readings_fields") == 1
     shell(server, retention)
     assert "grafana" in shell(server, schema)
     server.kill()
@@ -79,12 +96,12 @@ def test_the_postgres_page(server, postgres):
 
 
 @pytest.mark.peer("minio")
-def test_the_parquet_section(server, tmp_path):
+def test_the_parquet_page(server, tmp_path):
     odd = server.home / "archive/events/written=2026-01-01/odd.parquet"
     odd.parent.mkdir(parents=True)
     odd.write_bytes(encode_file([event(0, b'{"celsius": "unavailable"}')]))
     ports = free_ports(2)
-    text = page("data/sinks", {"127.0.0.1:9000": f"127.0.0.1:{ports[0]}"}, "Archive events as Parquet files")
+    text = page("data/parquet", {"127.0.0.1:9000": f"127.0.0.1:{ports[0]}"})
     to_folder, to_s3 = programs_of(text, "sh")
     shell(server, to_folder)
     assert "71.3" in run(server, sys.executable, "-c", *programs_of(text))
@@ -96,7 +113,7 @@ def test_the_parquet_section(server, tmp_path):
 
 
 @pytest.mark.peer("mosquitto")
-def test_the_mqtt_section(server, tmp_path):
+def test_the_mqtt_page(server, tmp_path):
     with mosquitto_broker(require_peer("mosquitto"), tmp_path) as port:
-        text = page("data/sinks", {"1885": str(port)}, "Republish events to your MQTT broker")
+        text = page("data/republish", {"1885": str(port)})
         assert_shown(shell(server, *programs_of(text, "sh")), text)

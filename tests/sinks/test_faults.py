@@ -130,7 +130,7 @@ async def test_s3_gets_each_event_in_one_whole_file(s3, monkeypatch, fault, patt
             if file.is_file:
                 with files.open_input_stream(file.path) as stream:
                     stored += pq.ParquetFile(io.BytesIO(stream.read())).read()["payload"].to_pylist()
-        if fault == "request late" and pattern == "restart":  # the limit that docs/data/sinks.md states
+        if fault == "request late" and pattern == "restart":  # the limit that docs/reference/sink-delivery.md states
             stored = set(stored)
         assert sorted(stored) == [one.payload for one in EVENTS]
 

@@ -259,7 +259,7 @@ def test_an_unclear_selection_is_refused_without_a_database(words):
 def test_the_manuals_command_asks_first(dsn):
     events = [sent(n, HOUR_S * hour + 600, {"a": 1, "b": 2}) for n, hour in enumerate((7, 8, 9, 10))]
     asyncio.run(fill(dsn, events))
-    section = manual("data/postgres", "Delete a device's bad or test readings")
+    section = manual("data/erase")
     (typed,), (shown,) = programs_of(section, "sh"), programs_of(section, "text")
     words = typed[typed.index("--site") :].split()
     unasked, dry = command(dsn, *words), command(dsn, *words, "--dry-run")

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import re
 import subprocess
 import sys
 import time
@@ -16,6 +17,7 @@ from tests.sinks.dashboard import QUERIES, ask, choose
 from tests.sinks.postgres_rig import keep_up, message, opened
 from tests.sinks.readings import add_gap
 from tests.sinks.rig import batch_of
+from tests.support.commits import CHECKOUT
 from tests.support.machines import is_quoted, steps_of
 from tests.support.markdown import manual, programs_of
 from tests.support.postgres import PASSWORD, query
@@ -23,7 +25,8 @@ from tidegate_sinks.postgres.tables.kind_definitions import KIND_VIEWS
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres")]
 
-CURRENT, PLOT, HOURS, DAYS, METER, VALVE, LOCAL_DAYS = programs_of(manual("data/queries"), "sql")
+CURRENT, PLOT, METER, VALVE = programs_of(manual("data/queries"), "sql")
+HOURS, DAYS, LOCAL_DAYS = programs_of(manual("data/means"), "sql")
 VALVE_PERIODS, METER_LOCAL_DAYS = programs_of(manual("data/states-and-counters"), "sql")
 KINDS = [{"name": "energy", "kind": "counter", "max_rate": "50/h"}, {"name": "state", "kind": "state"}]
 SATURDAY, SUNDAY = date(2025, 3, 29), date(2025, 3, 30)  # Berlin's clocks go forward on Sunday
@@ -104,12 +107,12 @@ async def test_a_valve_is_not_called_open_during_a_gap(dsn):
         await keep_up(dsn)
 
 
-async def database_with(postgres, rows):
+async def database_with(postgres, rows, kinds=KINDS):
     """Each row is a site, a device, a topic, a time and a payload. The sites have delivered everything."""
     dsn, events = postgres.new_database(), []
     for offset, (site, device, topic, at, payload) in enumerate(rows):
         time_ms = round(1000 * at.timestamp())
-        one = message(offset, payload, {"fields": KINDS}, device=device, topic=topic, time_ms=time_ms)
+        one = message(offset, payload, {"fields": kinds}, device=device, topic=topic, time_ms=time_ms)
         events.append(replace(one, headers=[("edge", site.encode()), *one.headers[1:3], ("received", b"%d" % time_ms)]))
     async with opened(dsn) as target:
         await target.write(batch_of(events))
@@ -168,9 +171,26 @@ async def test_the_export_has_one_local_month_of_one_site(postgres, tmp_path):
     times = (start + timedelta(minutes=30 * number) for number in range(-1, count + 1))
     rows = [("shop-7", "hub", "freezers/1", at, {"celsius": -18.5}) for at in times]
     rows += [("shop-7", "hub", "fridges/1", start, {"temperature": 4.5})]
+    morning, later = start + timedelta(hours=8), start + timedelta(hours=8, minutes=5)
+    for at, energy, state in ((morning, 100, "open"), (later, 102, "closed")):
+        rows += [("shop-7", "hub", "meters/1", at, {"energy": energy})]
+        rows += [("shop-7", "hub", "doors/1", at, {"state": state})]
     rows += [("shop-8", "hub", "freezers/1", start, {"celsius": -3})]
     follow(manual("data/export"), postgres, await database_with(postgres, rows), tmp_path)
     assert len((tmp_path / "shop-7.csv").read_text().splitlines()) == 1 + count
+
+
+async def test_a_counters_steps_count_as_the_page_and_its_picture_say(postgres):
+    steps = re.findall(r"^\| (\d+) to (\d+) \|.*\| (\w+) \|$", manual("data/states-and-counters"), re.MULTILINE)
+    picture = (CHECKOUT / "docs/images/counter-steps.dot").read_text("utf-8")
+    drawn = re.findall(r"(\d+) -> (\d+) (?:.*\+(\d+))?", picture)
+    assert [(start, end, added or "nothing") for start, end, added in drawn] == steps
+    at, readings = datetime.fromisoformat("2026-03-02T00:10Z"), [steps[0][0], *(end for _, end, _ in steps)]
+    rows = [("plant-7", "m", "t", at + timedelta(hours=n), {"energy": int(one)}) for n, one in enumerate(readings)]
+    dsn = await database_with(postgres, rows, [KINDS[0] | {"wraps_at": 65536}])
+    _, *hours = query(dsn, "SELECT increase FROM readings_hourly_counters ORDER BY hour")
+    assert ["nothing" if added is None else f"{added:g}" for (added,) in hours] == [added for *_, added in steps]
+    assert query(dsn, "SELECT increase, rollovers, resets, left_out FROM readings_daily_counters") == [(71, 1, 1, 1)]
 
 
 @pytest.mark.parametrize("is_compact", [False, True])

@@ -16,7 +16,10 @@ from tidegate import Login
 from tidegate.reading import mapping_follower
 from tidegate_wire.mappings import MAPPINGS_STREAM
 
-PAGE = manual("data/mappings")
+_REMOVAL = manual("data/mappings", "Remove a mapping")
+_LATER = ("data/value-times", "data/field-meanings", "data/dated-mappings", "data/sensor-names", "data/mapping-files")
+PAGE = "\n".join([manual("data/mappings").replace(_REMOVAL, ""), *map(manual, (*_LATER, "data/sensors")), _REMOVAL])
+"""The pages on mappings, in the order in which their commands build on each other."""
 PAYLOAD, METER, RADIO = programs_of(PAGE, "json")
 
 
