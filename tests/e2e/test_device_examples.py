@@ -12,6 +12,7 @@ import pytest
 
 from tests.e2e.valve import TIMEOUT_S
 from tests.support.examples import EXAMPLES, example
+from tests.support.machines import steps_of
 from tests.support.markdown import manual, programs_of, section_of
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
@@ -21,7 +22,8 @@ from tidegate_edge.settings import EdgeSettings
 
 pytestmark = pytest.mark.slow
 
-PAGE = manual("sites/commands")
+SETPOINT = manual("sites/commands", "Send a setpoint")
+PAGE = manual("sites/commands").replace(SETPOINT, "") + manual("sites/command-programs")
 
 
 @pytest.fixture(scope="module")
@@ -60,6 +62,22 @@ def test_the_page_on_commands_works_as_printed(gateway, tmp_path):
     refused, pending = server.run(*send, "--topic", "other"), server.run(*send, "--wait", "0.1")
     assert (refused.returncode, "refused: no rule" in refused.stdout) == (4, True)
     assert (pending.returncode, pending.stdout) == (3, "")
+
+
+def test_a_setpoint_is_refused_until_the_site_has_the_pages_rule(gateway):
+    require_peer("mosquitto_sub")
+    server, plant = gateway
+    (rule,), (typed,) = programs_of(SETPOINT, "toml"), programs_of(SETPOINT, "console")
+    restart, send = steps_of(typed)
+    refused = server.run(*shlex.split(send.command)[2:])
+    assert (refused.returncode, "refused: no rule" in refused.stdout) == (4, True)
+    with (plant.etc / "edge.toml").open("a", encoding="utf-8") as settings:
+        settings.write(rule)
+    plant.must(*shlex.split(restart.command)[2:])
+    assert server.must(*shlex.split(send.command)[2:]).stdout.splitlines() == list(send.quoted)
+    later = ["mosquitto_sub", "-h", "127.0.0.1", "-p", str(plant.ports["devices"]), "-C", "1", "-t", "heating/setpoint"]
+    assert subprocess.check_output(later, text=True, timeout=TIMEOUT_S) == "21.5\n"
+    server.must("site", "logs", "plant-7")  # the rule still admits commands to the edge itself
 
 
 def test_the_rules_for_channels_are_valid_and_keep_the_default_rule(tmp_path):

@@ -553,9 +553,9 @@ def nothing_of_the_site_is_left(operator):
 BEFORE = {"edge backup": an_edge_has_a_backlog, "stop tidegate-edge": the_edges_backup_grows_old}
 """What happens before the command that has these words."""
 STORY = (
-    manual("sites/sites", "Add a site"),
+    manual("sites/sites"),
     sites_run,
-    manual("sites/devices", "Give devices certificates"),
+    manual("sites/device-certificates", "Give devices certificates"),
     manual("data/readers"),
     manual("operate/servers", "Replace or remove a node", "Move partitions"),
     HEALTH,
@@ -568,11 +568,11 @@ STORY = (
     a_restored_cluster_gets_back_what_no_backup_has,
     manual("operate/recover", "Sync the site list"),
     all_goes_wrong,
-    manual("sites/sites", "Revoke a stolen Pi"),
+    manual("sites/stolen-site"),
     the_revoked_are_out,
-    manual("sites/sites", "Replace a dead SD card"),
+    manual("sites/replace-site"),
     the_device_keeps_its_password,
-    manual("sites/sites", "Remove a site"),
+    manual("sites/remove-site", "Remove a site"),
     nothing_of_the_site_is_left,
 )
 """The sections that the long test types, and what it does between them."""

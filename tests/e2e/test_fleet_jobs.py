@@ -102,7 +102,7 @@ def operator(tmp_path, monkeypatch):
 
 def test_the_pages_work_as_printed(operator):
     gateway = operator.gateway
-    operator.type_page(manual("sites/fleet"), ["sites.csv"])
+    operator.type_page(manual("sites/fleet") + manual("sites/provision") + manual("sites/labels"), ["sites.csv"])
     operator.check("tidegate site add truck-2 --label link-type=satellite", 0, "sudo tidegate edge join ")
     operator.check("tidegate site label truck-2 region=south", 0, "link-type=satellite, region=south")
     Path("cellular.toml").write_text('[groups.cellular]\nlabels = {link-type = ["lte", "satellite"]}\nmetered = true')
@@ -117,8 +117,9 @@ def test_the_pages_work_as_printed(operator):
     operator.check("tidegate command cancel close-north", 4, "has already ended: refused (cancelled by")
     operator.check("tidegate command cancel unknown", 2, "has no command with the id")
 
-    accounts = ("Add an account", "Reset a device's password", "Add many accounts", "Change or remove an account")
-    operator.type_page(manual("sites/devices", *accounts), ["devices.csv"])
+    operator.type_page(manual("sites/devices", "Add an account", "Reset a device's password"))
+    operator.type_page(manual("sites/many-devices"), ["devices.csv"])
+    operator.type_page(manual("sites/devices", "Change or remove an account"))
     by_label = "tidegate device add meter --label region=north --publish meters/%u > meter-passwords.csv"
     operator.check(by_label, 0, "applied: 1, queued: 1")
     operator.check("tidegate device list plant-7", 0, "plant-7/meter: password, publish meters/%u\n")
@@ -157,7 +158,7 @@ def test_the_pages_work_as_printed(operator):
     operator.check("tidegate device sync --check", 0, "plant-7: in sync")
     operator.check("tidegate device sync plant-7", 0, "plant-7: applied")
 
-    settings = manual("sites/configure", "Change the settings of sites")
+    settings = manual("sites/configure", "Change one site")
     operator.type_page(settings.replace("--site plant-7", "--site plant-7 --hold-s 1"), ["fleet.toml"])
 
     stored = [*Path("pki").rglob("*.json"), *Path("plant-7").glob("*.json"), *Path("core").glob("tidegate.*/*.log")]

@@ -26,7 +26,7 @@ async def machines_at_reading(core, sequence, count):
 
 
 def test_an_alarm_and_the_newest_values_pass_the_backlog(tmp_path):
-    (policies,) = programs_of(manual("sites/configure", "Choose what a slow link carries"), "toml")
+    (policies,) = programs_of(manual("sites/slow-links"), "toml")
     (fleet := tmp_path / "fleet.toml").write_text(policies.replace("truck-1", "edge-1"))
     with Gateway(tmp_path) as gateway:
         gateway.start("core", "bridge", "edge")

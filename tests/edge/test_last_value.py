@@ -12,6 +12,7 @@ from tests.edge.screening_rig import NOW_MS, Rig, message, opened, stream
 from tests.support.markdown import manual, programs_of
 from tests.support.seeds import seeded
 from tests.support.waiting import until
+from tidegate_admin.settings.quantities import in_numbers
 from tidegate_edge.devices import broker_store, withheld
 from tidegate_edge.devices.router import Router
 from tidegate_edge.devices.screening import Screening
@@ -106,8 +107,21 @@ def test_a_held_event_is_stored_before_an_event_that_passes_on_its_own_topic(pay
     assert [event.payload for event in passed] == [b"1", b"5", payload]
 
 
+def test_the_manuals_first_deadband_stores_what_its_table_says():
+    section = manual("sites/deadbands", "Add a deadband")
+    (text,) = programs_of(section, "toml")
+    rig, at_s = Rig(), 0
+    policy = StreamSettings(**in_numbers(tomllib.loads(text))["streams"][0]).intake_policy
+    rig.screening = Screening({"events": policy})
+    rows = re.findall(r"^\| `(.+)`(?:, (\d+) minutes later)? \| (stores|leaves) it", section, re.MULTILINE)
+    assert len(rows) == 4
+    for payload, minutes, verb in rows:
+        at_s += 60 * int(minutes or 0)
+        assert bool(rig.screen(message(json.loads(payload)), at_s=at_s).passed) == (verb == "stores"), payload
+
+
 def test_the_example_in_the_manual_filters_noise_but_no_leak_button_or_door():
-    (text,) = programs_of(manual("reference/stream-policies", "Report by exception"), "toml")
+    (text,) = programs_of(manual("sites/deadbands", "Keep states and button presses"), "toml")
     rig = Rig()
     rig.screening = Screening({"events": StreamSettings(**tomllib.loads(text)["streams"][0]).intake_policy})
     sent = [

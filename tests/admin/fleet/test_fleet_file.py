@@ -16,7 +16,7 @@ def fleet(directory, text):
 
 
 def test_the_manuals_file_is_for_a_site_a_group_or_all(tmp_path):
-    file = fleet(tmp_path, *programs_of(manual("sites/configure", "Change the settings of sites"), "toml"))
+    file = fleet(tmp_path, *programs_of(manual("sites/configure", "Change one site"), "toml"))
     known = ["truck-1", "shop"]
     assert file.choose(known, ["shop"], []) == ["shop"]
     assert file.choose(known, [], ["cellular"]) == ["pump-2", "truck-1"]
@@ -25,6 +25,27 @@ def test_the_manuals_file_is_for_a_site_a_group_or_all(tmp_path):
     for chosen in ((["shpo"], []), ([], ["shpo"])):
         with pytest.raises(ConfigError, match="shpo"):
             file.choose(known, *chosen)
+
+
+@pytest.mark.parametrize(
+    "page",
+    [
+        "sites/device-settings",
+        "sites/hubs",
+        "sites/limit-backlog",
+        "sites/local-topics",
+        "sites/metered-links",
+        "sites/record-time",
+        "sites/sd-cards",
+        "sites/stopped-readings",
+    ],
+)
+def test_the_manuals_other_fleet_files_are_valid(tmp_path, page):
+    texts = programs_of(manual(page), "toml")
+    assert texts
+    for text in texts:
+        file = fleet(tmp_path, text)
+        assert any(file.document(site) != Document() for site in file.choose(["truck-1"], [], []))
 
 
 def test_a_site_wins_over_its_groups_and_they_over_all(tmp_path):
