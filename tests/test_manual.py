@@ -2,6 +2,7 @@
 
 import ast
 import re
+import runpy
 import subprocess
 import sys
 import zipfile
@@ -11,7 +12,7 @@ import pytest
 
 from tests.cli.commands.tidegate import in_process
 from tests.support.commits import RELEASES
-from tests.support.markdown import manual, prose_of
+from tests.support.markdown import links_of, manual, prose_of
 from tidegate_admin.manual import pages, read_page
 
 ROOT = Path(__file__).parents[1]
@@ -86,10 +87,25 @@ def test_the_wheel_has_every_page_and_the_files_for_prometheus_and_grafana(tmp_p
 
 
 def test_a_users_page_links_to_no_decision_record_and_discusses_no_old_version():
-    about_versions = ("operate/upgrade", "reference/compatibility", "reference/measurements")
+    about_versions = ("operate/upgrade", "operate/downgrade", "reference/compatibility", "reference/measurements")
     current = (ROOT / "packaging/release").read_text("utf-8").strip()
     old = "|".join(re.escape(release.name) for release in RELEASES if release.name != current)
     for name in pages():
         if name != "CHANGELOG" and not name.startswith("development/"):
             assert "adr/" not in read_page(name), name
             assert name in about_versions or not re.findall(rf"(?<![\d.])({old})\b", prose_of(read_page(name))), name
+
+
+def test_each_diagram_is_drawn_from_its_present_source():
+    mark_of = runpy.run_path(str(ROOT / "docs/images/diagrams.py"))["mark_of"]
+    sources = list(ROOT.glob("docs/images/*.dot"))
+    assert sources
+    stale = [one.name for one in sources if not one.with_suffix(".svg").read_text("utf-8").endswith(mark_of(one))]
+    assert stale == [], "run `python3 docs/images/diagrams.py`"
+
+
+def test_each_picture_is_on_a_page():
+    files = [*pages().values(), ROOT / "README.md", ROOT / "ARCHITECTURE.md"]
+    texts = {file: file.read_text("utf-8") for file in files if file.suffix == ".md"}
+    linked = {(file.parent / link).resolve() for file, text in texts.items() for link in links_of(text)}
+    assert {one.resolve() for one in ROOT.glob("docs/images/*.svg")} - linked == set()

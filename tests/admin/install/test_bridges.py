@@ -17,7 +17,7 @@ from tidegate_bridge.shared_settings import shared_values
 from tidegate_runtime.files import replace_file
 from tidegate_wire.errors import ConfigError
 
-UPGRADE_PAGE = "docs/operate/upgrade.md"
+DOWNGRADE_PAGE = "docs/operate/downgrade.md"
 
 
 @pytest.mark.parametrize(
@@ -90,7 +90,7 @@ def test_the_number_stays_until_it_is_given_again(server):
 def test_the_step_before_a_downgrade_leaves_no_setting_that_an_earlier_version_would_refuse(server):
     before = server.installed()
     server.must(*with_ports(*free_ports(2)), "--set=bridge.spread_window_s=1m")
-    (step,) = re.findall(r"`sudo tidegate (server install --bridges 1.*?)`", (CHECKOUT / UPGRADE_PAGE).read_text())
+    (step,) = re.findall(r"`sudo tidegate (server install --bridges 1.*?)`", (CHECKOUT / DOWNGRADE_PAGE).read_text())
     server.must(*step.split())
     assert server.installed() == before
 
