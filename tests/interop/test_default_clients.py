@@ -2,23 +2,17 @@
 
 import os
 import subprocess
-import sys
-from pathlib import Path
 
 import pytest
 
 from tests.cli.commands.stream_checks import Operator
+from tests.interop.default_clients import install_clients
 from tests.support.apache_kafka import ApacheKafka
 from tests.support.commits import V0_3_0, parts_of
 from tests.support.device import Device
 from tests.support.gateway import Gateway
-from tests.support.peers import require_peer
 from tests.support.waiting import wait_until
 
-KAFKAJS = "kafkajs@2.2.4"
-PACKAGES = ("kafka-python==3.0.13", "faststream[kafka]==0.7.8", "aiokafka==0.14.0", "fast-depends==3.0.11")
-PACKAGES += ("anyio==4.16.0", "pydantic==2.14.4")
-PROGRAMS = Path(__file__).parent / "default_clients"
 STREAMS = ("events", "frames", "tidegate.latest.events", "tidegate.losses")
 EDGE_CONFIG = """
 streams = [
@@ -33,26 +27,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.peer("npm"), pytest.mark.timeout(600
 
 
 @pytest.fixture
-def clients(tmp_path, monkeypatch):
-    """The command of each client."""
-    uv, python = [sys.executable, "-m", "uv"], tmp_path / "venv/bin/python"
-    monkeypatch.setenv("NODE_PATH", str(tmp_path / "node_modules"))
-    # FastStream needs another version of aiokafka than CI's constraints allow.
-    env = {name: value for name, value in os.environ.items() if name != "UV_CONSTRAINT"}
-    for command in (
-        [require_peer("npm"), "install", "--ignore-scripts", "--no-audit", "--fetch-retries=5", "--prefix=.", KAFKAJS],
-        [*uv, "venv", "--python", sys.executable, "venv"],
-        [*uv, "pip", "install", "--python", python, *PACKAGES],
-    ):
-        done = subprocess.run(command, capture_output=True, text=True, check=False, cwd=tmp_path, env=env)
-        if done.returncode:
-            pytest.skip(f"the clients can't be installed: {done.stderr[-500:]}")
-    assert not [one for one in tmp_path.glob("venv/lib/*/site-packages/*") if one.name.startswith(("zst", "cramjam"))]
-    return {
-        "KafkaJS": [require_peer("node"), PROGRAMS / "with_kafkajs.js"],
-        "kafka-python": [python, "-I", PROGRAMS / "with_kafka_python.py"],
-        "FastStream": [python, "-I", PROGRAMS / "with_faststream.py"],
-    }
+def clients(tmp_path):
+    return install_clients(tmp_path)
 
 
 def read(command, gateway, count, *streams):
