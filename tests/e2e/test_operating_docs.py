@@ -23,15 +23,45 @@ from tidegate_edge.event_log.storage.schema import PAGE_BYTES
 ROOT = Path(__file__).parents[2]
 PAGES = (
     "install/software",
+    "install/apt-repository",
+    "install/pip",
+    "install/container-trial",
     "install/sizing",
+    "install/server-disk",
     "install/by-hand",
+    "install/by-hand-logins",
+    "install/own-ca",
+    "install/own-broker",
     "data/streams",
     "operate/servers",
+    "operate/restart-servers",
+    "operate/replace-disk",
+    "operate/remove-servers",
+    "operate/move-partitions",
+    "operate/by-hand-changes",
+    "operate/upgrade-debian",
     "operate/upgrade",
     "operate/security",
+    "operate/open-cluster",
+    "operate/theft",
     "operate/monitor",
     "operate/alerts",
+    "operate/prometheus",
+    "operate/disk-space",
     "operate/troubleshooting",
+    "operate/service-problems",
+    "operate/missing-values",
+    "operate/missing-events",
+    "operate/connection-problems",
+    "operate/uplink-problems",
+    "operate/node-problems",
+    "operate/disk-damage",
+    "operate/rolled-back-node",
+    "reference/alert-list",
+    "reference/capacity",
+    "reference/images",
+    "reference/services",
+    "reference/threat-model",
 )
 TEXT = "\n".join(map(manual, PAGES))
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
@@ -42,11 +72,11 @@ TYPED = (
     section_of(SET_UP, "Check the cluster"),
     manual("data/streams"),
     section_of(SET_UP, "Publish to the new stream"),
-    manual("install/by-hand", "Change the cluster's nodes"),
-    manual("install/by-hand", "Remove an edge") + section_of(SET_UP, "Read the tombstone"),
+    manual("operate/by-hand-changes", "Change the cluster's nodes"),
+    manual("operate/by-hand-changes", "Remove an edge") + section_of(SET_UP, "Read the tombstone"),
     section_of(SET_UP, "Stop the edge") + manual("operate/alerts", "With cron"),
-    section_of(SET_UP, "Make a backlog") + manual("operate/troubleshooting", "Events don't arrive in the core"),
-    section_of(SET_UP, "Overflow the backlog") + manual("operate/troubleshooting", "Events are missing"),
+    section_of(SET_UP, "Make a backlog") + manual("operate/uplink-problems", "Events don't arrive in the core"),
+    section_of(SET_UP, "Overflow the backlog") + manual("operate/missing-events", "Events are missing"),
 )
 PEERS = ("mosquitto_pub", "kcat", "curl", "sqlite3")
 
@@ -126,26 +156,27 @@ def assert_takes_the_documented_memory(machines: Machines, part: str, machine: s
 def test_the_page_lists_every_alert_with_its_severity() -> None:
     rules = (ROOT / "docs/prometheus/alerts.yml").read_text(encoding="utf-8")
     alerts = re.findall(r"- alert: (\w+).*?severity: (\w+)", rules, re.DOTALL)
-    rows = re.findall(r"^\| (Tidegate\w+) \| (\w+) \| .{40,} \|$", manual("operate/alerts"), re.MULTILINE)
+    rows = re.findall(r"^\| (Tidegate\w+) \| (\w+) \| .{40,} \|$", manual("reference/alert-list"), re.MULTILINE)
     assert alerts
     assert sorted(rows) == sorted(alerts)
 
 
 def test_prometheus_accepts_the_lines_for_alertmanager(tmp_path: Path) -> None:
     shipped = ROOT / "docs/prometheus"
-    appended = programs_of(manual("operate/alerts", "With Prometheus"), "yaml")[0]
+    appended = programs_of(manual("operate/prometheus", "Install the rules"), "yaml")[0]
     (tmp_path / "alerts.yml").symlink_to(shipped / "alerts.yml")
     (tmp_path / "prometheus.yml").write_text((shipped / "prometheus.yml").read_text(encoding="utf-8") + appended)
     subprocess.run([require_peer("promtool"), "check", "config", "prometheus.yml"], cwd=tmp_path, check=True)
 
 
 def test_the_extras_are_those_of_the_project() -> None:
-    cells = re.findall(r"^\| (`.*?) \|", manual("install/software", "Extras"), re.MULTILINE)
+    cells = re.findall(r"^\| (`.*?) \|", manual("install/pip", "Extras"), re.MULTILINE)
     assert set(re.findall(r"[\w-]+", " ".join(cells))) == set(PROJECT["optional-dependencies"]) - {"dev"}
 
 
 def test_commands_that_are_not_run_here_install_what_there_is() -> None:
-    text = TEXT.replace(manual("install/software", "Run in containers"), "")  # these commands install nothing
+    of_containers = ("install/container-trial", "reference/images")  # these commands install nothing
+    text = "\n".join(manual(page) for page in PAGES if page not in of_containers)
     commands = [line for program in programs_of(text, "sh") for line in program.replace("\\\n", "").splitlines()]
     for command in commands:
         words = shlex.split(command.removeprefix("sudo "), comments=True)

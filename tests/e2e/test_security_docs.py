@@ -20,7 +20,7 @@ def recover_a_diverged_record(machines: Machines) -> None:
     batch = RecordBatchBuilder()
     batch.append(1_000, b"boiler", b"diverged")
     (machines.home("") / "FILE.diverged").write_bytes(batch.build())
-    (program,) = programs_of(manual("operate/troubleshooting", "Recover diverged records"))
+    (program,) = programs_of(manual("operate/rolled-back-node", "Recover diverged records"))
     machines.write(
         "", "/tmp/recover.py", program.replace("gw.example.com", "10.0.0.1").replace("/etc/tidegate/tls", "pki")
     )
@@ -59,7 +59,7 @@ def test_reasons_that_the_page_explains_are_those_that_are_logged() -> None:
         "bridge/tidegate_bridge/uplink/endpoint_transport.py",
     )
     sources = "".join((ROOT / file).read_text(encoding="utf-8") for file in files)
-    page = manual("operate/troubleshooting")
+    page = manual("operate/connection-problems")
     rows = page[page.index("| reason in the log |") :].split("\n\n")[0].splitlines()[2:]
     for row in rows:
         reason = row.split("|")[1].strip()

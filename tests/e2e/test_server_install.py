@@ -292,7 +292,7 @@ def test_a_released_gateway_that_was_set_up_by_hand_uses_the_new_commands(tmp_pa
         assert "already belongs to a gateway" in old.run(*old.server_install()).stderr
         old.must("core", "install")
         old.must("bridge", "install")
-        old.follow(manual("install/by-hand", "Use the other commands").replace("10.0.0.1:9092", core))
+        old.follow(manual("install/by-hand-logins", "Use the other commands").replace("10.0.0.1:9092", core))
         file = old.home / "reports.properties"
         assert FIRST_EVENT in kcat(file, "-C", "-e", "-t", "events").stdout
         assert FIRST_EVENT in read_with_java(file, core)

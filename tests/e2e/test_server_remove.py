@@ -50,7 +50,7 @@ def test_the_site_of_a_running_bridge_fails_over_and_loses_nothing(gateway):
     server.must("bridge", "install")
     wait_until(lambda: not server.run("server", "remove", "bridge-2", "--plan").returncode, PATIENCE_S, "both run")
 
-    server.follow(manual("operate/servers", "Remove a bridge"))
+    server.follow(manual("operate/remove-servers", "Remove a bridge"))
     assert deliver(2) == ["1", "2"]
     assert "bridge-2" not in server.must("status", "--all").stdout
     assert f":{second.ports['join']}" not in (gateway.pki / "sites.json").read_text()

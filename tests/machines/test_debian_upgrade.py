@@ -50,7 +50,7 @@ def test_a_site_and_a_server_keep_their_services_and_every_reading(tmp_path, pac
             pump.wait_for_more()  # only the edge has these
 
             prepare(site)
-            follow(lab, "install/software", "Upgrade Debian", on="plant-1")
+            follow(lab, "operate/upgrade-debian", "Upgrade Debian", on="plant-1")
             assert python_of(site, "tidegate-edge") == "/usr/bin/python3.13"
             site.run("sudo apt purge '?obsolete' && test ! -e /usr/bin/python3.11 && sync")
             lab.power_cycle("plant-1")

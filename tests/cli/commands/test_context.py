@@ -260,7 +260,7 @@ def test_a_sink_takes_the_context_unless_its_settings_name_another_cluster(prod)
 
 @pytest.mark.slow
 def test_the_page_works_as_printed(prod):
-    for block in programs_of(manual("install/gateway", "Work without sudo, or from your laptop"), "console"):
+    for block in programs_of(manual("operate/contexts"), "console"):
         for step in steps_of(block):
             printed = ""
             for command in step.command.split(" | "):

@@ -1,4 +1,4 @@
-"""Compares the default limits on the sizing page with the generated reference of settings."""
+"""Compares the default limits on the capacity page with the generated reference of settings."""
 
 import re
 
@@ -7,7 +7,7 @@ from tests.support.markdown import manual
 
 def test_the_limits_are_the_defaults():
     rows = re.findall(
-        r"(edge|bridge|node) \| ([\d,]+)( MiB)? \| (`\w+`) \|", manual("install/sizing", "Default limits")
+        r"(edge|bridge|node) \| ([\d,]+)( MiB)? \| (`\w+`) \|", manual("reference/capacity", "Default limits")
     )
     assert len(rows) == 5
     for component, number, in_mib, setting in rows:
