@@ -41,7 +41,7 @@ def test_what_the_page_shows_is_what_happens(tmp_path: Path) -> None:
         for text in (
             manual("install/by-hand", "Turn on TLS"),
             (PAGES / "manual-tls.md").read_text(encoding="utf-8"),
-            manual("sites/devices", "Use password files at a site"),
+            manual("sites/password-files"),
             (PAGES / "manual-access.md").read_text(encoding="utf-8"),
         ):
             machines.follow(text.replace("127.0.0.1", "10.0.1.7"))  # the site's loopback is an address like the others
