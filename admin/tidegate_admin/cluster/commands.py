@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import glob
+import json
 from typing import TYPE_CHECKING, Final
 
 from tidegate_admin.fleet.sites.labels import nearest
+from tidegate_runtime.hints import by_platform, restart
 from tidegate_wire.errors import RefusedError, TidegateError, UnreachableError
-from tidegate_wire.uplink.commands import Status
+from tidegate_wire.uplink.commands import ALL, NO_RULE, Status
 
 if TYPE_CHECKING:
     from tidegate.gateway import Gateway, Sent
@@ -51,6 +54,32 @@ async def why_not_fetched(gateway: Gateway, sent: Sent) -> str:
         f" The last status report of {edge} says that it is connected. Check that its bridge carries this channel"
         " (command_channels; the log event commands_not_carried), and that bridge and edge are newer than version 0.1."
     )
+
+
+def how_to_allow(sent: Sent, *, channel: str, device: str, topic: str) -> str:
+    """Return how to add the narrowest rule that allows the command; empty unless an edge lacks such a rule.
+
+    `device` is empty for the edge itself.
+    """
+    edges = sorted(edge for edge, end in sent.last.items() if end.reason.startswith(NO_RULE))
+    if not edges:
+        return ""
+    rule: dict[str, object] = {"channel": channel} if channel else {}
+    if device:
+        rule |= {"devices": [ALL if device == ALL else glob.escape(device)]} | ({"topics": [topic]} if topic else {})
+    else:
+        rule |= {"devices": [], "edge": True}
+    lines = ["[[commands]]", *(f"{name} = {json.dumps(value, ensure_ascii=False)}" for name, value in rule.items())]
+    if channel or (device and topic):  # otherwise the site has rules of its own, since the default allows this
+        lines += [
+            "",
+            "[[commands]]  # keeps the default rule; leave it out if the file had rules before",
+            "edge = true",
+        ]
+    where = "each site that has refused it" if edges[1:] else edges[0]
+    then = by_platform(packages=restart("edge"), container="restart the edge")
+    steps = f"At {where}, add these lines to the end of /etc/tidegate/edge.toml, and {then}:"
+    return "\n".join([f"only the site can allow this. {steps}", "", *lines])
 
 
 def check_cancelled(name: str, sent: Sent, *, has_waited: bool) -> None:

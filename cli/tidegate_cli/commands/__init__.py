@@ -34,6 +34,7 @@ Examples:
 """
 
 _EPILOG = """Run `tidegate COMMAND -h` for a command's examples and options.
+An example works while `tidegate dev` runs, unless a comment above it says what it needs.
 To report a bug, see `tidegate manual SECURITY`.
 
 Exit codes: 0 ok, 2 usage, 3 unreachable, 4 refused, 5 integrity failure.

@@ -25,9 +25,10 @@ if TYPE_CHECKING:
 
 USER_HELP = """\b
 Examples:
-  tidegate user add anna --core 127.0.0.1:9092
-  tidegate user list --core 127.0.0.1:9092
-  tidegate user remove anna --core 127.0.0.1:9092
+  tidegate user add anna
+  tidegate user list
+  # Needs the user anna:
+  tidegate user remove anna
 
 Manage the users who can log in to the core. Users log in with SASL PLAIN or SCRAM, at the core's sasl_ssl and
 sasl_plaintext listeners.
@@ -35,22 +36,24 @@ sasl_plaintext listeners.
 
 USER_ADD_HELP = """\b
 Examples:
-  tidegate user add anna --core 127.0.0.1:9092
-  tidegate user add bridge-1 --password-file bridge-1.password --core 127.0.0.1:9092
+  tidegate user add anna
+  # Needs a password in the file bridge-1.password:
+  tidegate user add bridge-1 --password-file bridge-1.password
 
 Add a user, or change a user's password. The command prompts for the password, unless it comes from a file or stdin.
 """
 
 USER_LIST_HELP = """\b
 Examples:
-  tidegate user list --core 127.0.0.1:9092
+  tidegate user list
 
 List the users and the SCRAM mechanisms that each has a password for. PLAIN works with either mechanism.
 """
 
 USER_REMOVE_HELP = """\b
 Examples:
-  tidegate user remove anna --core 127.0.0.1:9092
+  # Needs the user anna:
+  tidegate user remove anna
 
 Remove a user. The core closes the user's connections within five seconds. The user's ACLs are kept: remove them with
 `tidegate acl remove NAME --all`.
@@ -58,9 +61,10 @@ Remove a user. The core closes the user's connections within five seconds. The u
 
 ACL_HELP = """\b
 Examples:
-  tidegate acl add anna --allow read --stream events --group dashboards --core 127.0.0.1:9092
-  tidegate acl list --core 127.0.0.1:9092
-  tidegate acl remove anna --all --core 127.0.0.1:9092
+  tidegate acl add anna --allow read --stream events --group dashboards
+  tidegate acl list
+  # Needs ACLs of the user anna:
+  tidegate acl remove anna --all
 
 Manage what users and certificates may do. ACLs are enforced on a closed core, which is one with access rules
 (`tidegate manual operate/security`). There, anything that no ACL allows is refused.
@@ -68,8 +72,8 @@ Manage what users and certificates may do. ACLs are enforced on a closed core, w
 
 ACL_ADD_HELP = """\b
 Examples:
-  tidegate acl add anna --allow read --stream 'plant-*' --group dashboards --core 127.0.0.1:9092
-  tidegate acl add bridge-1 --role bridge --core 127.0.0.1:9092
+  tidegate acl add anna --allow read --stream 'plant-*' --group dashboards
+  tidegate acl add bridge-1 --role bridge
 
 Allow or deny operations on streams, consumer groups or the cluster. A name that ends in * matches every name with that
 prefix. A deny rule overrides any allow rule. The operations are read, write, create, delete, alter, describe,
@@ -78,16 +82,17 @@ describe-configs, alter-configs, idempotent-write and all.
 
 ACL_LIST_HELP = """\b
 Examples:
-  tidegate acl list --core 127.0.0.1:9092
-  tidegate acl list anna --json --core 127.0.0.1:9092
+  tidegate acl list
+  tidegate acl list anna --json
 
 List all ACLs, or those of one user or certificate.
 """
 
 ACL_REMOVE_HELP = """\b
 Examples:
-  tidegate acl remove anna --allow read --stream events --core 127.0.0.1:9092
-  tidegate acl remove anna --all --core 127.0.0.1:9092
+  # Needs ACLs of the user anna:
+  tidegate acl remove anna --allow read --stream events
+  tidegate acl remove anna --all
 
 Remove the ACLs that `tidegate acl add` creates with the same options, or with --all every ACL of a name.
 """

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
 
 TRY_HELP: Final = """\b
 Examples:
+  # Needs rules in alarms.toml:
   tidegate alarms try --config alarms.toml
   tidegate alarms try --config alarms.toml --since 7d --json
 
@@ -41,7 +42,9 @@ arrived, and names each period that it could not judge.
 
 TEST_HELP: Final = """\b
 Examples:
+  # Needs the installed alarm service, with a destination:
   {sudo}tidegate alarms test
+  # Needs destinations in alarms.toml:
   tidegate alarms test --config alarms.toml
 
 Send a test message to each destination. If all confirm it, call heartbeat_url once. The exit code is 3 if a destination
@@ -50,6 +53,7 @@ or the heartbeat fails. Without --config, the command tests the installed servic
 
 LIST_HELP: Final = """\b
 Examples:
+  # Needs the alarm service:
   tidegate alarms list
   tidegate alarms list --since 7d --json
 

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
 MUTE_HELP: Final = """\b
 Examples:
+  # Needs the alarm service, and the sensor freezers/3 at the site shop-7:
   tidegate alarms mute shop-7 --until 2h
   tidegate alarms mute shop-7 freezers/3 --until 18:00 --reason "being cleaned"
 
@@ -35,6 +36,7 @@ are open at the end are sent then. To change the end, run the command again.
 
 UNMUTE_HELP: Final = """\b
 Examples:
+  # Needs a mute of the sensor freezers/3 at the site shop-7:
   tidegate alarms unmute shop-7 freezers/3
   tidegate alarms unmute shop-7
 
@@ -51,6 +53,7 @@ Print the mutes that have not ended, and the sensors that were retired within th
 
 RETIRE_HELP: Final = """\b
 Examples:
+  # Needs the alarm service, and the sensor freezers/3 at the site shop-7:
   tidegate alarms retire shop-7 freezers/3
 
 Stop watching a sensor that is gone, and close its alarms. If it sends a usable value later, it is watched again.

@@ -24,7 +24,9 @@ if TYPE_CHECKING:
 
 HELP: Final = """\b
 Examples:
+  # Needs the alarm service:
   tidegate alarms sensors
+  # Needs the alarm service, with a rule for the site shop-7:
   tidegate alarms sensors shop-7 --problems
 
 Print a row for each rule and sensor: the last value and its time, whether the rule judges it or why not, and who would

@@ -12,7 +12,9 @@ from tidegate_cli.commands.terminal import printable
 
 BACKUP_HELP = """\b
 Examples:
-  tidegate cluster backup /mnt/backup/monday
+  # Needs an installed core node, and the folder /mnt/backup:
+  {sudo}tidegate cluster backup /mnt/backup/monday
+  # Needs a node with its data in ./core, and the folder /mnt/backup:
   tidegate cluster backup /mnt/backup/monday --data-dir ./core
 
 Copy the data of this machine's core node into FOLDER/node-N. The node may be running or stopped. Run this on every
@@ -21,7 +23,9 @@ node; the copies need not be made at the same moment. This is for the built-in c
 
 RESTORE_HELP = """\b
 Examples:
-  tidegate cluster restore /mnt/backup/monday --check
+  # Needs a backup from `tidegate cluster backup`:
+  {sudo}tidegate cluster restore /mnt/backup/monday --check
+  # Needs that backup, and a stopped node with its data in ./core:
   tidegate cluster restore /mnt/backup/monday --node-id 1 --data-dir ./core
 
 Restore this machine's core node, and report what a cluster restored from FOLDER would be missing. Stop the bridges and

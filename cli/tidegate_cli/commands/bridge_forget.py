@@ -14,6 +14,7 @@ from tidegate_cli.commands.tls_options import Core, ask_core, with_login
 
 HELP = """\b
 Examples:
+  # Needs an installed gateway with a further server of that name:
   tidegate server remove bridge-2
 
 This former command does only the last step of `tidegate server remove`.

@@ -30,8 +30,9 @@ ANSWER_S: Final = 10.0
 
 CLUSTER_HELP = """\b
 Examples:
-  tidegate cluster health --core 127.0.0.1:9092 --watch
-  tidegate cluster restart --core 127.0.0.1:9092
+  tidegate cluster health --watch
+  # Needs you to restart each node when the command names it:
+  tidegate cluster restart
 
 Check the health of the core cluster, restart its nodes one at a time, back it up or restore it, or move the
 gateway to another cluster.
@@ -39,16 +40,18 @@ gateway to another cluster.
 
 HEALTH_HELP = """\b
 Examples:
-  tidegate cluster health --core 127.0.0.1:9092
-  tidegate cluster health --core 127.0.0.1:9092 --watch
+  tidegate cluster health
+  tidegate cluster health --watch
 
 Check that all nodes answer, all partitions have a leader and all replicas are in sync. If not, the exit code is 3.
 """
 
 RESTART_HELP = """\b
 Examples:
-  tidegate cluster restart --core 127.0.0.1:9092
-  tidegate cluster restart --core 127.0.0.1:9092 --command 'ssh {host} {restart} tidegate-core'
+  # Needs you to restart each node when the command names it:
+  tidegate cluster restart
+  # Needs nodes that run as services, and SSH to their machines:
+  tidegate cluster restart --command 'ssh {host} {restart} tidegate-core'
 
 Do a rolling restart. The command names a node for you to restart (or runs --command), waits until that node has stopped
 and caught up again, and then names the next. The controller is restarted last.

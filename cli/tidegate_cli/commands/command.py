@@ -34,8 +34,10 @@ if TYPE_CHECKING:
 
 HELP = """\b
 Examples:
-  tidegate command send plant-7 valve-3 '{"open": true}' --core 127.0.0.1:9092
-  tidegate command list --open --core 127.0.0.1:9092
+  tidegate command list --open
+  # Needs the site plant-7, whose device valve-3 subscribes to its commands:
+  tidegate command send plant-7 valve-3 '{"open": true}'
+  # Needs a pending command to plant-7 that was sent with --id order-17:
   tidegate command cancel order-17
 
 Send commands to devices and edges. A command stays queued until its device is connected. Its final outcome is
@@ -44,26 +46,34 @@ delivered, answered, expired or refused.
 
 SEND_HELP = """\b
 Examples:
-  tidegate command send plant-7 valve-3 '{"open": true}' --core 127.0.0.1:9092
-  tidegate command send plant-7,plant-8 '*' reboot --once --wait 0 --core 127.0.0.1:9092
-  tidegate command send '*' - hello --topic ping --core 127.0.0.1:9092
-  tidegate command send plant-7 '*' 21.5 --topic heating/setpoint --retain --core 127.0.0.1:9092
+  tidegate command send '*' - hello --topic ping
+  # Needs the site plant-7, whose device valve-3 subscribes to its commands:
+  tidegate command send plant-7 valve-3 '{"open": true}'
+  # Needs the sites plant-7 and plant-8:
+  tidegate command send plant-7,plant-8 '*' reboot --once --wait 0
+  # Needs the site plant-7, with a rule that allows the topic (see below):
+  tidegate command send plant-7 '*' 21.5 --topic heating/setpoint --retain
+  # Needs sites with the label region=north, each with the device valve-3:
   tidegate command send '*' valve-3 close --label region=north
 
 Send a command and print its outcome. The exit code is 0 if it was delivered or answered, 3 if it is still pending, and
 4 if it expired or was refused.
+
+By default, a site refuses a command to a device on a --topic. The refusal prints the rule that allows it, which you add
+to the edge's settings at that site. See `tidegate manual sites/commands#who-may-command-whom`.
 """
 
 LIST_HELP = """\b
 Examples:
-  tidegate command list --core 127.0.0.1:9092
-  tidegate command list --edge plant-7 --json --core 127.0.0.1:9092
+  tidegate command list
+  tidegate command list --edge plant-7 --json
 
 Print the audit trail of commands. Each line has the time, id, sender, edge, device, payload and status.
 """
 
 CANCEL_HELP = """\b
 Examples:
+  # Needs a pending command to plant-7 that was sent with --id order-17:
   tidegate command cancel order-17
   tidegate command cancel order-17 --edge plant-7
 
@@ -136,6 +146,11 @@ def send(  # one parameter per option
             try:
                 if wait:
                     await _print_ends(gateway, sent, wait, as_json=as_json)
+                    if failed := sum(not end.ok for end in sent.last.values()):
+                        raise RefusedError(
+                            f"command {sent.id} has expired or was refused at {failed} of {len(sent.edges)} edges",
+                            hint=commands.how_to_allow(sent, channel=channel, device=to[1] or "", topic=topic),
+                        )
             finally:
                 if names == ALL or not commands.not_fetched(sent):
                     warning.cancel()
@@ -243,8 +258,6 @@ async def _print_ends(gateway: Gateway, sent: Sent, wait_s: float, *, as_json: b
         if any(one.status is Status.ACCEPTED and one.device for one in sent.last.values()):
             hint += ". DEVICE must be an MQTT client id: for a sensor behind a hub, give the hub's id and --topic"
         raise UnreachableError(f"{error}{await commands.why_not_fetched(gateway, sent)}", hint=hint) from error
-    if failed := sum(not end.ok for end in sent.last.values()):
-        raise RefusedError(f"command {sent.id} has expired or was refused at {failed} of {len(sent.edges)} edges")
 
 
 def _line(command: Command, outcomes: list[Outcome]) -> str:

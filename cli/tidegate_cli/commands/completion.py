@@ -12,6 +12,7 @@ from tidegate_cli.commands.kept_changes import Keeping
 
 HELP = """\b
 Examples:
+  # Needs the folder in which your shell looks for completions:
   tidegate completion bash > ~/.local/share/bash-completion/completions/tidegate
   tidegate completion zsh > ~/.zfunc/_tidegate
   tidegate completion fish > ~/.config/fish/completions/tidegate.fish

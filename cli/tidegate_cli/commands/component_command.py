@@ -28,6 +28,7 @@ from tidegate_admin.settings.models import settings_model
 from tidegate_admin.settings.quantities import quantity_of
 from tidegate_admin.settings.shapes import SettingKind, former_names, shape_of
 from tidegate_admin.trust.contexts.option_names import LOGIN_OPTIONS
+from tidegate_cli.commands.component_examples import EXAMPLES
 from tidegate_cli.commands.framework import LOGIN_SECTION
 from tidegate_cli.commands.loading import compiled_on_use
 from tidegate_cli.commands.notices import show_notices
@@ -198,9 +199,8 @@ def keyword(name: str, annotation: Any, default: Any) -> inspect.Parameter:
 
 
 def _help(component: Component) -> str:
-    examples = "\n".join(f"  {example}" for example in component.examples)
     return (
-        f"\b\nExamples:\n{examples}\n\n{component.summary}\n\n"
+        f"\b\nExamples:{EXAMPLES[component.name]}\n{component.summary}\n\n"
         f"Each setting comes from the first of these that has it: its option, the environment variable"
         f" {variable_for(component.name, 'OPTION')}, the --config file (TOML, with underscores in the names), its"
         " default. Durations and sizes take units, such as 10m or 2GiB. A bare number has the unit in the name."

@@ -19,9 +19,11 @@ from tidegate_wire.errors import ConfigError
 
 SINK_HELP: Final = """\b
 Examples:
-  tidegate sink postgres --core 127.0.0.1:9092 --dsn postgresql://tidegate@127.0.0.1/sensors
-  tidegate sink parquet --core 127.0.0.1:9092 --to ./archive
-  tidegate sink mqtt --core 127.0.0.1:9092 --broker mqtt://127.0.0.1:1883
+  tidegate sink parquet --to ./archive
+  # Needs PostgreSQL with the role tidegate and the database sensors:
+  tidegate sink postgres --dsn postgresql://tidegate@127.0.0.1/sensors
+  # Needs an MQTT broker at 127.0.0.1:1883:
+  tidegate sink mqtt --broker mqtt://127.0.0.1:1883
 
 Run a sink: a service that copies streams from the core into a database, files or a broker. For `tidegate doctor`,
 `init` and `config explain`, the sinks are named sink-postgres, sink-parquet and sink-mqtt.

@@ -27,18 +27,21 @@ if TYPE_CHECKING:
 
 HELP = """\b
 Examples:
+  tidegate config explain core --node-id 1 --data-dir ./core --json
+  # Needs the file edge.toml:
   tidegate config explain edge --config edge.toml
-  tidegate config explain core --json
-  tidegate config apply fleet.toml --core 127.0.0.1:9092 --site plant-7
+  # Needs the file fleet.toml, and the site plant-7:
+  tidegate config apply fleet.toml --site plant-7
 
 Show the settings that a component would run with, or change the settings of sites remotely.
 """
 
 EXPLAIN_HELP = """\b
 Examples:
-  tidegate config explain edge --config edge.toml
   tidegate config explain bridge --core 127.0.0.1:9092 --listen 127.0.0.1:1884
-  tidegate config explain core --json
+  tidegate config explain core --node-id 1 --data-dir ./core --json
+  # Needs the file edge.toml:
+  tidegate config explain edge --config edge.toml
 
 Print each setting of a component: its value, where the value comes from (option, environment variable, line of the
 file, or default), its meaning and its allowed values. Give the same options that you would run the component with.
@@ -77,9 +80,9 @@ def _explainer(component: Component) -> Callable[..., None]:
     from tidegate_cli.commands import component_command  # noqa: PLC0415 # pydantic and the component: `--help` needs neither
 
     words = (
-        f"\b\nExamples:\n  tidegate config explain {component.name} --config {component.name}.toml\n"
-        f"  tidegate config"
-        f" explain {component.name} --json\n\n"
+        f"\b\nExamples:\n  # Needs the file {component.name}.toml, as from `tidegate init {component.name}`:\n"
+        f"  tidegate config explain {component.name} --config {component.name}.toml\n"
+        f"  tidegate config explain {component.name} --config {component.name}.toml --json\n\n"
         f"Print each setting of `tidegate {' '.join(component.words)}`: its value, where"
         " the value comes from, its meaning and its allowed values. The exit code is 2 if a setting is missing or"
         " invalid."
@@ -126,7 +129,7 @@ def _text(fact: SettingFacts) -> str:
 INIT_HELP = """\b
 Examples:
   tidegate init edge
-  tidegate init core --output /etc/tidegate/core.toml
+  tidegate init core --output core-1.toml
   tidegate init bridge --output - | less
 
 Write a TOML file that lists every setting of a component with its meaning, its allowed values and its default,

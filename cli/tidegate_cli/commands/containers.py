@@ -22,6 +22,7 @@ from tidegate_wire.errors import ConfigError
 
 SERVICE_HELP = """\b
 Examples:
+  # Needs a container of the gateway:
   tidegate service bridge
   tidegate service admin
 
@@ -34,6 +35,7 @@ See `tidegate manual install/containers`.
 
 SETUP_HELP = """\b
 Examples:
+  # Needs a container of the gateway:
   tidegate server setup --host gw.example.com --create-database --backups /backups
 
 Bring a gateway in containers to the declared state, and check that its services work. The container admin runs this at

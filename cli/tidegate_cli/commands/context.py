@@ -24,7 +24,9 @@ if TYPE_CHECKING:
 HELP = """\b
 Examples:
   tidegate context list
+  # Needs a cluster at that address:
   tidegate context add lab --core 10.0.0.1:9092
+  # Needs the context lab:
   tidegate context use lab
 
 A context is a name for a cluster's addresses, your credentials and the CA's folder. Commands use the current context,
@@ -37,8 +39,11 @@ the context's credentials are not sent.
 
 ADD_HELP = """\b
 Examples:
+  # Needs a cluster at that address:
   tidegate context add lab --core 10.0.0.1:9092
+  # Needs Kafka at that address, and a password in anna.password:
   tidegate context add kafka --core kafka.example:9093 --sasl-username anna --sasl-password-file anna.password --use
+  # Needs a cluster at that address, and its CA and certificates in ./pki:
   tidegate context add prod --core 10.0.0.1:9092 --dir pki --tls-certificate pki/admin.crt --tls-key pki/admin.key
 
 Save a context. It holds the paths of your files, and no secret. With --client-properties, the addresses and the login
@@ -56,6 +61,7 @@ List your contexts, the machine's, and a running `tidegate dev`. A star marks th
 SHOW_HELP = """\b
 Examples:
   tidegate context show
+  # Needs the context prod:
   tidegate context show prod --json
 
 Print a context's addresses and files. Without a name, print the current context.
@@ -63,14 +69,16 @@ Print a context's addresses and files. Without a name, print the current context
 
 USE_HELP = """\b
 Examples:
-  tidegate context use prod
   tidegate context use dev
+  # Needs the context prod:
+  tidegate context use prod
 
 Choose the context that your commands use from now on.
 """
 
 REMOVE_HELP = """\b
 Examples:
+  # Needs the context lab:
   tidegate context remove lab
 
 Remove a context. The cluster and your own files stay. Credentials that `tidegate context import` stored are deleted.
@@ -78,7 +86,9 @@ Remove a context. The cluster and your own files stay. Credentials that `tidegat
 
 EXPORT_HELP = """\b
 Examples:
+  # Needs the context prod:
   tidegate context export prod > prod.json
+  # Needs an installed gateway:
   {sudo}tidegate context export | tidegate context import
 
 Print a context together with its credentials, for `tidegate context import`. Keep the output secret: whoever has it has
@@ -87,7 +97,9 @@ the context's rights on the cluster. It does not contain the CA's key.
 
 IMPORT_HELP = """\b
 Examples:
+  # Needs a file from `tidegate context export`:
   tidegate context import prod.json
+  # Needs an installed gateway on gw.example.com, and SSH to it:
   ssh root@gw.example.com tidegate context export | tidegate context import --name prod
 
 Save an exported context as your own, and store its credentials in a folder that only you can read. Import it again

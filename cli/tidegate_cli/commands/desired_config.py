@@ -31,8 +31,10 @@ if TYPE_CHECKING:
 
 DIFF_HELP = """\b
 Examples:
-  tidegate config diff fleet.toml --core 127.0.0.1:9092
-  tidegate config diff fleet.toml --core 127.0.0.1:9092 --site plant-7 --json
+  # Needs the file fleet.toml:
+  tidegate config diff fleet.toml
+  # Needs the file fleet.toml, and the site plant-7:
+  tidegate config diff fleet.toml --site plant-7 --json
 
 Print each setting where a site's reported configuration (-) differs from the desired configuration in the file (+), and
 the reason if a site refused a change. The file has the tables [all], [groups.NAME] and [sites.NAME], with settings for
@@ -41,10 +43,14 @@ edges and devices.
 
 APPLY_HELP = """\b
 Examples:
-  tidegate config apply fleet.toml --core 127.0.0.1:9092 --site plant-7
-  tidegate config apply fleet.toml --core 127.0.0.1:9092 --group cellular
-  tidegate config apply fleet.toml --core 127.0.0.1:9092 --label region=north
-  tidegate config apply fleet.toml --core 127.0.0.1:9092 --all --at-once 10
+  # Needs the file fleet.toml, and the site plant-7:
+  tidegate config apply fleet.toml --site plant-7
+  # Needs a group cellular in fleet.toml:
+  tidegate config apply fleet.toml --group cellular
+  # Needs the file fleet.toml, and sites with the label region=north:
+  tidegate config apply fleet.toml --label region=north
+  # Needs the file fleet.toml:
+  tidegate config apply fleet.toml --all --at-once 10
 
 Make the file the desired configuration of the selected sites, including those that join or get the label later. One
 site goes first, and a failure there stops the others. An edge runs new settings on trial, and rolls them back by itself
@@ -54,6 +60,7 @@ site has not answered yet; it gets its settings when it connects.
 
 ROLLBACK_HELP = """\b
 Examples:
+  # Needs an earlier `tidegate config apply` to those sites:
   tidegate config rollback
   tidegate config rollback --site plant-7
 

@@ -36,9 +36,11 @@ if TYPE_CHECKING:
 
 HELP = """\b
 Examples:
-  tidegate device add plant-7/pump --publish 'sensors/pump/#'
-  tidegate device list plant-7
-  tidegate device remove plant-7/pump
+  # Needs an installed gateway with the site plant-7:
+  {sudo}tidegate device add plant-7/pump --publish 'sensors/pump/#'
+  {sudo}tidegate device list plant-7
+  # Needs an installed gateway with the account plant-7/pump:
+  {sudo}tidegate device remove plant-7/pump
 
 Manage the MQTT accounts, topic ACLs and certificates of devices. The accounts are kept in the CA's folder, and reach
 each edge over its uplink, with password hashes only. A site that is offline gets its changes when it reconnects.
@@ -46,10 +48,13 @@ each edge over its uplink, with password hashes only. A site that is offline get
 
 ADD_HELP = """\b
 Examples:
-  tidegate device add plant-7/pump
-  tidegate device add plant-7/panel --password-stdin --subscribe 'sensors/#' --shared
-  tidegate device add meter --label region=north --publish 'meters/%u/#'
-  tidegate device add --from devices.csv
+  # Needs an installed gateway with the site plant-7:
+  {sudo}tidegate device add plant-7/pump
+  {sudo}tidegate device add plant-7/panel --password-stdin --subscribe 'sensors/#' --shared
+  # Needs an installed gateway and sites with the label region=north:
+  {sudo}tidegate device add meter --label region=north --publish 'meters/%u/#'
+  # Needs an installed gateway, and its sites' devices in devices.csv:
+  {sudo}tidegate device add --from devices.csv
 
 Create an account, and print its generated password. The password can't be shown again. With its first password, a site
 stops admitting clients that do not log in. Without --publish and --subscribe, the device may use every topic. The file
@@ -61,8 +66,10 @@ With --label or --all, sites that come later get the account too, if it has --pa
 
 PASSWD_HELP = """\b
 Examples:
-  tidegate device passwd plant-7/pump
-  tidegate device passwd meter --all --password-stdin
+  # Needs an installed gateway with the account plant-7/pump:
+  {sudo}tidegate device passwd plant-7/pump
+  # Needs an installed gateway with the account meter at its sites:
+  {sudo}tidegate device passwd meter --all --password-stdin
 
 Give an account a new password, and print it if it was generated. The edge disconnects clients that used the old one.
 
@@ -72,8 +79,10 @@ Use this on the server, for accounts from `tidegate device add`. For an account 
 
 ACL_HELP = """\b
 Examples:
-  tidegate device acl plant-7/pump --publish 'sensors/pump/#' --subscribe 'heating/#'
-  tidegate device acl meter --label region=north --all-topics
+  # Needs an installed gateway with the account plant-7/pump:
+  {sudo}tidegate device acl plant-7/pump --publish 'sensors/pump/#' --subscribe 'heating/#'
+  # Needs an installed gateway, and the account meter at those sites:
+  {sudo}tidegate device acl meter --label region=north --all-topics
 
 Replace an account's topic ACL. In a filter, %u stands for the user name and %c for the client id. A device can always
 use its own topics for commands and settings.
@@ -81,24 +90,30 @@ use its own topics for commands and settings.
 
 REMOVE_HELP = """\b
 Examples:
-  tidegate device remove plant-7/pump
-  tidegate device remove meter --all
+  # Needs an installed gateway with the account plant-7/pump:
+  {sudo}tidegate device remove plant-7/pump
+  # Needs an installed gateway with the account meter at its sites:
+  {sudo}tidegate device remove meter --all
 
 Remove an account. The edge disconnects its clients, and still requires a login after the last account is removed.
 """
 
 LIST_HELP = """\b
 Examples:
-  tidegate device list
-  tidegate device list plant-7 --json
+  # Needs an installed gateway:
+  {sudo}tidegate device list
+  # Needs an installed gateway with the site plant-7:
+  {sudo}tidegate device list plant-7 --json
 
 List the accounts in the CA's folder, with their topic ACLs. `tidegate device sync --check` compares them with edges.
 """
 
 SYNC_HELP = """\b
 Examples:
-  tidegate device sync --check
-  tidegate device sync plant-7
+  # Needs an installed gateway:
+  {sudo}tidegate device sync --check
+  # Needs an installed gateway with the site plant-7:
+  {sudo}tidegate device sync plant-7
 
 Give the gateway the accounts in the CA's folder, and wait until the sites have them. The gateway keeps sites in sync
 by itself, except for one whose accounts may be newer than the folder's. --overwrite replaces those too.
@@ -106,7 +121,8 @@ by itself, except for one whose accounts may be newer than the folder's. --overw
 
 ADOPT_HELP = """\b
 Examples:
-  tidegate device adopt plant-7
+  # Needs an installed gateway whose site plant-7 is online and has accounts:
+  {sudo}tidegate device adopt plant-7
 
 Replace a site's accounts in the CA's folder with those that its edge has, and print the differences. Use it when a
 restored or rolled-back server lacks the latest changes. Devices keep their passwords, and removed ones stay out.

@@ -21,8 +21,9 @@ from tidegate_cli.commands.tls_options import with_ca_dir
 
 ENROL_HELP = """\b
 Examples:
-  tidegate device enrol plant-7/boiler
-  tidegate device enrol plant-7/boiler --expires 7d
+  # Needs an installed gateway with the site plant-7:
+  {sudo}tidegate device enrol plant-7/boiler
+  {sudo}tidegate device enrol plant-7/boiler --expires 7d
 
 Print a one-time command with which a device gets a certificate for its own key. Keep the command secret: anyone who has
 it can use it. For devices that can't make a key, use `tidegate device issue`.
@@ -30,8 +31,9 @@ it can use it. For devices that can't make a key, use `tidegate device issue`.
 
 ISSUE_HELP = """\b
 Examples:
-  tidegate device issue devices.csv
-  tidegate device issue devices.csv --expires 2y --renew
+  # Needs an installed gateway, and its sites' devices in devices.csv:
+  {sudo}tidegate device issue devices.csv
+  {sudo}tidegate device issue devices.csv --expires 2y --renew
 
 Issue a certificate and a key for each device in a CSV file with the columns `site` and `device`. Devices that already
 have a certificate are skipped. A device's certificate gives access to its own site's edge only.

@@ -28,10 +28,13 @@ if TYPE_CHECKING:
 HELP = """\b
 Examples:
   tidegate doctor
+  tidegate doctor --json
+  # Needs the file edge.toml:
   tidegate doctor edge --config edge.toml
-  tidegate doctor edge --data-dir /var/lib/tidegate/edge --uplink mqtt://127.0.0.1:1884
-  tidegate doctor sink-postgres --core 127.0.0.1:9092 --dsn postgresql://tidegate@127.0.0.1/sensors
-  tidegate doctor --core 127.0.0.1:9092 --json
+  # Needs a bridge at 127.0.0.1:1884:
+  tidegate doctor edge --id plant-7 --data-dir ./edge --uplink mqtt://127.0.0.1:1884
+  # Needs PostgreSQL with the role tidegate and the database sensors:
+  tidegate doctor sink-postgres --dsn postgresql://tidegate@127.0.0.1/sensors
 
 Find problems before they cause an outage, and print how to fix each one. The checks cover versions, settings, the data
 directory and whether its disk really syncs, the clock, ports and resource limits. They also send a real MQTT CONNECT

@@ -12,7 +12,9 @@ from tidegate_cli.commands.failures import say
 
 BACKUP_HELP = """\b
 Examples:
+  # Needs an installed edge, and the folder /mnt/usb:
   {sudo}tidegate edge backup /mnt/usb/plant-7.db
+  # Needs an edge with its data in ./edge:
   tidegate edge backup plant-7.db --data-dir ./edge
 
 Copy the edge's event log into one file. The edge may be running or stopped.
@@ -20,6 +22,7 @@ Copy the edge's event log into one file. The edge may be running or stopped.
 
 RESTORE_HELP = """\b
 Examples:
+  # Needs an installed edge that is stopped, and its backup:
   {sudo}tidegate edge restore /mnt/usb/plant-7.db
 
 Restore the edge's event log from a backup. Stop the edge first.

@@ -14,6 +14,7 @@ from tidegate_wire.errors import ConfigError
 
 HELP = """\b
 Examples:
+  # Needs mosquitto's configuration file:
   tidegate edge import /etc/mosquitto/mosquitto.conf > edge.toml
   tidegate edge import mosquitto.conf --mosquitto-version 2.1 --ignore max_qos > edge.toml
 

@@ -25,9 +25,12 @@ if TYPE_CHECKING:
 
 JOIN_HELP = """\b
 Examples:
+  # Needs a TOKEN from `tidegate site add`:
   {sudo}tidegate edge join TOKEN
   {sudo}tidegate edge join TOKEN --set listen=0.0.0.0:1883
+  # Needs a token in plant-1.token, and a proxy at that address:
   {sudo}tidegate edge join --token-file plant-1.token --proxy http://plant-1@proxy.example:3128
+  # Needs a token in tidegate-token, and an SD card at /mnt/card:
   {sudo}tidegate edge join --token-file tidegate-token --root /mnt/card
 
 Enrol this machine as a site, with a token from `tidegate site add` or `tidegate site token`. The command generates a

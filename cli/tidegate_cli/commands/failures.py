@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 import typer
 
-from tidegate_runtime.hints import by_platform
+from tidegate_runtime.hints import as_root, by_platform
 from tidegate_runtime.observability.journal import is_journal, with_priority
 from tidegate_wire.errors import TidegateError
 
@@ -146,7 +146,8 @@ def report_usage(error: Any) -> int:
     message = " ".join(error.format_message().replace("Value error, ", "").split()).removesuffix(".")
     say(f"error: {message[:1].lower()}{message[1:]}")
     lines = (line.strip() for line in (context.command.help or "").splitlines())
-    example = next((f"for example `{line}`; " for line in lines if line.startswith("tidegate ")), "")
+    calls = (line for line in lines if line.startswith(("tidegate ", as_root("tidegate "))))
+    example = next((f"for example `{call}`; " for call in calls), "")
     say(f"hint: {example}`{context.command_path} --help` shows the usage")
     return int(error.exit_code)
 

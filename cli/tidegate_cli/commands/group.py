@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 HELP = """\b
 Examples:
   tidegate group list
+  # Needs the consumer group dashboards, with its consumers stopped:
   tidegate group describe dashboards
   tidegate group reset dashboards --to start
 
@@ -46,6 +47,7 @@ List the consumer groups with their state, their number of members and their lag
 
 DESCRIBE_HELP = """\b
 Examples:
+  # Needs the consumer group dashboards, with its consumers stopped:
   tidegate group describe dashboards
 
 Show a group's members, and its committed offset and lag in each partition.
@@ -53,10 +55,11 @@ Show a group's members, and its committed offset and lag in each partition.
 
 RESET_HELP = """\b
 Examples:
+  tidegate group reset dashboards --stream events --partition 1 --to 4200
+  # Needs the consumer group dashboards, with its consumers stopped:
   tidegate group reset dashboards --to start
   tidegate group reset dashboards --to 2026-05-01T06:00 --plan
   tidegate group reset dashboards --to 2h
-  tidegate group reset dashboards --stream events --partition 1 --to 4200
 
 Choose where a group continues to read. Stop its consumers first. The command shows the change and asks before making
 it. With --stream, the group need not exist yet.
@@ -71,6 +74,7 @@ it. With --stream, the group need not exist yet.
 
 DELETE_HELP = """\b
 Examples:
+  # Needs the consumer group dashboards, with its consumers stopped:
   tidegate group delete dashboards
 
 Delete groups with their committed offsets. Stop their consumers first. No event is deleted.

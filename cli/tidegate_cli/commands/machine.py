@@ -23,22 +23,34 @@ from tidegate_wire.errors import ConfigError
 if TYPE_CHECKING:
     from tidegate_admin.install.installation import Installation
 
-INSTALL_HELP = """\b
+_INSTALL_EXAMPLES = """\b
 Examples:
+  # Needs the settings file {etc}/{component}.toml:
   {sudo}tidegate {component} install
   {sudo}tidegate {component} install --set metrics_listen=0.0.0.0:9100
+"""
 
+_INSTALL = """
 Install and start {a_service}, with the settings in {etc}/{component}.toml.
 After you upgrade the package, run this command again to update the unit and restart the service. Data is not changed.
 The command succeeds only once the service works. `--set NAME=` removes a setting.
 """
 
-INSTALL_SINK_HELP = f"""{INSTALL_HELP}
+_INSTALL_SINK = f"""{_INSTALL}
 A sink without a login reads from the current context's cluster, for which the command gives it a reader's login.
 For a further sink of this kind, add --name NAME. It gets its own unit, settings file and login, which end in _NAME.
 """
 
-INSTALL_POSTGRES_HELP = f"""{INSTALL_SINK_HELP.replace(" install", " install --create-database", 1)}
+INSTALL_HELP = _INSTALL_EXAMPLES + _INSTALL
+INSTALL_SINK_HELP = _INSTALL_EXAMPLES + _INSTALL_SINK
+
+INSTALL_POSTGRES_HELP = f"""\b
+Examples:
+  # Needs an installed gateway, and PostgreSQL on this machine:
+  {{sudo}}tidegate sink postgres install --create-database
+  # Needs an installed PostgreSQL sink:
+  {{sudo}}tidegate sink postgres install --set metrics_listen=0.0.0.0:9100
+{_INSTALL_SINK}
 --create-database creates the role tidegate and the database sensors (with --name, sensors_NAME), or those that the
 setting dsn names. It saves a generated password in /etc/tidegate, and changes no role or database that you made.
 
@@ -48,8 +60,11 @@ the sink waits a day before it deletes. --yes skips both the question and the wa
 
 INSTALL_ALARMS_HELP = """\b
 Examples:
+  # Needs an installed gateway, and a webhook at that address:
   {sudo}tidegate alarms install --notify https://ops.example/alarms
+  # Needs an installed gateway, and rules in alarms.toml:
   {sudo}tidegate alarms install alarms.toml
+  # Needs the installed alarm service:
   {sudo}tidegate alarms install --set metrics_listen=127.0.0.1:9107
 
 Check the file, copy it to {etc}/alarms.toml, and start {a_service}. Run the
@@ -64,6 +79,7 @@ Unless the settings have a login, the service reads from the current context's c
 
 UNINSTALL_HELP = UNINSTALL_SINK_HELP = """\b
 Examples:
+  # Needs the installed service:
   {sudo}tidegate {component} uninstall
 
 Stop the service and {uninstall_it}. Settings and data are kept.

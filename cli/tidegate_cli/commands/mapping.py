@@ -46,9 +46,10 @@ T = TypeVar("T")
 
 HELP = """\b
 Examples:
-  tidegate mapping try --topic 'plant/+/data'
   tidegate mapping set 'plant/+/data' --records '$.items[*]' --name tag --value reading
   tidegate mapping list
+  # Needs events whose topic matches plant/+/data:
+  tidegate mapping try --topic 'plant/+/data'
 
 Tidegate reads the values in most payloads without settings. For the others, a mapping says where the records are, and
 their device, name, time, unit and quality. It also says what a field means, and gives sensors their names.
@@ -70,6 +71,7 @@ Examples:
   tidegate mapping set 'freezers/+' --merge --field 'temp error_codes=-196.6 from_unit=°F unit=°C'
   tidegate mapping set 'meters/+' --since now --field 'kwh site=plant-7 scale=10'
   tidegate mapping set '#' --merge --no-per-client
+  # Needs the file mappings.toml:
   tidegate mapping set --toml mappings.toml
 
 Save a mapping. Without --merge, it replaces the whole mapping with the same filter, except for the names of sensors.
@@ -79,6 +81,7 @@ it first with `tidegate mapping try`, which takes the same settings.
 
 NAME_HELP = """\b
 Examples:
+  # Needs events of that sensor from the site shop-1:
   tidegate mapping name freezer --site shop-1 --topic rtl_433/events --source Nexus-TH,2,58
   tidegate mapping name freezer --site shop-1 --topic zigbee2mqtt/probe-7
   tidegate mapping name fridge --site shop-1 --topic zigbee2mqtt/probe-7 --since now
@@ -90,6 +93,7 @@ it its new name with --since. `tidegate mapping try` shows a sensor's source and
 
 UNNAME_HELP = """\b
 Examples:
+  # Needs a sensor that `tidegate mapping name` has named freezer:
   tidegate mapping unname freezer --site shop-1
   tidegate mapping unname freezer --site shop-1 --source Nexus-TH,2,58
 
@@ -99,6 +103,7 @@ should keep its name, because `remap` would otherwise take its history out of th
 
 REMOVE_HELP = """\b
 Examples:
+  # Needs a mapping with this filter:
   tidegate mapping remove 'plant/+/data'
 
 Remove the mapping with exactly this filter. If another mapping then applies to a named sensor, the name moves there.
@@ -107,7 +112,9 @@ Remove the mapping with exactly this filter. If another mapping then applies to 
 TRY_HELP = """\b
 Examples:
   tidegate mapping try '{"temperature": 21.5}'
+  # Needs the file payload.json:
   tidegate mapping try --file payload.json --records '$.items[*]' --name tag --value reading
+  # Needs events whose topic matches plant/+/data:
   tidegate mapping try --topic 'plant/+/data'
 
 Show the values that are read from a payload, or from the latest events whose topics match --topic. Nothing is saved.

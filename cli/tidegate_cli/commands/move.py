@@ -23,7 +23,9 @@ if TYPE_CHECKING:
 
 MOVE_HELP = """\b
 Examples:
+  # Needs another cluster, with its address and login in kafka.properties:
   tidegate cluster move --to-client-properties kafka.properties --dry-run
+  # Needs clusters at both addresses, and stopped bridges:
   tidegate cluster move --core 10.0.0.1:9092 --to-core 10.0.1.1:9092
 
 Move the gateway to another cluster: from the built-in core to Apache Kafka, back, or between two of a kind. Stop the
@@ -36,6 +38,7 @@ again.
 
 REOPEN_HELP = """\b
 Examples:
+  # Needs a cluster at that address that a move has closed:
   tidegate cluster reopen --core 10.0.0.1:9092
 
 Let bridges use a cluster again that `tidegate cluster move` has closed. Use it to give up a move that can't be

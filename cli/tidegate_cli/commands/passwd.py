@@ -13,7 +13,8 @@ from tidegate_cli.commands.failures import say
 HELP = """\b
 Examples:
   tidegate device password-file ./passwords boiler
-  tidegate device password-file /etc/tidegate/passwords boiler --password-stdin
+  # Needs the file pump.password:
+  tidegate device password-file ./passwords pump --password-stdin < pump.password
 
 Add a device account, or change its password, in the file that an edge uses as its password_file. The edge reloads the
 file within seconds. The file has mosquitto's format, so mosquitto_passwd works too. To delete an account, delete its

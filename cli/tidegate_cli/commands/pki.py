@@ -28,9 +28,12 @@ if TYPE_CHECKING:
 HELP = """\b
 Examples:
   tidegate pki init ./pki
+  # Needs a CA from `tidegate pki init ./pki`:
   tidegate pki issue core-1 --dir ./pki --role node --host core-1.example --host 10.0.0.1
   tidegate pki issue plant-7 --dir ./pki --role edge
+  # Needs a certificate from `tidegate pki issue`:
   tidegate pki show ./pki/plant-7.crt
+  # Needs an installed gateway:
   {sudo}tidegate pki rotate
 
 Create a certificate authority (CA), and issue TLS certificates for components, devices and consumers.
@@ -46,8 +49,10 @@ here and keep it secret: whoever has it can impersonate anyone.
 
 ISSUE_HELP = """\b
 Examples:
+  # Needs a CA from `tidegate pki init ./pki`:
   tidegate pki issue core-1 --dir ./pki --role node --host core-1.example --host 10.0.0.1
   tidegate pki issue plant-7 --dir ./pki --role edge
+  # Needs a certificate that ./pki has issued to plant-7:
   tidegate pki issue plant-7 --dir ./pki --renew
 
 Write NAME.crt and NAME.key into the CA's folder, and print the settings that use them. For an edge, NAME is its id.
@@ -59,8 +64,10 @@ without access rules. Nodes and bridges renew their certificates automatically.
 
 SHOW_HELP = """\b
 Examples:
+  # Needs a certificate from `tidegate pki issue`:
   tidegate pki show ./pki/plant-7.crt
-  tidegate pki show {etc}/tls/core-1.crt --json
+  # Needs an installed gateway:
+  {sudo}tidegate pki show {etc}/tls/core-1.crt --json
 
 Print a certificate's name, role, hosts, issuer and validity period.
 """

@@ -24,12 +24,14 @@ if TYPE_CHECKING:
 
 HELP = """\b
 Examples:
+  # Needs an installed gateway:
   {sudo}tidegate pki rotate
   {sudo}tidegate pki rotate --status
+  {sudo}tidegate pki rotate --stolen
+  # Needs a rotation that has begun:
   {sudo}tidegate pki rotate --cross-sign
   {sudo}tidegate pki rotate --retire
   {sudo}tidegate pki rotate --abandon
-  {sudo}tidegate pki rotate --stolen
 
 Add a new CA and site CA beside the old ones, and list who still depends on the old CA. Nodes, bridges and sites follow
 by themselves. Both CAs are trusted until you confirm --retire. Run it on the first server, whose services it restarts.

@@ -22,9 +22,11 @@ if TYPE_CHECKING:
 
 HELP = """\b
 Examples:
-  tidegate server quorum describe --core 127.0.0.1:9092
-  tidegate server quorum add 4 --core 127.0.0.1:9092
-  tidegate server quorum remove 1 --core 127.0.0.1:9092
+  tidegate server quorum describe
+  # Needs a new node 4 in the core:
+  tidegate server quorum add 4
+  # Needs a core in which node 1 and other nodes are voters:
+  tidegate server quorum remove 1
 
 Show or change which core nodes vote in the metadata quorum. A majority of the voters must be running. Any node can
 become a voter while the cluster is running. On Apache Kafka, only `describe` works.
@@ -32,22 +34,24 @@ become a voter while the cluster is running. On Apache Kafka, only `describe` wo
 
 DESCRIBE_HELP = """\b
 Examples:
-  tidegate server quorum describe --core 127.0.0.1:9092
-  tidegate server quorum describe --core 127.0.0.1:9092,127.0.0.1:9093 --json
+  tidegate server quorum describe
+  tidegate server quorum describe --json
 
 Show the voters and their leader, how many metadata records each node lags behind, and which nodes do not answer.
 """
 
 ADD_HELP = """\b
 Examples:
-  tidegate server quorum add 4 --core 127.0.0.1:9092
+  # Needs a new node 4 in the core:
+  tidegate server quorum add 4
 
 Make a node a voter. The node must already be running in the cluster. The command waits until it has all the metadata.
 """
 
 REMOVE_HELP = """\b
 Examples:
-  tidegate server quorum remove 1 --core 127.0.0.1:9092
+  # Needs a core in which node 1 and other nodes are voters:
+  tidegate server quorum remove 1
 
 Remove a node from the voters, whether it is running or permanently gone. Its partitions are not moved. The core refuses
 (exit code 4) if too few voters would remain to keep the quorum.

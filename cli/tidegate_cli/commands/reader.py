@@ -27,18 +27,22 @@ T = TypeVar("T")
 
 HELP = """\b
 Examples:
-  tidegate reader add dashboards --stream events
-  tidegate reader list
-  tidegate reader remove dashboards
+  # Needs an installed gateway:
+  {sudo}tidegate reader add dashboards --stream events
+  {sudo}tidegate reader list
+  # Needs an installed gateway with the reader dashboards:
+  {sudo}tidegate reader remove dashboards
 
 Manage readers. A reader is a consumer with its own login, which may read some streams and change none.
 """
 
 ADD_HELP = """\b
 Examples:
-  tidegate reader add dashboards --stream events
-  tidegate reader add reports --stream 'plant-*' --group nightly --output /etc/reports/client.properties
-  tidegate reader add dashboards --stream events --renew
+  # Needs an installed gateway:
+  {sudo}tidegate reader add dashboards --stream events
+  {sudo}tidegate reader add reports --stream 'plant-*' --group nightly --output nightly.properties
+  # Needs an installed gateway with the reader dashboards:
+  {sudo}tidegate reader add dashboards --stream events --renew
 
 Create a login that may read the streams, and write it to NAME.properties. The SDK, the sinks, `kcat -F` and Java
 clients all accept that file. The reader may use the consumer group NAME, and every group that starts with NAME-.
@@ -49,21 +53,24 @@ If the reader exists, it gets the additional streams and groups, and keeps its c
 
 LIST_HELP = """\b
 Examples:
-  tidegate reader list --json
+  # Needs an installed gateway:
+  {sudo}tidegate reader list --json
 
 List the users and certificates that may only read, with their streams and consumer groups.
 """
 
 REMOVE_HELP = """\b
 Examples:
-  tidegate reader remove dashboards
+  # Needs an installed gateway with the reader dashboards:
+  {sudo}tidegate reader remove dashboards
 
 Delete a reader's password and ACLs, and revoke its certificate if it has one. Its groups' offsets are kept.
 """
 
 REPAIR_HELP = """\b
 Examples:
-  tidegate reader repair
+  # Needs an installed gateway:
+  {sudo}tidegate reader repair
 
 Narrow the wildcards of readers that an earlier version added, so that they leave out the internal streams and the
 groups of other readers. Readers keep the right to read the mappings. It is safe to run at any time.

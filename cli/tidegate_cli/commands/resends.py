@@ -35,6 +35,7 @@ if TYPE_CHECKING:
 
 RESEND_HELP = """\b
 Examples:
+  # Needs sites that withhold events, as `tidegate status` reports:
   tidegate site resend plant-7
   tidegate site resend --all --stream events
 

@@ -18,14 +18,16 @@ The CA's folder remembers the revocation, and the cluster is synced with the fol
 
 SITE_HELP = f"""\b
 Examples:
-  tidegate site revoke plant-7
+  # Needs an installed gateway with the site plant-7:
+  {{sudo}}tidegate site revoke plant-7
 
 Revoke every certificate and token that was issued until now for a site. {_EFFECT}
 """
 
 DEVICE_HELP = f"""\b
 Examples:
-  tidegate device revoke plant-7/boiler
+  # Needs an installed gateway, and a certificate of plant-7/boiler:
+  {{sudo}}tidegate device revoke plant-7/boiler
 
 Revoke every certificate and token that was issued until now for a device. {_EFFECT}
 
@@ -34,6 +36,7 @@ For a device that logs in with a password, use `tidegate device remove`.
 
 SERVER_HELP = f"""\b
 Examples:
+  # Needs an installed gateway with a further server of that name:
   {{sudo}}tidegate server revoke core-2
 
 Lock out a core node or a bridge whose token or key has leaked. {_EFFECT}
@@ -43,7 +46,8 @@ This moves no data. To take a server out of the gateway, use `tidegate server re
 
 CERTIFICATE_HELP = f"""\b
 Examples:
-  tidegate pki revoke dashboards
+  # Needs an installed gateway, and a certificate of dashboards:
+  {{sudo}}tidegate pki revoke dashboards
 
 Revoke every certificate that `tidegate pki issue` has made for a name. {_EFFECT}
 """

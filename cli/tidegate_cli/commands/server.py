@@ -25,9 +25,13 @@ if TYPE_CHECKING:
 
 HELP = """\b
 Examples:
+  # Needs a Linux server with systemd, whose name in DNS is gw.example.com:
   {sudo}tidegate server install --host gw.example.com
+  # Needs an installed gateway, and a further machine with that name:
   {sudo}tidegate server add node --host core-2.example.com
+  # Needs an installed gateway with a further server of that name:
   {sudo}tidegate server remove core-2
+  # Needs an installed gateway, and the backups' folder:
   {daily_backup}
 
 Set up, add, remove, back up and restore the servers of a secured gateway.
@@ -35,10 +39,14 @@ Set up, add, remove, back up and restore the servers of a secured gateway.
 
 INSTALL_HELP = """\b
 Examples:
+  # Needs a Linux server with systemd, whose name in DNS is gw.example.com:
   {sudo}tidegate server install --host gw.example.com
-  {sudo}tidegate server install --host gw.example.com --client-properties client.properties
   {sudo}tidegate server install --host gw.example.com --port 443
+  # Needs that host name, and your own Kafka's login in client.properties:
+  {sudo}tidegate server install --host gw.example.com --client-properties client.properties
+  # Needs an installed gateway:
   {sudo}tidegate server install --bridges 4
+  # Needs an installed gateway, and both names for this machine in DNS:
   {sudo}tidegate server install --host iot.example.org --host gw.example.com
 
 Create a certificate authority (CA), and install and start a core node and a bridge with TLS. Only the sites and readers
@@ -52,6 +60,7 @@ If the core's data is gone, the command refuses: run `tidegate server restore`, 
 
 UNINSTALL_HELP = """\b
 Examples:
+  # Needs an installed gateway:
   {sudo}tidegate server uninstall
 
 Stop and remove this machine's bridge, core node, sinks, alarm service and daily backup. The settings, the CA and the

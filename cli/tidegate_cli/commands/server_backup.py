@@ -29,6 +29,7 @@ _CHANGES_TIMEOUT_S: Final = 10.0
 
 BACKUP_HELP = """\b
 Examples:
+  # Needs an installed gateway, and the backups' folder:
   {daily_backup}
   {backup} --keep 3 --without-ca-key
 
@@ -41,6 +42,7 @@ out gives a warning, here and in `tidegate status`.
 
 CHANGES_HELP = """\b
 Examples:
+  # Needs an installed gateway that has a backup:
   {sudo}tidegate server backup-changes
 
 Write the current accounts, sites, settings, mappings and streams into the last backup, so that a restore undoes no
@@ -50,9 +52,12 @@ joins, `server backup --daily` installs a timer that runs this every minute. Wit
 
 RESTORE_HELP = """\b
 Examples:
+  # Needs a backup from `tidegate server backup`:
   {restore}
   {drill}
+  # Needs a backup of a server with a PostgreSQL sink:
   {restore} --only-database --replace
+  # Needs a backup that was made with --without-ca-key, and that key:
   {restore} --ca-key /mnt/usb/authority.key
 
 Make this machine the server that was backed up, from the newest backup in FOLDER or from the one that you name. The

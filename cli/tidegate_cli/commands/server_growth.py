@@ -26,6 +26,7 @@ from tidegate_runtime.hints import as_root, no_service_manager, service_started
 
 ADD_HELP = """\b
 Examples:
+  # Needs an installed gateway, and a further machine with that name:
   {sudo}tidegate server add node --host core-2.example.com
   {sudo}tidegate server add bridge --host bridge-2.example.com
 
@@ -40,9 +41,11 @@ For a node that you set up by hand and that already runs, use `tidegate server r
 
 JOIN_HELP = """\b
 Examples:
+  # Needs a TOKEN from `tidegate server add`:
   {sudo}tidegate server join TOKEN
-  {sudo}tidegate server join --token-file core-2.token
   {sudo}tidegate server join TOKEN --set metrics_listen=0.0.0.0:9103
+  # Needs a token from `tidegate server add` in core-2.token:
+  {sudo}tidegate server join --token-file core-2.token
 
 Install and start the core node or bridge that `tidegate server add` created the token for. With the third node, the
 metadata gets three voters and every stream gets three replicas. Edges learn of a new bridge by themselves.

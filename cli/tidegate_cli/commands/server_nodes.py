@@ -18,8 +18,10 @@ from tidegate_wire.errors import ConfigError
 
 REBALANCE_HELP = """\b
 Examples:
-  tidegate server rebalance 4 --core 127.0.0.1:9092 --plan
-  tidegate server rebalance 2 --core 127.0.0.1:9092 --replicas 3
+  # Needs a new node 4 in the core:
+  tidegate server rebalance 4 --plan
+  # Needs a core with three nodes or more:
+  tidegate server rebalance 2 --replicas 3
 
 Move a fair share of the replicas and partition leaders to a node. The node must already be running in the cluster.
 
@@ -29,10 +31,12 @@ which also moves the partitions.
 
 REMOVE_HELP = """\b
 Examples:
+  # Needs an installed gateway with a further server of that name:
   {sudo}tidegate server remove core-3
   {sudo}tidegate server remove bridge-2
   {sudo}tidegate server remove old.example.com --plan
-  tidegate server remove 3 --core 127.0.0.1:9092
+  # Needs a core with node 3, and enough other nodes for its replicas:
+  tidegate server remove 3
 
 Take a core node or a bridge out of the gateway, whether it is running or dead. A node's partitions and its vote move to
 other nodes, and a bridge's sites fail over. The command refuses if a partition would lose a replica. If you interrupt
@@ -43,8 +47,10 @@ Where the CA's folder is, it also revokes a server from `tidegate server add`, s
 
 _FORMER_HELP = """\b
 Examples:
-  tidegate server remove 3 --core 127.0.0.1:9092
-  tidegate server rebalance 4 --core 127.0.0.1:9092
+  # Needs a core with node 3, and enough other nodes for its replicas:
+  tidegate server remove 3
+  # Needs a new node 4 in the core:
+  tidegate server rebalance 4
 
 `node add` is the former name of `server rebalance`. `node drain` does what `server remove` does, but revokes nothing.
 """

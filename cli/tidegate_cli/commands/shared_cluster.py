@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
 ADOPT_HELP = """\b
 Examples:
+  # Needs your own Kafka, with that topic:
   tidegate stream adopt events
 
 Make existing topics of your own Kafka the gateway's. Sites can then write to them, commands can change them, and the
@@ -29,6 +30,7 @@ has created needs no adoption, and neither does any stream of the built-in core.
 
 DISOWN_HELP = """\b
 Examples:
+  # Needs your own Kafka, with that topic:
   tidegate stream disown orders
 
 Give up topics of your own Kafka. Within a minute, the bridges stop writing to them and deleting from them, and sites

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
 SCHEMA_HELP: Final = """\b
 Examples:
+  # Needs psql, the database sensors, and the roles tidegate and grafana:
   tidegate sink postgres schema --writer tidegate --reader grafana | psql -v ON_ERROR_STOP=1 sensors
 
 Print the SQL that creates or upgrades the sink's tables, and grants the privileges. Use it when the sink's role may not
@@ -31,7 +32,8 @@ create tables. The SQL keeps existing rows, and may run more than once. This com
 
 RELOAD_HELP: Final = """\b
 Examples:
-  tidegate sink postgres reload --config {etc}/sink-postgres.toml
+  # Needs an installed PostgreSQL sink:
+  {sudo}tidegate sink postgres reload --config {etc}/sink-postgres.toml
 
 Read the streams again from their start, add every event and value that the tables lack, and exit. No row is deleted,
 and nothing is counted twice. Give it the sink's settings. A sink that is running takes over part of the work.
@@ -40,8 +42,9 @@ To replace values that were read by other rules or under another mapping, use `r
 
 REMAP_HELP: Final = """\b
 Examples:
-  tidegate sink postgres remap --config {etc}/sink-postgres.toml --dry-run
-  tidegate sink postgres remap --config {etc}/sink-postgres.toml --topic 'kepware/#' --site plant-7
+  # Needs an installed PostgreSQL sink:
+  {sudo}tidegate sink postgres remap --config {etc}/sink-postgres.toml --dry-run
+  {sudo}tidegate sink postgres remap --config {etc}/sink-postgres.toml --topic 'kepware/#' --site plant-7
 
 Read the stored events again with today's rules and mappings, and replace their values, hourly summaries and problems.
 Use it after you change a mapping, and to repair what an earlier version misread. Give it the sink's settings. The sink
@@ -50,8 +53,9 @@ may keep running, and you may interrupt and repeat the command. Values whose raw
 
 ERASE_HELP: Final = """\b
 Examples:
-  tidegate sink postgres erase --config {etc}/sink-postgres.toml --site plant-7 --from 2h --to now
-  tidegate sink postgres erase --config {etc}/sink-postgres.toml --site lab --device probe --all-time
+  # Needs an installed PostgreSQL sink:
+  {sudo}tidegate sink postgres erase --config {etc}/sink-postgres.toml --site plant-7 --from 2h --to now
+  {sudo}tidegate sink postgres erase --config {etc}/sink-postgres.toml --site lab --device probe --all-time
 
 Delete the raw events and the values of a site or a device for a period, and correct the summaries. The command says
 what it will delete, and asks. Each event and each value is selected by its own device and time. Give it the sink's
@@ -61,6 +65,7 @@ The stream keeps the events.
 
 RETENTION_HELP: Final = """\b
 Examples:
+  # Needs the sink's settings in sink-postgres.toml:
   tidegate sink postgres retention --config sink-postgres.toml
 
 Confirm a shorter retention, so that the sink deletes the expired rows without waiting a day. The command says how many
@@ -69,7 +74,8 @@ rows that is, and asks. Give it the sink's settings. For an installed sink, `ins
 
 RETRY_HELP: Final = """\b
 Examples:
-  tidegate sink postgres retry --config {etc}/sink-postgres.toml
+  # Needs an installed PostgreSQL sink:
+  {sudo}tidegate sink postgres retry --config {etc}/sink-postgres.toml
 
 Try again to store the events that the sink has set aside. Give it the sink's settings. An event that is rejected again
 stays set aside, with the new reason, and the exit code is then 4.

@@ -48,9 +48,12 @@ from tidegate_wire.errors import ConfigError
 
 HELP = """\b
 Examples:
+  # Needs a CA in ./pki from `tidegate pki init`:
   tidegate site init --join bridge.example:8884 --uplink mqtts://bridge.example:8883
-  tidegate site add plant-7
-  tidegate site revoke plant-7
+  # Needs an installed gateway:
+  {sudo}tidegate site add plant-7
+  # Needs an installed gateway with the site plant-7:
+  {sudo}tidegate site revoke plant-7
 
 Add sites with a token, label them, and revoke them. Run these where the CA's folder is.
 `doctor` and `logs` examine a site over its uplink.
@@ -58,6 +61,7 @@ Add sites with a token, label them, and revoke them. Run these where the CA's fo
 
 INIT_HELP = """\b
 Examples:
+  # Needs a CA in ./pki from `tidegate pki init`:
   tidegate site init --join bridge.example:8884 --uplink mqtts://bridge.example:8883
 
 Create site-authority.pem, with which bridges sign the certificates of sites, and save a bridge's addresses. Run it
@@ -66,10 +70,12 @@ once for each bridge. New sites join at the bridge that was named last; the othe
 
 ADD_HELP = """\b
 Examples:
-  tidegate site add plant-7
-  tidegate site add plant-7 --device pump --device boiler
-  tidegate site add plant-7 --host 10.0.1.7 --expires 3d --label region=north
-  tidegate site add --from sites.csv --expires 30d > tokens.csv
+  # Needs an installed gateway:
+  {sudo}tidegate site add plant-7
+  {sudo}tidegate site add plant-7 --device pump --device boiler
+  {sudo}tidegate site add plant-7 --host 10.0.1.7 --expires 3d --label region=north
+  # Needs an installed gateway, and the sites' names in sites.csv:
+  {sudo}tidegate site add --from sites.csv --expires 30d > tokens.csv
 
 Print a one-time command with which a machine joins as this site. Keep it secret: anyone who has it can use it.
 
@@ -85,8 +91,9 @@ optionally `host`. Every other column is a label. Sites that exist get their lab
 
 REMOVE_HELP = """\b
 Examples:
-  tidegate site remove plant-7
-  tidegate site remove plant-7 --delete-events events --core 10.0.0.1:9092
+  # Needs an installed gateway with the site plant-7:
+  {sudo}tidegate site remove plant-7
+  {sudo}tidegate site remove plant-7 --delete-events events
 
 Revoke a site and its devices, delete their keys from the CA's folder, and remove the site from the monitor, the alerts
 and the brokers' retained messages. Its events are kept, except in the streams given with --delete-events. Events that
@@ -95,9 +102,10 @@ it has not sent yet stay on its disk.
 
 LIST_HELP = """\b
 Examples:
-  tidegate site list --label region=north
-  tidegate site list --uplink
-  tidegate site list --json --with-labels
+  # Needs an installed gateway:
+  {sudo}tidegate site list --label region=north
+  {sudo}tidegate site list --uplink
+  {sudo}tidegate site list --json --with-labels
 
 List each name with its state (added, waiting for approval, rejected, joined, revoked or removed) and its labels.
 The command also saves new joins in the CA's folder, and warns if the cluster lacks a join or a revocation that the
@@ -108,10 +116,13 @@ With --uplink, each site is also online, silent, offline or unknown, as in `tide
 
 SYNC_HELP = """\b
 Examples:
-  tidegate site sync
+  # Needs an installed gateway:
+  {sudo}tidegate site sync
   {sudo}tidegate site sync --recover
-  tidegate site sync --keep plant-7
-  tidegate site sync --bridge new-bridge.example:8884
+  # Needs an installed gateway that has lost the record of the site plant-7:
+  {sudo}tidegate site sync --keep plant-7
+  # Needs an installed gateway, and a bridge that takes joins at that address:
+  {sudo}tidegate site sync --bridge new-bridge.example:8884
 
 Give the cluster every join and revocation that the CA's folder remembers, and save those that only the cluster has.
 Run it after restoring a cluster or moving to another one: bridges admit no edge while they know that the cluster's

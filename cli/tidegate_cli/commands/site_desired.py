@@ -19,6 +19,7 @@ from tidegate_wire.errors import RefusedError
 HELP = """\b
 Examples:
   tidegate site desired
+  # Needs the site plant-7:
   tidegate site desired plant-7 --json
 
 List what `config apply`, `site upgrade` and `device` have declared for sites, the latest last. Then list each site that

@@ -35,9 +35,11 @@ if TYPE_CHECKING:
 
 DOCTOR_HELP = """\b
 Examples:
-  tidegate site doctor plant-7
-  tidegate site doctor --label region=north
   tidegate site doctor --all
+  # Needs the site plant-7:
+  tidegate site doctor plant-7
+  # Needs sites with the label region=north:
+  tidegate site doctor --label region=north
 
 Run the checks of `tidegate doctor` inside a site's edge, and print the findings. The request and the answer travel over
 the uplink, so the site needs no open port. You need the right to configure the site. The exit code is 3 if the site is
@@ -48,6 +50,7 @@ For several sites, it prints only warnings and failures. The exit code is that o
 
 LOGS_HELP = f"""\b
 Examples:
+  # Needs the site plant-7:
   tidegate site logs plant-7
   tidegate site logs plant-7 --level warning --lines 20
 

@@ -17,10 +17,13 @@ from tidegate_cli.commands.tls_options import with_ca_dir
 
 HELP = """\b
 Examples:
-  tidegate site label plant-7 region=north link=lte
-  tidegate site label plant-7 link=
-  tidegate site label --label region=north team=arctic
-  tidegate site label --json
+  # Needs an installed gateway with the site plant-7:
+  {sudo}tidegate site label plant-7 region=north link=lte
+  {sudo}tidegate site label plant-7 link=
+  # Needs an installed gateway and sites with the label region=north:
+  {sudo}tidegate site label --label region=north team=arctic
+  # Needs an installed gateway:
+  {sudo}tidegate site label --json
 
 Set the labels of sites, or without KEY=VALUE print them. An empty value removes a label. Desired configuration,
 commands and device accounts can select sites by their labels. A site gets the settings, shared accounts and version

@@ -38,10 +38,12 @@ _REPLACEMENT_S = 14 * DAY_S
 
 TOKEN_HELP = """\b
 Examples:
-  tidegate site token --uses 200 --expires 30d --label region=north > tidegate-token
-  tidegate site token --approve
-  tidegate site token list
-  tidegate site token revoke 5f3a9c1e
+  # Needs an installed gateway:
+  {sudo}tidegate site token --uses 200 --expires 30d --label region=north > tidegate-token
+  {sudo}tidegate site token --approve
+  {sudo}tidegate site token list
+  # Needs an installed gateway, and an id from `tidegate site token list`:
+  {sudo}tidegate site token revoke 5f3a9c1e
 
 Print a reusable token, with which many machines join as new sites. Put it into their image as the file `tidegate-token`
 on the boot partition. Each machine takes its host name as its site's name, and can't take the name of a site that
@@ -53,8 +55,9 @@ it keep working.
 
 APPROVE_HELP = """\b
 Examples:
-  tidegate site approve plant-7 plant-8
-  tidegate site approve --all
+  # Needs an installed gateway, and machines that wait for approval:
+  {sudo}tidegate site approve plant-7 plant-8
+  {sudo}tidegate site approve --all
 
 Admit the machines that have used a token with --approve. `tidegate site list` shows them as waiting. To reject one, run
 `tidegate site revoke`. A machine can be approved after its token has expired, but not after the token was revoked.
@@ -62,7 +65,8 @@ Admit the machines that have used a token with --approve. `tidegate site list` s
 
 REPLACE_HELP = """\b
 Examples:
-  tidegate site replace plant-7
+  # Needs an installed gateway with the site plant-7:
+  {sudo}tidegate site replace plant-7
 
 Prepare a site for a new SD card or machine. The old edge is revoked, and the events that it has not sent stay on its
 card. The site keeps its labels, and its device accounts and desired configuration are queued for the new edge.
@@ -74,7 +78,8 @@ not count as a use. For any other machine, the command prints a one-time token. 
 
 RENAME_HELP = """\b
 Examples:
-  tidegate site rename plant-7 mill
+  # Needs an installed gateway with the site plant-7:
+  {sudo}tidegate site rename plant-7 mill
 
 Give a new name the labels, device accounts, desired configuration and version of a site, and print the command with
 which the site's machine takes that name. That command first sends the whole backlog under the old name. Afterwards,

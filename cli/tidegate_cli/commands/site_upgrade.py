@@ -28,9 +28,11 @@ if TYPE_CHECKING:
 
 UPGRADE_HELP = """\b
 Examples:
-  tidegate site upgrade 0.3.1 --label ring=canary
-  tidegate site upgrade 0.3.1 --all --at-once 20
   tidegate site upgrade --cancel
+  # Needs sites with that label, and that version in their {repository}:
+  tidegate site upgrade 0.6.1 --label ring=canary
+  # Needs that version in the sites' {repository}:
+  tidegate site upgrade 0.6.1 --all --at-once 20
 
 Have sites install a version of tidegate-edge from the {repository} that they were set up with. The new version is on
 trial until it has accepted devices and reached the core. If it fails, the site rolls back by itself and reports why.
@@ -44,9 +46,11 @@ finishes its trial.
 
 RESTART_HELP = """\b
 Examples:
-  tidegate site restart plant-7
-  tidegate site restart --label region=north
   tidegate site restart --all --at-once 20
+  # Needs the site plant-7:
+  tidegate site restart plant-7
+  # Needs sites with the label region=north:
+  tidegate site restart --label region=north
 
 Restart the edges of sites that are online, and wait until each is back. The machine does not reboot. Devices are
 without their broker for a few seconds, and the backlog and the sessions stay.

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 HELP = """\b
 Examples:
   tidegate stream list
-  tidegate stream create furnaces --partitions 8 --retention 30d
+  tidegate stream create ovens --partitions 8 --retention 30d
   tidegate stream alter events --retention 90d
 
 Manage streams. A stream is a Kafka topic, and these commands work on the built-in core and on Apache Kafka.
@@ -55,7 +55,7 @@ it. After a restore, it shows where readers of offset ranges continue. With --js
 CREATE_HELP = """\b
 Examples:
   tidegate stream create furnaces
-  tidegate stream create furnaces --partitions 8 --retention 30d --retention-size 10GiB
+  tidegate stream create kilns --partitions 8 --retention 30d --retention-size 10GiB
 
 Create a stream. A bridge creates a missing stream by itself, so you need this only to choose its settings first.
 """
@@ -74,6 +74,7 @@ FIX_HELP = """\b
 Examples:
   tidegate stream fix --dry-run
   tidegate stream fix
+  # Needs the stream furnaces:
   tidegate stream fix furnaces
 
 Give streams on Apache Kafka the settings that Tidegate's promises need: retention that counts from arrival, three
@@ -86,7 +87,9 @@ Streams of the built-in core need no change.
 
 MOVE_HELP = """\b
 Examples:
-  tidegate stream move events 0=4,2,3 1=2,1,3
+  # Needs a core with the nodes 1, 2 and 3:
+  tidegate stream move events 0=3,2,1 1=2,1,3
+  # Needs a move that has not finished:
   tidegate stream move events --cancel
 
 Move partitions to the nodes that you choose, and wait until they are there. The first node becomes the preferred
@@ -95,7 +98,9 @@ leader. If you interrupt the command, the moves continue.
 
 DELETE_HELP = """\b
 Examples:
+  # Needs the stream furnaces:
   tidegate stream delete furnaces
+  # Needs the streams furnaces and kilns:
   tidegate stream delete furnaces kilns --yes
 
 Delete streams with all their events, the copies of their latest values, and the offsets that groups have committed in

@@ -33,9 +33,9 @@ if TYPE_CHECKING:
 
 HELP = """\b
 Examples:
-  tidegate tail events --core 127.0.0.1:9092
-  tidegate tail events --core 127.0.0.1:9092 --from earliest --count 10
-  tidegate tail events --core 127.0.0.1:9092 --from 2026-05-01T06:00 --json | jq .payload
+  tidegate tail events
+  tidegate tail events --from earliest --count 10
+  tidegate tail events --from 2026-05-01T06:00 --json | jq .payload
 
 Print the events of a stream as they come, until Ctrl-C. A line is: event time, partition and offset, edge, device,
 MQTT topic, payload. Control characters are shown escaped. With --json a line is an object whose payload is

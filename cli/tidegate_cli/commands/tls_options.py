@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
 import typer
 
 from tidegate_admin.trust.contexts.login import LoginOptions
-from tidegate_cli.commands.failures import USAGE_ERROR
 from tidegate_cli.commands.framework import LOGIN_SECTION
 from tidegate_cli.commands.notices import show_notices
 from tidegate_runtime.address import Address, AddressError
@@ -156,7 +155,11 @@ def with_login(command: Command) -> Command:
             core, login = find_cluster(core, login)
             if core is None:
                 _explain_failed_setup()
-                raise USAGE_ERROR("missing option '--core', and no context is current (see `tidegate context --help`)")
+                raise ConfigError(
+                    "missing option '--core', and no context is current",
+                    hint="start `tidegate dev` in another terminal, or run this command on the gateway's server, or"
+                    " give --core HOST:PORT; `tidegate context --help` shows how to save a cluster",
+                )
         command(**arguments, core=core, login=login, **({_CONTEXT.name: context_name} if has_context else {}))
 
     parameters |= {"core": parameters["core"].replace(default=None), _CONTEXT.name: _CONTEXT}

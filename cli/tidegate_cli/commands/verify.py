@@ -22,8 +22,10 @@ if TYPE_CHECKING:
 
 HELP = """\b
 Examples:
-  tidegate verify --core 127.0.0.1:9092 --ledger ledger.jsonl
-  tidegate verify --core 127.0.0.1:9092 --ledger north.jsonl --ledger south.jsonl --stream events --json
+  # Needs the ledger of a run of `tidegate sim --ledger ledger.jsonl`:
+  tidegate verify --ledger ledger.jsonl
+  # Needs the ledgers of two runs of `tidegate sim --ledger`:
+  tidegate verify --ledger north.jsonl --ledger south.jsonl --stream events --json
 
 Compare the events that were acknowledged to simulated devices (recorded by `tidegate sim --ledger`) with the events in
 the core. The command reads each partition from its beginning to its current end, and counts:

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 HELP = """\b
 Examples:
   tidegate version
-  tidegate version --all --core 127.0.0.1:9092
+  tidegate version --all
 
 Print this command's version or, with --all, the one that each node, bridge and edge runs. For one that is offline it is
 the last version that it reported. Nodes of version 0.1 and of Apache Kafka report none.

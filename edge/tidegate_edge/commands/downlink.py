@@ -40,6 +40,7 @@ from tidegate_wire.uplink.commands import (
     COMMAND_TOPICS,
     EXPIRES_S_MAX,
     MESSAGE_BYTES_MAX,
+    NO_RULE,
     REASON_LENGTH_MAX,
     UNKNOWN_HANDLER,
     Command,
@@ -98,7 +99,7 @@ class _Site:
         if not any(_allows(rule, command) for rule in self._rules):
             nobody = "all devices" if command.retain else "the edge itself"
             whom = f"{command.device or nobody}{command.topic and f' on {command.topic}'}"
-            return f"no rule of the edge's setting `commands` lets {commands_stream(command.channel)} command {whom}"
+            return f"{NO_RULE} {commands_stream(command.channel)} command {whom}"
         if not (command.device or command.retain) and command.topic not in self._handlers:
             return f"{UNKNOWN_HANDLER} {', '.join(sorted(self._handlers))}"
         session = None if command.device == ALL else self.sessions.get(command.device)

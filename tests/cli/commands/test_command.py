@@ -196,7 +196,8 @@ def test_a_missing_kafka_client_is_said_by_the_command_and_by_the_import() -> No
     ("arguments", "error", "example"),
     [
         (["tial"], "error: no such command 'tial'. Did you mean 'tail'?", "`tidegate dev`"),
-        (["tail", "events"], "error: missing option '--core'", "`tidegate tail events --core 127.0.0.1:9092`"),
+        (["tail"], "error: missing argument", "`tidegate tail events`"),
+        (["site", "rename"], "error: missing argument", "`sudo tidegate site rename plant-7 mill`"),
         (["init"], "error: missing argument 'component'. Choose from: core, bridge, edge, sim", "`tidegate init edge`"),
         (["completion", "tcsh"], "error: invalid value for 'shell': 'tcsh' is not one of", "`tidegate completion bash"),
     ],

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import io
 import re
-import shlex
 import shutil
-from collections.abc import Iterator
 from contextlib import redirect_stdout
 from pathlib import Path
 from typing import Any
@@ -14,6 +12,7 @@ from typing import Any
 import pytest
 import typer.main
 
+from tests.cli.commands.examples import examples_in
 from tidegate_admin.components import COMPONENTS
 from tidegate_admin.settings.loading import flag_for
 from tidegate_admin.settings.models import settings_model
@@ -22,17 +21,6 @@ from tidegate_cli.commands.framework import successor_of
 from tidegate_cli.commands.reference import commands, write_pages
 
 DOCS = Path(__file__).parents[3] / "docs" / "reference"
-_SHELL = frozenset({"|", ">", "<"})
-
-
-def examples(text: str) -> Iterator[list[str]]:
-    """The calls of tidegate under `Examples:`, without what the shell does before and after."""
-    _, _, after = text.partition("Examples:\n")
-    for line in after.split("\n\n")[0].splitlines():
-        words = shlex.split(line.replace("<(", "").replace(")", ""))
-        begin = words.index("tidegate") + 1
-        end = next((place for place, word in enumerate(words) if word in _SHELL), len(words))
-        yield words[begin:end]
 
 
 def help_of(words: tuple[str, ...]) -> str:
@@ -44,7 +32,7 @@ def help_of(words: tuple[str, ...]) -> str:
 
 WHOLE = typer.main.get_command(make_app(completed={component.name for component in COMPONENTS}))
 HELPS = {words: help_of(words) for words, _ in commands()}
-EXAMPLES = sorted({tuple(call) for text in HELPS.values() for call in examples(text)})
+EXAMPLES = sorted({example.words for text in HELPS.values() for example in examples_in(text)})
 
 
 @pytest.mark.parametrize("words", [words for words in HELPS if words[1:]], ids=" ".join)
@@ -52,7 +40,7 @@ def test_a_commands_help_begins_with_examples_of_it(words: tuple[str, ...]) -> N
     lines = [line.strip() for line in HELPS[words].splitlines() if line.strip()]
     assert lines[0].startswith("Usage: " + " ".join(words))
     assert lines[1] == "Examples:"
-    assert f"tidegate {successor_of(words[1:]) or ' '.join(words[1:])}" in lines[2]
+    assert f"tidegate {successor_of(words[1:]) or ' '.join(words[1:])}" in examples_in(HELPS[words])[0].line
 
 
 @pytest.mark.parametrize("call", EXAMPLES, ids=" ".join)

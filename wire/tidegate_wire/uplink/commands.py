@@ -27,6 +27,8 @@ COMMAND_TOPICS: Final = "tidegate/commands/"
 ANSWER_TOPICS: Final = "tidegate/answers/"
 """The topic prefixes at an edge. Both are followed by `DEVICE/ID`."""
 
+NO_RULE: Final = "no rule of the edge's setting `commands` lets"
+"""The start of the reason with which an edge of any release refuses a command that its rules don't allow."""
 UNKNOWN_HANDLER: Final = "the edge itself takes the topics"
 """Every version of the edge begins its reason with this when it does not know a command's `topic`.
 

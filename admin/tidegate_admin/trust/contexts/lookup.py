@@ -75,10 +75,10 @@ def find_ca_dir(context_name: str | None) -> Path:
     if context is None:
         return _LOCAL_CA_DIR
     if context.ca_dir is None:
-        raise ConfigError(
-            f"the context {context.name} has no CA's folder",
-            hint="run this command on the machine that has the CA's folder, or name the folder with --dir",
-        )
+        hint = "run this command on the machine that has the CA's folder, or name the folder with --dir"
+        if context.name == store.DEV:
+            hint = "this needs an installed gateway: see `tidegate manual install/gateway`, or name a CA with --dir"
+        raise ConfigError(f"the context {context.name} has no CA's folder", hint=hint)
     context.require_readable(context.ca_dir)
     return context.ca_dir
 
