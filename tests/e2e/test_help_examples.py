@@ -15,13 +15,14 @@ from tests.support.gateway import Gateway
 from tests.support.homes import private_home
 from tests.support.server import PATIENCE_S, systemctl
 from tests.support.waiting import wait_until
+from tidegate_cli.commands.failures import EXIT_INTERRUPTED
 from tidegate_cli.commands.reference import commands
 
 pytestmark = pytest.mark.slow
 
 EXAMPLES = list(dict.fromkeys(one for _, command in commands() for one in examples_in(command.help or "")))
 WITH_TESTS_OF_THEIR_OWN = ("dev", "demo", "tui")
-ENDLESS = {"tail (?!.*--count)": "dev-edge", "cluster health --watch": "healthy", "sink parquet": "sink_started"}
+ENDLESS = {"tail (?!.*--count)": "dev-edge", "cluster health --watch": "\nhealthy", "sink parquet": "sink_started"}
 """The examples that run until Ctrl-C, and what they print once they work."""
 
 
@@ -44,7 +45,8 @@ def run(words, environment, folder):
             process.terminate()
     if "needs confirmation" in output.read_text() and "--yes" not in words:
         return run([*words, "--yes"], environment, folder)
-    return process.returncode, output.read_text()
+    is_stopped = bool(sign) and process.returncode == EXIT_INTERRUPTED
+    return 0 if is_stopped else process.returncode, output.read_text()
 
 
 @pytest.mark.timeout(1200)

@@ -61,6 +61,7 @@ Remove a user. The core closes the user's connections within five seconds. The u
 
 ACL_HELP = """\b
 Examples:
+  # Needs a core with ACLs, as an installed gateway has:
   tidegate acl add anna --allow read --stream events --group dashboards
   tidegate acl list
   # Needs ACLs of the user anna:
@@ -72,6 +73,7 @@ Manage what users and certificates may do. ACLs are enforced on a closed core, w
 
 ACL_ADD_HELP = """\b
 Examples:
+  # Needs a core with ACLs, as an installed gateway has:
   tidegate acl add anna --allow read --stream 'plant-*' --group dashboards
   tidegate acl add bridge-1 --role bridge
 
@@ -82,6 +84,7 @@ describe-configs, alter-configs, idempotent-write and all.
 
 ACL_LIST_HELP = """\b
 Examples:
+  # Needs a core with ACLs, as an installed gateway has:
   tidegate acl list
   tidegate acl list anna --json
 

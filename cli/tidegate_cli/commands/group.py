@@ -55,11 +55,13 @@ Show a group's members, and its committed offset and lag in each partition.
 
 RESET_HELP = """\b
 Examples:
-  tidegate group reset dashboards --stream events --partition 1 --to 4200
+  tidegate group reset dashboards --stream events --to start
   # Needs the consumer group dashboards, with its consumers stopped:
   tidegate group reset dashboards --to start
   tidegate group reset dashboards --to 2026-05-01T06:00 --plan
   tidegate group reset dashboards --to 2h
+  # Needs an event at the offset 4200 of that partition:
+  tidegate group reset dashboards --stream events --partition 1 --to 4200
 
 Choose where a group continues to read. Stop its consumers first. The command shows the change and asks before making
 it. With --stream, the group need not exist yet.

@@ -12,6 +12,7 @@ from tidegate_cli.commands.failures import say
 
 HELP = """\b
 Examples:
+  # Needs a terminal, on which it asks for the password:
   tidegate device password-file ./passwords boiler
   # Needs the file pump.password:
   tidegate device password-file ./passwords pump --password-stdin < pump.password
