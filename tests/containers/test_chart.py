@@ -23,9 +23,12 @@ from tidegate_wire.uplink.bridge_list import BRIDGES_MAX
 pytestmark = pytest.mark.timeout(1200)
 
 PAGE = (ROOT / "docs/install/kubernetes.md").read_text()
-VALUES, MQTT_SINK = map(yaml.safe_load, re.findall(r"(?s)```yaml\n(.*?)```", PAGE))
+VALUES, MQTT_SINK, POD_VALUES = map(yaml.safe_load, re.findall(r"(?s)```yaml\n(.*?)```", PAGE))
 PODS = f"/api/v1/namespaces/{NAMESPACE}/pods"
 AWKWARD = """$(TZ) $$ {{ .Release }} "a": 'b' #c \\n é 🧊"""
+POD_SECURITY = {"runAsNonRoot": True, "runAsUser": 1883, "runAsGroup": 1883, "fsGroup": 1883}
+POD_SECURITY |= {"fsGroupChangePolicy": "OnRootMismatch", "seccompProfile": {"type": "RuntimeDefault"}}
+SECURITY = {"allowPrivilegeEscalation": False, "readOnlyRootFilesystem": True, "capabilities": {"drop": ["ALL"]}}
 
 
 def variables(pod):
@@ -86,6 +89,16 @@ def test_a_restricted_namespace_admits_the_pod_and_changed_values_replace_it(tmp
         cluster.request(f"{PODS}/{pod['metadata']['name']}/status", {"status": broken}, "PATCH")
         wait_until(lambda: routed().get("bridge-3") == 8886, DEADLINE_S, "the Service routes to the third bridge")
 
+        cluster.request(f"/api/v1/namespaces/{NAMESPACE}/serviceaccounts", {"metadata": {"name": "gateway"}})
+        cluster.helm("upgrade", VALUES | {"service": moved} | POD_VALUES)
+        pod = next_pod()["spec"]
+        assert (pod["serviceAccountName"], pod["affinity"]) == ("gateway", POD_VALUES["affinity"])
+        assert pod["securityContext"] == POD_SECURITY | POD_VALUES["podSecurityContext"]
+        assert not any("projected" in volume for volume in pod["volumes"])
+        for one in pod["containers"]:
+            assert one["securityContext"] == SECURITY | POD_VALUES["securityContext"]
+            assert one["env"][-1:] == POD_VALUES["extraEnv"]
+
         cluster.helm("uninstall")
         cluster.helm("install", VALUES | {"service": {"type": "NodePort"}, "kafka": {"secret": "kafka.login"}})
         assert [one["nodePort"] for one in cluster.items("services")[0]["spec"]["ports"]] == [30883]
@@ -110,9 +123,43 @@ def test_settings_stay_text_and_only_admin_has_the_ca_and_the_backups():
         assert any(mount["name"] in ("ca", "backups") for mount in one["volumeMounts"]) == (one["name"] == "admin")
 
 
+def pod_spec(values):
+    return rendered(VALUES | values)["Deployment"]["spec"]["template"]["spec"]
+
+
+@pytest.mark.parametrize("values", [{}, dict.fromkeys(POD_VALUES)], ids=["defaults", "values of an older chart"])
+def test_the_pod_is_confined_unless_a_value_says_otherwise(values):
+    pod = pod_spec(values)
+    assert pod["securityContext"] == POD_SECURITY
+    assert [one["securityContext"] for one in pod["containers"]] == [SECURITY] * 5
+    assert pod.keys().isdisjoint({"serviceAccountName", "affinity"})
+
+
+def test_a_security_default_can_be_changed_turned_off_or_removed_and_variables_stay_as_given():
+    extra = [{"name": "A", "value": AWKWARD}, {"name": "B", "valueFrom": {"secretKeyRef": {"name": "b", "key": "c"}}}]
+    pod = pod_spec(
+        {
+            "podSecurityContext": {"fsGroup": None, "runAsGroup": 0, "runAsUser": 1_000_680_000},
+            "securityContext": {"readOnlyRootFilesystem": False, "capabilities": {"add": ["NET_BIND_SERVICE"]}},
+            "serviceAccountName": "123",
+            "extraEnv": extra,
+        }
+    )
+    kept = {name: value for name, value in POD_SECURITY.items() if name != "fsGroup"}
+    assert pod["securityContext"] == kept | {"runAsGroup": 0, "runAsUser": 1_000_680_000}
+    assert pod["serviceAccountName"] == "123"
+    changed = {"readOnlyRootFilesystem": False, "capabilities": {"drop": ["ALL"], "add": ["NET_BIND_SERVICE"]}}
+    assert [(one["securityContext"], one["env"][-2:]) for one in pod["containers"]] == [(SECURITY | changed, extra)] * 5
+
+
 @pytest.mark.parametrize(
     ("values", "message"),
     [
+        ({"extraEnv": [{"name": "TZ", "value": "UTC"}]}, "such as timeZone"),
+        ({"extraEnv": [{"name": "PORT", "value": 1}]}, "extraEnv"),
+        ({"extraEnv": [{"value": "nameless"}]}, "extraEnv"),
+        ({"affinity": {"nodeSelectorTerms": {}}}, "nodeSelectorTerms"),
+        ({"serviceAccountName": "a\nb"}, "serviceAccountName"),
         ({"host": ""}, "--set host="),
         ({"image": ""}, "--set image="),
         ({"replicas": 2}, "replicas"),

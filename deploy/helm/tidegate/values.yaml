@@ -79,3 +79,13 @@ persistence:
 podAnnotations: {}
 nodeSelector: {}
 tolerations: []
+affinity: {}
+# An existing service account. The pod gets no token for Kubernetes' API in any case.
+serviceAccountName: ""
+# Further variables for every container, in the form of a container's `env`.
+extraEnv: []
+# Changes to the pod's security context. A null removes a default. The defaults are runAsNonRoot, 1883 as runAsUser,
+# runAsGroup and fsGroup, fsGroupChangePolicy OnRootMismatch, and the seccompProfile RuntimeDefault.
+podSecurityContext: {}
+# The same for every container. The defaults are readOnlyRootFilesystem, no privilege escalation, and no capabilities.
+securityContext: {}

@@ -110,3 +110,13 @@
 {{- define "tidegate.secretVolume" -}}
 secret-{{ sha256sum . | trunc 12 }}
 {{- end }}
+
+{{/* Takes a list of two maps, and gives the first with the changes of the second, as JSON. A null removes its key. */}}
+{{- define "tidegate.overlay" -}}
+{{- $changes := last . | default dict }}
+{{- $result := mergeOverwrite (deepCopy (first .)) (deepCopy $changes) }}
+{{- range $key, $value := $changes }}
+  {{- if kindIs "invalid" $value }}{{ $_ := unset $result $key }}{{ end }}
+{{- end }}
+{{- toJson $result -}}
+{{- end }}

@@ -5,6 +5,17 @@
 {{- if ne $before $cluster }}
   {{- fail (printf "this gateway's events are in %s, and the chart can't move them to %s; keep kafka.secret as it was, or install another release" $before $cluster) }}
 {{- end }}
+{{- /* These defaults are not in values.yaml, because `helm upgrade --reuse-values` ignores that file's new entries. */}}
+{{- $podSecurity := dict
+  "runAsNonRoot" true "runAsUser" 1883 "runAsGroup" 1883 "fsGroup" 1883 "fsGroupChangePolicy" "OnRootMismatch"
+  "seccompProfile" (dict "type" "RuntimeDefault")
+}}
+{{- $security := dict "allowPrivilegeEscalation" false "readOnlyRootFilesystem" true "capabilities" (dict "drop" (list "ALL")) }}
+{{- range .Values.extraEnv }}
+  {{- if regexMatch "^(TZ|TIDEGATE_(CONTAINER|WORKLOAD|SETUP_.*))$" .name }}
+    {{- fail (printf "extraEnv has %s, but the chart derives that variable from its values, such as timeZone and host; set those instead" .name) }}
+  {{- end }}
+{{- end }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -35,15 +46,9 @@ spec:
       # These names are in the gateway's certificates and settings.
       hostAliases:
         - {ip: 127.0.0.1, hostnames: [core, bridge]}
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 1883
-        runAsGroup: 1883
-        fsGroup: 1883
-        # Otherwise each start would walk through all data, and make the keys readable for the group.
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: {type: RuntimeDefault}
-      {{- range $key, $value := pick .Values "imagePullSecrets" "nodeSelector" "tolerations" }}
+      # Without OnRootMismatch, each start would walk through all data, and make the keys readable for the group.
+      securityContext: {{ include "tidegate.overlay" (list $podSecurity .Values.podSecurityContext) }}
+      {{- range $key, $value := pick .Values "imagePullSecrets" "serviceAccountName" "nodeSelector" "tolerations" "affinity" }}
       {{- if $value }}
       {{ $key }}: {{ toJson $value }}
       {{- end }}
@@ -69,6 +74,9 @@ spec:
                 secretKeyRef: {name: {{ quote . }}, key: url}
             {{- end }}
             {{- end }}
+            {{- range $.Values.extraEnv }}
+            - {{ toJson . }}
+            {{- end }}
           {{- with $one.ports }}
           ports:
             {{- range $port, $number := . }}
@@ -82,10 +90,7 @@ spec:
             timeoutSeconds: 10
           terminationMessagePolicy: FallbackToLogsOnError
           resources: {{ $one.resources | default dict | toJson }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
+          securityContext: {{ include "tidegate.overlay" (list $security $.Values.securityContext) }}
           volumeMounts:
             - {name: gateway, mountPath: /var/lib/tidegate}
             - {name: tmp-{{ $service }}, mountPath: /tmp}
