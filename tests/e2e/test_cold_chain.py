@@ -18,6 +18,7 @@ from tests.support.netns import Network
 from tests.support.peers import require_peer
 from tests.support.processes import Process
 from tests.support.waiting import wait_until
+from tidegate_devtools.local.processes import identify
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("psql")]
 
@@ -51,19 +52,24 @@ def shell():
     # The paths of pytest's folders can be too long for PostgreSQL's socket.
     with tempfile.TemporaryDirectory() as home, Network(0) as network:
         Path(home, "examples").symlink_to(EXAMPLES)
-        environment = {"HOME": home, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+        environment = {
+            "HOME": home,
+            "XDG_STATE_HOME": home,
+            "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+        }
         inside = [*network.wrapper(0), *SHELL]
         start = f"cd; exec env --default-signal=INT {programs_of(PAGE, 'sh')[0]}"
         with Process([*inside, start], Path(home, "run.log"), environment) as script:
             try:
-                wait_until(lambda: script.output() or not script.running(), 120, "the script prints")
-                assert script.output() == programs_of(PAGE, "text")[0]
+                wait_until(lambda: "Ctrl+C" in script.output() or not script.running(), 120, "the script prints")
+                assert programs_of(PAGE, "text")[0] in script.output()
                 programs = psutil.Process(script.pid).children(recursive=True)
                 yield run
             finally:
                 script.send_signal(signal.SIGINT)
                 code = script.wait(120)
-            assert (code, [one for one in programs if one.is_running()]) == (0, [])
+            assert code == 0
+            wait_until(lambda: not any(identify(one.pid) for one in programs), 20, "the script's programs are gone")
 
 
 def shape_of(output):
@@ -89,6 +95,7 @@ def test_the_page_leads_to_rows_an_alarm_and_a_report(shell):
         return [float(celsius) > -15 for celsius in re.findall(r" (-[\d.]+) ", shell(current).stdout)]
 
     wait_until(lambda: are_warm() == [False, False, True], 60, "only freezer 3 is warm in the database")
+    assert shell("tidegate alarms list --core 127.0.0.1:29092").stdout.startswith("ALARM: freezer too warm")
     assert "already running" in shell(f"exec 2>&1; {start}").stdout
 
 

@@ -118,6 +118,8 @@ async def test_the_monitor_gets_an_alarm_of_the_simulated_plant(dev: Dev) -> Non
     async with watching(dev.status()["kafka"]) as feed:
         seen = await see(feed, lambda seen: bool(seen.alarms.beyond_alerts) and not seen.alarms.unknown_because, 200)
     assert {(one.rule, "boiler" in one.topic) for one in seen.alarms.beyond_alerts} == {("boiler too hot", True)}
+    await asyncio.to_thread(wait_until, lambda: "ALARM: boiler too hot" in dev.output(), 60, "the alarm is printed")
+    assert "No destination" not in tidegate("status", env=dev.environment).stdout
 
 
 def test_kill_leader_shows_who_takes_over_and_proves_that_nothing_is_lost(dev: Dev) -> None:

@@ -9,6 +9,7 @@ import math
 import os
 import shlex
 import sys
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -37,6 +38,8 @@ Examples:
   tidegate dev
   tidegate dev --tui
   tidegate dev --devices 100 --rate 5 --data-dir ./data
+  tidegate dev --postgres
+  tidegate dev --postgres --edge edge.toml --mappings mappings.toml --alarms alarms.toml --data-dir ./mine
   tidegate dev --via-broker
   tidegate dev --core 127.0.0.1:9092 --data-dir ./data
   tidegate dev kill-leader
@@ -47,6 +50,9 @@ Examples:
 Run a complete Tidegate on this machine: three core nodes, a bridge, two sites with an edge each, and simulated
 devices. It prints the addresses and some commands to try. Ctrl+C stops it, and the next start continues with the same
 data and ports. Run the subcommands from another terminal.
+
+--postgres needs PostgreSQL's programs. The files of --edge, --mappings and --alarms are the same as on a real gateway:
+see `tidegate manual start/your-own-data`.
 
 With --core, --client-properties or --context, it starts no nodes, and writes to a new stream in that cluster.
 
@@ -143,8 +149,32 @@ def dev(
     *,
     context: typer.Context,
     data_dir: DataDirOption = None,
+    postgres: Annotated[
+        bool, typer.Option("--postgres", help="Also run a PostgreSQL server in the data directory, and its sink.")
+    ] = False,
+    edge_files: Annotated[
+        list[Path] | None,
+        typer.Option(
+            "--edge",
+            metavar="FILE",
+            help="Run the site that an edge's settings file describes, in place of the usual two. May be repeated.",
+        ),
+    ] = None,
+    mappings_file: Annotated[
+        Path | None,
+        typer.Option("--mappings", metavar="FILE", help="Save these mappings before the first event is read."),
+    ] = None,
+    alarms_file: Annotated[
+        Path | None,
+        typer.Option("--alarms", metavar="FILE", help="Apply these alarm rules, in place of the usual one."),
+    ] = None,
     devices: Annotated[
-        int, typer.Option(min=1, max=20_000, help="How many devices to simulate, across both sites.")
+        int,
+        typer.Option(
+            min=1,
+            max=20_000,
+            help="How many devices to simulate. With --edge, the default is none.",
+        ),
     ] = 20,
     rate: Annotated[float, typer.Option(min=0.01, max=1000, help="Events per second from each device.")] = 2.0,
     no_devices: Annotated[bool, typer.Option("--no-devices", help="Simulate no devices.")] = False,
@@ -211,7 +241,7 @@ def dev(
     stop_when_reader_leaves()
     options = DevOptions(
         data_dir=_data_dir(context, data_dir),
-        devices=0 if no_devices else devices,
+        devices=0 if no_devices or (edge_files and not _is_typed(context, "devices")) else devices,
         rate_hz=rate,
         ports=RequestedPorts(
             kafka=_kafka_ports(kafka_ports), mqtt=mqtt_port, uplink=uplink_port, second_mqtt=second_mqtt_port
@@ -220,8 +250,20 @@ def dev(
         json_output=as_json,
         monitor=monitor,
         via_broker=via_broker,
+        postgres=postgres,
+        edge_files=tuple(edge_files or ()),
+        alarms_file=alarms_file,
+        mappings_file=mappings_file,
     )
+    if edge_files and (_is_typed(context, "mqtt_port") or _is_typed(context, "second_mqtt_port")):
+        raise ConfigError("a site of --edge has its MQTT port in its file", hint="set `listen` there")
     external = _external_core(context, core, login, excludes="kafka_ports")
+    own = {"--postgres": postgres, "--edge": edge_files, "--mappings": mappings_file, "--alarms": alarms_file}
+    if external is not None and (given := [option for option, value in own.items() if value]):
+        raise ConfigError(
+            f"{given[0]} can't be used with a running cluster, whose own sites and services it could disturb",
+            hint="leave out the cluster, so that tidegate dev starts nodes of its own",
+        )
     _require_components(starts_core=external is None)
     if reset and not yes:
         _confirm_reset(options.data_dir)
@@ -287,10 +329,10 @@ def _status_text(fields: dict[str, Any]) -> str:
     lines = [
         f"running for {span(fields['running_s'])}, process {fields['pid']}",
         "",
-        f"MQTT    {fields['mqtt']}   {fields['edge']}",
-        *([f"MQTT    {fields['second_mqtt']}   {fields['second_edge']}"] if "second_mqtt" in fields else []),
+        *(f"MQTT    {url}   {name}" for name, url in fields.get("sites", {fields["edge"]: fields["mqtt"]}).items()),
         f"uplink  {fields['uplink']}{cut}",
         f"Kafka   {fields['kafka']}   stream {fields['stream']}",
+        *([f"SQL     {fields['psql']}"] if "psql" in fields else []),
         f"data    {fields['data_dir']}",
         "",
     ]
@@ -303,11 +345,14 @@ def _status_text(fields: dict[str, Any]) -> str:
 
 def stop(*, context: typer.Context, data_dir: DataDirOption = None) -> None:
     """Stop all processes and keep the data."""
+    from tidegate_admin.trust.contexts.running_dev import running_data_dir  # noqa: PLC0415 # as above
     from tidegate_devtools.dev import remote  # noqa: PLC0415 # as above
 
     path = _data_dir(context, data_dir)
     stopped = asyncio.run(remote.stop(path))
     say(f"stopped; the data stays in {path}" if stopped else f"tidegate dev is not running on {path}")
+    if not stopped and (other := running_data_dir()):
+        say(f"hint: to stop the one that is running, add --data-dir {shlex.quote(str(other))}")
 
 
 def _data_dir(context: typer.Context, given: Path | None) -> Path:
@@ -316,6 +361,11 @@ def _data_dir(context: typer.Context, given: Path | None) -> Path:
 
     before: Any = None if context.parent is None else context.parent.params.get("data_dir")
     return (given or before or default_data_dir()).absolute()
+
+
+def _is_typed(context: typer.Context, name: str) -> bool:
+    source = context.get_parameter_source(name)
+    return source is not None and source.name == "COMMANDLINE"
 
 
 def _external_core(
@@ -328,10 +378,7 @@ def _external_core(
     """
     from tidegate_devtools.local.core_access import CoreAccess  # noqa: PLC0415 # as above
 
-    def is_typed(name: str) -> bool:
-        source = context.get_parameter_source(name)
-        return source is not None and source.name == "COMMANDLINE"
-
+    is_typed = partial(_is_typed, context)
     if not any(map(is_typed, ("core", "context_name", *login.given))):
         for name in login.given:  # the child processes must not use that login for the new nodes
             os.environ.pop(f"TIDEGATE_{name.upper()}", None)

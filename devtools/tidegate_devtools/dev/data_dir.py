@@ -79,18 +79,22 @@ class DataDir:
 
     @property
     def alarm_rules(self) -> Path:
-        """The settings file of the alarm service, which the user may edit."""
+        """The alarm rules that apply without --alarms, which the user may edit."""
         return self.path / "alarms.toml"
 
     @property
-    def edge_log(self) -> Path:
-        """The SQLite file in which the edge keeps its events."""
-        return self.path / EDGE / "event-log.db"
+    def alarm_settings(self) -> Path:
+        """The file that the alarm service reads: the rules as they were at the start, with a destination."""
+        return self.path / "alarms.running.toml"
 
     @property
-    def edge_logs(self) -> tuple[Path, ...]:
-        """The event logs of both edges."""
-        return self.edge_log, self.path / SECOND_EDGE / self.edge_log.name
+    def edge_log(self) -> Path:
+        """The event log of the first of the usual sites."""
+        return self.event_log(EDGE)
+
+    def event_log(self, process: str) -> Path:
+        """Return the SQLite file in which an edge keeps its events."""
+        return self.path / process / "event-log.db"
 
     def flash(self, devices: int) -> Path:
         """Return the flash directory for this many simulated devices. Each fleet size has its own."""

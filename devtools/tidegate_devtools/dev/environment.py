@@ -13,18 +13,24 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import Final
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
 
 from rich.text import Text
 
-from tidegate_admin.trust.contexts.running_dev import RunningCore, announced
-from tidegate_devtools.dev.data_dir import DataDir, EdgeLog, Stored, total
+from tidegate_admin.trust.contexts.running_dev import RunningCore, announced, running_data_dir
+from tidegate_devtools.dev.alarm_service import read_rules, usual_rules
+from tidegate_devtools.dev.data_dir import DataDir, Stored, total
+from tidegate_devtools.dev.errors import PortTakenError
 from tidegate_devtools.dev.options import DevOptions, choose_ports, is_free
 from tidegate_devtools.dev.placement import Placement, join_external_core, require_own_core
+from tidegate_devtools.dev.plan import Plan
+from tidegate_devtools.dev.postgres import Postgres
 from tidegate_devtools.dev.process_supervisor import bound_log
+from tidegate_devtools.dev.sites import read_sites, usual_sites
 from tidegate_devtools.dev.state import DevState, ExternalCore, Ports
 from tidegate_devtools.dev.supervisor import Supervisor
-from tidegate_devtools.dev.welcome import Welcome
+from tidegate_devtools.dev.welcome import Welcome, dev_command
 from tidegate_devtools.local import external_core
 from tidegate_devtools.local.amqtt_broker import require_amqtt
 from tidegate_devtools.local.core_access import CoreAccess
@@ -33,6 +39,9 @@ from tidegate_devtools.local.processes import die_with, end_all, own_age_s, own_
 from tidegate_devtools.local.topology import STREAM
 from tidegate_runtime.tasks import closing_timeout, first_of
 from tidegate_wire.errors import ConfigError
+
+if TYPE_CHECKING:
+    from tidegate.mappings import TopicMapping
 
 RATE_WINDOW_S: Final = 5.0
 """The period over which rates are averaged."""
@@ -151,7 +160,7 @@ async def run(options: DevOptions, external: CoreAccess | None = None) -> None:
         UnreachableError, RefusedError: the external core can't be used.
         AlreadyRunningError: it runs already on this data.
         NotADevDirectoryError: the directory holds something else.
-        ConfigError: the monitor is wanted without a terminal, or the broker without amqtt.
+        ConfigError: one of the user's files is wrong, or something that an option needs is missing.
         PortTakenError: a port that was asked for is taken.
         ComponentFailedError: a component did not start.
     """
@@ -160,41 +169,77 @@ async def run(options: DevOptions, external: CoreAccess | None = None) -> None:
     if options.via_broker:
         require_amqtt()
     data_dir = DataDir(options.data_dir)
+    environment = _Environment(options, data_dir)
     data_dir.lock()
     try:
-        await _Environment(options, data_dir).run(external)
+        await environment.run(external)
     finally:
+        environment.close()
         data_dir.release()
 
 
+def _require_kept_files(options: DevOptions) -> None:
+    """Raise ConfigError if --reset would delete one of the user's files."""
+    for file in filter(None, (*options.edge_files, options.alarms_file, options.mappings_file)):
+        if options.reset and file.resolve().is_relative_to(options.data_dir.resolve()):
+            raise ConfigError(f"--reset would delete {file}", hint="keep your files outside of the data directory")
+
+
+def _read_mappings(file: Path) -> Sequence[TopicMapping]:
+    from tidegate_admin.mappings.toml_file import read_toml  # noqa: PLC0415 # their model is slow to load
+
+    return read_toml(file)
+
+
 class _Environment:
+    """One run. Creating it checks the user's files and programs, and changes nothing."""
+
     def __init__(self, options: DevOptions, data_dir: DataDir) -> None:
+        _require_kept_files(options)
         self._options = options
         self._data_dir = data_dir
+        self._own_sites = read_sites(options.edge_files)
+        self._own_rules = read_rules(options.alarms_file) if options.alarms_file else None
+        self._mappings = _read_mappings(options.mappings_file) if options.mappings_file else ()
+        self._postgres = Postgres(data_dir, is_reset=options.reset) if options.postgres else None
         self._line = StatusLine()
         self._narrator = Narrator(to_stderr=options.json_output, picture=self._line.text)
+
+    def close(self) -> None:
+        if self._postgres:
+            self._postgres.close()
 
     async def run(self, external: CoreAccess | None) -> None:
         options, data_dir, narrator = self._options, self._data_dir, self._narrator
         joined = await self._check_core(external)
         before = self._take_over()
-        saved_ports = None if before is None else before.ports
-        ports, moved = choose_ports(options.ports, saved_ports, is_free, has_nodes=joined is None)
-        for what, usual, port in moved:
-            narrator.say(f"port {usual} is taken by another program: {what} is at {port}")
+        ports = self._choose_ports(None if before is None else before.ports, has_nodes=joined is None)
         data_dir.prepare()
         placement = Placement.own(ports) if joined is None else self._settle_in(joined)
-        resumed_events = total(EdgeLog(path, placement.names.stream) for path in data_dir.edge_logs).last_sequence
-        nodes = "" if placement.is_external else "three core nodes, "
-        broker = "an MQTT broker (amqtt), " if options.via_broker else ""
-        devices = f" and {options.devices} devices" if options.devices else ""
-        narrator.say(f"starting {nodes}a bridge, {broker}two edges{devices}")
-        supervisor = Supervisor(options, ports, placement, data_dir, own_identity(), tell=narrator.say)
+        rules = self._own_rules
+        # In an external core, the process could take over from the cluster's real alarm service.
+        if rules is None and not placement.is_external:
+            rules = usual_rules(data_dir, has_devices=bool(options.devices))
+        plan = Plan(
+            ports=ports,
+            placement=placement,
+            data_dir=data_dir,
+            sites=self._own_sites or usual_sites(ports, placement.names),
+            rules=rules,
+            mappings=self._mappings,
+            postgres=self._postgres,
+        )
+        resumed_events = total(plan.edge_logs()).last_sequence
+        narrator.say(f"starting {self._components(plan)}")
+        if self._postgres:
+            await self._postgres.open()
+        supervisor = Supervisor(options, plan, own_identity(), tell=narrator.say)
         stopping_s: float | None = None
         try:
             with announced(data_dir.path, RunningCore(placement.core.addresses, placement.core.options)):
                 async with supervisor.running():
-                    self._welcome(ports, placement, resumed_events, has_alarms=bool(supervisor.parts.alarms))
+                    self._welcome(plan, resumed_events)
+                    self._warn_of_another()
                     try:
                         await self._until_the_end(supervisor)
                     finally:
@@ -206,6 +251,37 @@ class _Environment:
                 narrator.say(f"the stream {placement.names.stream} stays in the cluster")
             took = "" if stopping_s is None else f" in {time.monotonic() - stopping_s:.1f} s"
             narrator.say(f"everything is stopped{took}; the data stays in {data_dir.path}")
+
+    def _choose_ports(self, saved: Ports | None, *, has_nodes: bool) -> Ports:
+        own = [site.listen.port for site in self._own_sites]
+        try:
+            ports, moved = choose_ports(self._options.ports, saved, is_free, has_nodes=has_nodes, of_own_edges=own)
+        except PortTakenError as error:
+            if other := running_data_dir():
+                hint = f"{error.hint}; another tidegate dev is running, which `{dev_command('stop', other)}` stops"
+                raise PortTakenError(str(error), hint=hint) from error
+            raise
+        for what, usual, port in moved:
+            self._narrator.say(f"port {usual} is taken by another program: {what} is at {port}")
+        return ports
+
+    def _components(self, plan: Plan) -> str:
+        options, edges = self._options, len(plan.sites)
+        *firsts, last = [
+            *([] if plan.placement.is_external else ["three core nodes"]),
+            "a bridge",
+            *(["an MQTT broker (amqtt)"] if options.via_broker else []),
+            {1: "an edge", 2: "two edges"}.get(edges, f"{edges} edges"),
+            *(["PostgreSQL with its sink"] if plan.postgres else []),
+            *([f"{options.devices} devices"] if options.devices else []),
+        ]
+        return f"{', '.join(firsts)} and {last}"
+
+    def _warn_of_another(self) -> None:
+        if (found := running_data_dir()) and not found.samefile(self._data_dir.path):
+            self._narrator.say(
+                f"commands without --core use the other tidegate dev, until you run `{dev_command('stop', found)}`"
+            )
 
     async def _check_core(self, external: CoreAccess | None) -> ExternalCore | None:
         """Make sure that the core can be used with this data, before anything is deleted or started."""
@@ -235,20 +311,18 @@ class _Environment:
             self._narrator.say(f"deleted the data in {self._data_dir.path}")
         return before
 
-    def _welcome(self, ports: Ports, placement: Placement, resumed_events: int, *, has_alarms: bool) -> None:
+    def _welcome(self, plan: Plan, resumed_events: int) -> None:
         options, narrator = self._options, self._narrator
         welcome = Welcome(
-            ports=ports,
-            placement=placement,
-            data_dir=self._data_dir.path,
+            plan=plan,
             devices=options.devices,
             rate_hz=options.rate_hz,
             seconds=own_age_s(),
             resumed_events=resumed_events,
             via_broker=options.via_broker,
             opens_monitor=options.monitor,
-            alarm_rules=self._data_dir.alarm_rules if has_alarms else None,
-            login_settings=placement.core.client_settings(self._data_dir.path),
+            alarm_rules=None if plan.rules is None else options.alarms_file or self._data_dir.alarm_rules,
+            login_settings=plan.placement.core.client_settings(self._data_dir.path),
         )
         if options.json_output:
             sys.stdout.write(welcome.to_json() + "\n")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -42,6 +42,12 @@ class DevOptions:
     """Open `tidegate tui`; the environment ends with it."""
     via_broker: bool = False
     """Put amqtt between the edges and the bridge."""
+    postgres: bool = False
+    """Run a PostgreSQL server and its sink."""
+    edge_files: tuple[Path, ...] = ()
+    """The settings of the edges that run in place of the usual two."""
+    alarms_file: Path | None = None
+    mappings_file: Path | None = None
 
 
 USUAL: Final = Ports(kafka=(19_092, 19_093, 19_094), mqtt=11_883, uplink=11_884)
@@ -57,11 +63,17 @@ _TRIES: Final = 50
 
 
 def choose_ports(
-    wishes: RequestedPorts, saved: Ports | None, is_free: Callable[[int], bool], *, has_nodes: bool = True
+    wishes: RequestedPorts,
+    saved: Ports | None,
+    is_free: Callable[[int], bool],
+    *,
+    has_nodes: bool = True,
+    of_own_edges: Sequence[int] = (),
 ) -> tuple[Ports, list[tuple[str, int, int]]]:
     """Return the ports to use, and a list of those that differ from the usual: (purpose, usual port, chosen port).
 
-    Without `has_nodes`, the nodes' ports are not used, so they stay as they were.
+    Without `has_nodes`, the nodes' ports are not used, so they stay as they were. The same holds for the ports of the
+    usual edges, if the user's own edges have ports.
 
     Raises:
         PortTakenError: a requested port is in use or was given twice, or no port nearby is free.
@@ -69,7 +81,7 @@ def choose_ports(
     chooser = _Chooser(is_free)
     before = saved or USUAL
     wished = (wishes.kafka or (None,) * NODES) if has_nodes else ()
-    for wish in (*wished, wishes.mqtt, wishes.uplink, wishes.second_mqtt):
+    for wish in (*wished, wishes.uplink, *(of_own_edges or (wishes.mqtt, wishes.second_mqtt))):
         chooser.reserve(wish)
     kafka = tuple(
         chooser.choose(f"core-{number}", wish, usual)
@@ -77,9 +89,13 @@ def choose_ports(
     )
     ports = Ports(
         kafka=kafka or before.kafka,
-        mqtt=chooser.choose("the edge", wishes.mqtt, before.mqtt),
+        mqtt=before.mqtt if of_own_edges else chooser.choose("the edge", wishes.mqtt, before.mqtt),
         uplink=chooser.choose("the uplink", wishes.uplink, before.uplink),
-        second_mqtt=chooser.choose("the second edge", wishes.second_mqtt, before.second_mqtt),
+        second_mqtt=(
+            before.second_mqtt
+            if of_own_edges
+            else chooser.choose("the second edge", wishes.second_mqtt, before.second_mqtt)
+        ),
     )
     return ports, chooser.moved
 
@@ -98,7 +114,7 @@ class _Chooser:
         if not self._is_free(port):
             raise PortTakenError(
                 f"port {port} of 127.0.0.1 is taken by another program",
-                hint=f"see which with `ss -ltnp sport = :{port}`, or omit the option to get a free port",
+                hint=f"see which with `ss -ltnp sport = :{port}`, and stop it or choose another port",
             )
         self._given.add(port)
 

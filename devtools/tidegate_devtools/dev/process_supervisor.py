@@ -11,7 +11,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Final
 
-from tidegate_devtools.local.processes import ComponentFailedError, ComponentProcess, Process, ProcessIdentity, identify
+from tidegate_devtools.local.processes import ComponentFailedError, Process, ProcessIdentity, identify
 from tidegate_runtime.address import Address
 from tidegate_runtime.backoff import Backoff
 
@@ -153,10 +153,9 @@ class ProcessSupervisor:
         self.part.start()
         self.identity = identify(self.part.pid)
         self._changed()
-        if isinstance(self.part, ComponentProcess):
-            self.address = await self.part.ready()
-            if self._on_ready is not None:
-                self._on_ready(self.address)
+        self.address = await self.part.ready()
+        if self.address is not None and self._on_ready is not None:
+            self._on_ready(self.address)
         self._enter(ProcessState.UP)
         self.up.set()
 

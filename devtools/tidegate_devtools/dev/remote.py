@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shlex
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Any, Final
 
+from tidegate_admin.trust.contexts.running_dev import running_data_dir
 from tidegate_devtools.dev import control
 from tidegate_devtools.dev.data_dir import DataDir
 from tidegate_devtools.dev.errors import CommandRefusedError, NotRunningError
@@ -100,9 +102,10 @@ async def ask(path: Path, command: control.Command) -> dict[str, Any]:
 
 def not_running(data_dir: Path) -> NotRunningError:
     """Build the error which says that no `tidegate dev` is running on a data directory."""
-    return NotRunningError(
-        f"tidegate dev is not running on {data_dir}", hint="start it with `tidegate dev`, or pass its --data-dir"
-    )
+    hint = "start it with `tidegate dev`, or pass its --data-dir"
+    if (other := running_data_dir()) and other != data_dir:
+        hint = f"for the one that is running, add --data-dir {shlex.quote(str(other))}"
+    return NotRunningError(f"tidegate dev is not running on {data_dir}", hint=hint)
 
 
 def _listen(path: Path) -> socket.socket:

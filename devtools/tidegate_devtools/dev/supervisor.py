@@ -4,20 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import shlex
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, Final, NamedTuple
 
 from tidegate_devtools.dev import control, remote
+from tidegate_devtools.dev.alarm_inbox import alarm_inbox
 from tidegate_devtools.dev.alarm_service import alarm_process
-from tidegate_devtools.dev.data_dir import EDGE, SECOND_EDGE, DataDir, EdgeLog, Stored, total
+from tidegate_devtools.dev.data_dir import DataDir, Stored, total
 from tidegate_devtools.dev.errors import CommandRefusedError
 from tidegate_devtools.dev.options import DevOptions
 from tidegate_devtools.dev.placement import OWN_STREAMS, Placement
+from tidegate_devtools.dev.plan import Plan
 from tidegate_devtools.dev.process_supervisor import ProcessSupervisor, Tell, bound_log
-from tidegate_devtools.dev.state import DevState, Ports
-from tidegate_devtools.dev.welcome import endpoints
+from tidegate_devtools.dev.sites import Site
+from tidegate_devtools.dev.state import DevState
+from tidegate_devtools.dev.welcome import command as typed
 from tidegate_devtools.local import topology
 from tidegate_devtools.local.amqtt_broker import broker_process
 from tidegate_devtools.local.core_access import CoreAccess
@@ -42,13 +46,12 @@ class Uplink(NamedTuple):
 
 
 class Parts:
-    """Holds the supervised processes: a bridge, two edges and, where they apply, nodes, a broker, devices and alarms.
+    """Holds the supervised processes: a bridge, the edges, and whatever else the options and the plan ask for.
 
     Args:
         options: The options of `tidegate dev`.
-        ports: The ports to listen on.
-        placement: The core, and the names in it.
-        data_dir: The data directory.
+        plan: The components, and where they are.
+        inbox_url: Where alarms go if their rules have no destination.
         uplinks: The uplink of each site.
         tell: Shows a message to the user.
         changed: Called when a process is started.
@@ -57,14 +60,14 @@ class Parts:
     def __init__(
         self,
         options: DevOptions,
-        ports: Ports,
-        placement: Placement,
-        data_dir: DataDir,
+        plan: Plan,
         *,
+        inbox_url: str,
         uplinks: Sequence[Uplink],
         tell: Tell,
         changed: Callable[[], None],
     ) -> None:
+        ports, placement, data_dir, postgres = plan.ports, plan.placement, plan.data_dir, plan.postgres
         nodes = {number: Address("127.0.0.1", port) for number, port in enumerate(ports.kafka, start=1)}
         logs, config = data_dir.logs, [*topology.voters(nodes), "--config", str(data_dir.core_config)]
 
@@ -81,26 +84,32 @@ class Parts:
                 topology.core_node(number, nodes[number], data_dir.path / name, *config), logs, name=name
             )
 
-        def edge(name: str, edge_id: str, port: int, uplink: Uplink) -> ComponentProcess:
-            arguments = topology.edge(edge_id, f"127.0.0.1:{port}", f"127.0.0.1:{uplink.port}", data_dir.path / name)
+        def edge(site: Site, uplink: Uplink) -> ComponentProcess:
+            arguments = topology.edge(site.name, site.listen, f"127.0.0.1:{uplink.port}", data_dir.path / site.process)
+            arguments += ["--config", str(site.file)] if site.file else []
             arguments += ["--default-stream", placement.names.stream, *topology.EAGER_UPLINK, *_ALL_PARTITIONS]
-            return ComponentProcess([*arguments, topology.ANY_STORAGE], logs, name=name)
+            return ComponentProcess([*arguments, topology.ANY_STORAGE], logs, name=site.process)
 
         broker, broker_at = broker_process(logs) if options.via_broker else (None, None)
-        sites = zip((EDGE, SECOND_EDGE), placement.names.edges, (ports.mqtt, ports.second_mqtt), uplinks, strict=True)
         self.nodes = [] if placement.is_external else [keep(node(number), "Kafka") for number in nodes]
         self.bridge = keep(ComponentProcess(_bridge(placement, broker_at, data_dir), logs), "uplink", connect)
         self.brokers = [] if broker is None else [keep(broker, "uplink")]
-        self.edges = [keep(edge(*site), "MQTT") for site in sites]
-        self.devices = keep(_fleet(options, ports, data_dir), "simulated") if options.devices else None
-        self.alarms = [keep(alarms, "alarms")] if (alarms := alarm_process(placement, data_dir)) else []
+        self.edges = [keep(edge(*site), "MQTT") for site in zip(plan.sites, uplinks, strict=True)]
+        self.devices = keep(_fleet(options, plan.sites, data_dir), "simulated") if options.devices else None
+        self.databases = [keep(postgres.server(), "SQL")] if postgres else []
+        self.sinks = [keep(postgres.sink(placement.core), "SQL")] if postgres else []
+        self.alarms = (
+            []
+            if plan.rules is None
+            else [keep(alarm_process(plan.rules, inbox_url, placement.core, data_dir), "alarms")]
+        )
 
     def __iter__(self) -> Iterator[ProcessSupervisor]:
-        """Iterate from the core to the devices, which is the reverse of an event's path. The alarm service is last."""
+        """Iterate from the core to the devices, which is the reverse of an event's path. The readers are last."""
         yield from (*self.nodes, self.bridge, *self.brokers, *self.edges)
         if self.devices is not None:
             yield self.devices
-        yield from self.alarms
+        yield from (*self.databases, *self.sinks, *self.alarms)
 
     def named(self, name: str) -> ProcessSupervisor | None:
         """Return the supervisor of the process with this name, or None if there is none."""
@@ -113,7 +122,12 @@ class Parts:
     async def stop(self) -> None:
         """Stop all processes in the order in which events flow, so that no event is refused on the way."""
         devices = [self.devices] if self.devices else []
-        groups = [devices + self.alarms, self.edges, [self.bridge], self.brokers + self.nodes]
+        groups = [
+            devices + self.alarms + self.sinks,
+            self.edges,
+            [self.bridge],
+            self.brokers + self.nodes + self.databases,
+        ]
         for group in groups:
             await asyncio.gather(*(supervisor.stop() for supervisor in group))
 
@@ -129,9 +143,9 @@ def _bridge(placement: Placement, broker: Address | None, data_dir: DataDir) -> 
     return topology.bridge(broker, core.addresses, *options, *topology.AT_AMQTT, is_broker=True)
 
 
-def _fleet(options: DevOptions, ports: Ports, data_dir: DataDir) -> Process:
+def _fleet(options: DevOptions, sites: Sequence[Site], data_dir: DataDir) -> Process:
     """Build the command for devices that publish until stopped, resume after a restart, and keep no ledger."""
-    edges = [f"127.0.0.1:{port}" for port in (ports.mqtt, ports.second_mqtt)]
+    edges = [site.listen for site in sites]
     command = topology.fleet(edges, "--plant", devices=options.devices, rate_hz=options.rate_hz, seconds=0)
     command += ["--flash-dir", str(data_dir.flash(options.devices)), "--status-file", str(data_dir.fleet_status)]
     return Process(command, data_dir.logs / f"{DEVICES}.log")
@@ -153,36 +167,30 @@ class Supervisor:
 
     Args:
         options: The options of `tidegate dev`.
-        ports: The ports to listen on.
-        placement: The core, and the names in it.
-        data_dir: The data directory, locked and prepared.
+        plan: The components, and where they are. The data directory is locked and prepared.
         me: The identity of this process.
         tell: Shows a message to the user.
     """
 
-    def __init__(
-        self,
-        options: DevOptions,
-        ports: Ports,
-        placement: Placement,
-        data_dir: DataDir,
-        me: ProcessIdentity,
-        *,
-        tell: Tell,
-    ) -> None:
-        self.ports = ports
-        self.placement = placement
-        self._data_dir = data_dir
+    parts: Parts
+    """It exists once `running` is entered."""
+
+    def __init__(self, options: DevOptions, plan: Plan, me: ProcessIdentity, *, tell: Tell) -> None:
+        self.ports = plan.ports
+        self.placement = plan.placement
+        self._options = options
+        self._plan = plan
+        self._data_dir = plan.data_dir
         self._me = me
         self._tell = tell
         self._relay = Relay()
-        self._uplinks = Uplink(self._relay, ports.uplink), Uplink(Relay(), free_ports(1)[0])
-        self._edge_logs = [EdgeLog(path, placement.names.stream) for path in data_dir.edge_logs]
+        others = [Uplink(Relay(), port) for port in free_ports(len(plan.sites) - 1)]
+        self._uplinks = [Uplink(self._relay, plan.ports.uplink), *others]
+        self._edge_logs = plan.edge_logs()
         self._stopped = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
         self._mending: asyncio.TimerHandle | None = None
         self._since_s = time.time()
-        self.parts = Parts(options, ports, placement, data_dir, uplinks=self._uplinks, tell=tell, changed=self._save)
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
@@ -192,10 +200,21 @@ class Supervisor:
             ComponentFailedError: a component did not start.
             OSError: the uplink's port or the disk can't be used.
         """
-        self._save()
         try:
-            async with self._relay, self._uplinks[1].relay, remote.serve(self._data_dir.socket, self._handle):
+            async with contextlib.AsyncExitStack() as stack:
+                inbox_url = await stack.enter_async_context(alarm_inbox(self._tell))
+                self.parts = Parts(
+                    self._options,
+                    self._plan,
+                    inbox_url=inbox_url,
+                    uplinks=self._uplinks,
+                    tell=self._tell,
+                    changed=self._save,
+                )
+                self._save()
+                await stack.enter_async_context(remote.serve(self._data_dir.socket, self._handle))
                 for uplink in self._uplinks:
+                    await stack.enter_async_context(uplink.relay)
                     await uplink.relay.start(uplink.port)
                 try:
                     await self._start()
@@ -229,21 +248,34 @@ class Supervisor:
     async def _start(self) -> None:
         """Start everything, and return when all of it can be used.
 
-        The nodes and the broker start first. Starting is mostly imports, which use the CPU, so the others can start
-        during the nodes' election. Nothing waits for the alarm service, so a mistake in its rules stops nothing else.
+        The nodes, the broker and the database start first. Starting is mostly imports, which use the CPU, so the others
+        can start during the nodes' election. With mappings they wait, so that no event is read without the mappings.
         """
-        first = self.parts.nodes + self.parts.brokers
+        parts = self.parts
+        first, readers = parts.nodes + parts.brokers + parts.databases, parts.sinks + parts.alarms
         self._keep(*first)
-        listening = [_until_listening(port) for port in self.ports.kafka if self.parts.nodes]
-        await self._first(asyncio.gather(*listening, *(broker.up.wait() for broker in self.parts.brokers)))
-        needed = [supervisor for supervisor in self.parts if supervisor not in self.parts.alarms]
+        listening = [_until_listening(port) for port in self.ports.kafka if parts.nodes]
+        await self._first(asyncio.gather(*listening, *(broker.up.wait() for broker in parts.brokers)))
+        if self._plan.mappings:
+            await self._first(asyncio.gather(*(node.up.wait() for node in parts.nodes)))
+            await self._save_mappings()
+        needed = [supervisor for supervisor in parts if supervisor not in readers]
         self._keep(*(supervisor for supervisor in needed if supervisor not in first))
         self._tasks.append(asyncio.create_task(self._bound_logs(), name="logs"))
         await self._first(asyncio.gather(*(supervisor.up.wait() for supervisor in needed)))
         stream = self.placement.names.stream
         if not await _wait_for_stream(self.placement.core, stream):
             raise self.parts.bridge.part.failure(f"has no leader for {stream} after {STREAM_TIMEOUT_S:.0f} s")
-        self._keep(*self.parts.alarms)
+        self._keep(*readers)
+        await self._first(asyncio.gather(*(sink.up.wait() for sink in parts.sinks)))
+
+    async def _save_mappings(self) -> None:
+        from tidegate_devtools.dev.mappings import save_mappings  # noqa: PLC0415 # their model is slow to load
+
+        core, postgres = self.placement.core, self._plan.postgres
+        if await save_mappings(core, self._plan.mappings, self._tell) and postgres and not postgres.is_new:
+            remap = typed(shlex.join(["sink", "postgres", "remap", *core.words(), "--dsn", postgres.dsn]))
+            self._tell(f"the mappings have changed; to apply them to the values that are already stored, run: {remap}")
 
     def _keep(self, *supervisors: ProcessSupervisor) -> None:
         self._tasks += [asyncio.create_task(supervisor.run(), name=supervisor.part.name) for supervisor in supervisors]
@@ -294,11 +326,11 @@ class Supervisor:
                 return {}
 
     def _status(self) -> dict[str, Any]:
-        return endpoints(self.ports, self.placement, self._data_dir.path) | {
+        return self._plan.endpoints() | {
             "pid": self._me.pid,
             "running_s": round(time.time() - self._since_s, 1),
             "uplink_cut": self._relay.is_cut,
-            "edge_log": str(self._data_dir.edge_log),
+            "edge_log": str(self._data_dir.event_log(self._plan.sites[0].process)),
             "parts": [_part_fields(supervisor) for supervisor in self.parts],
         }
 
@@ -320,7 +352,7 @@ class Supervisor:
         if self._relay.is_cut:
             raise CommandRefusedError("the uplink is already down", hint="wait until the current outage is over")
         self._relay.cut()
-        self._tell(f"the uplink of {EDGE} is down for up to {seconds:g} s, as requested")
+        self._tell(f"the uplink of {self._plan.sites[0].name} is down for up to {seconds:g} s, as requested")
         self._mending = asyncio.get_running_loop().call_later(seconds, self._mend)
         return time.monotonic()
 

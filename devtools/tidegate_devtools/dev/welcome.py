@@ -14,10 +14,10 @@ from typing import Final
 from rich.text import Text
 
 from tidegate_admin.trust.contexts.running_dev import default_data_dir
-from tidegate_devtools.dev.placement import Placement
-from tidegate_devtools.dev.state import Ports
+from tidegate_devtools.dev.plan import Plan
 from tidegate_devtools.local.core_access import CoreAccess
 from tidegate_devtools.local.narrator import WATER
+from tidegate_runtime.address import Address
 
 
 def read_line(core: CoreAccess, stream: str) -> str:
@@ -27,9 +27,10 @@ def read_line(core: CoreAccess, stream: str) -> str:
     return f"kcat -b {shlex.quote(core.addresses)} -t {stream} -C -u -q -o -1 -f '%k  %s\\n'"
 
 
-def mosquitto_line(ports: Ports) -> str:
+def mosquitto_line(listen: Address) -> str:
     """Return a mosquitto_pub command that publishes an event as a device would."""
-    return f"mosquitto_pub -p {ports.mqtt} -q 1 -i boiler -t sensors/boiler -m '{{\"celsius\": 71.3}}'"
+    host = "" if listen.host in ("127.0.0.1", "0.0.0.0", "::") else f" -h {shlex.quote(listen.host)}"  # binds nothing
+    return f"mosquitto_pub{host} -p {listen.port} -q 1 -i boiler -t sensors/boiler -m '{{\"celsius\": 71.3}}'"
 
 
 def python_program(addresses: str, stream: str, login_settings: Mapping[str, str]) -> str:
@@ -71,9 +72,7 @@ WIDTH: Final = 80
 class Welcome:
     """Formats the welcome as text or as JSON."""
 
-    ports: Ports
-    placement: Placement
-    data_dir: Path
+    plan: Plan
     devices: int
     rate_hz: float
     seconds: float
@@ -89,43 +88,42 @@ class Welcome:
 
     def to_json(self) -> str:
         """The endpoints as one JSON object."""
-        fields = endpoints(self.ports, self.placement, self.data_dir)
-        return json.dumps(fields | {"ready_after_s": round(self.seconds, 2)})
+        return json.dumps(self.plan.endpoints() | {"ready_after_s": round(self.seconds, 2)})
 
     def rows(self) -> list[tuple[str, str, str]]:
         """Return each endpoint's name, address and description."""
-        names, core = self.placement.names, self._core
-        rest = ", ".join(f"core-{number} at :{port}" for number, port in enumerate(self.ports.kafka[1:], start=2))
+        names, core = self.plan.placement.names, self._core
+        rest = ", ".join(f"core-{number} at :{port}" for number, port in enumerate(self.plan.ports.kafka[1:], start=2))
         uplink = "the broker (amqtt)" if self.via_broker else "the bridge"
         rate = f"{self.devices * self.rate_hz:,g} events/s"
         who = f"{self.devices} devices, {rate}" if self.devices else "no devices: publish yourself"
         return [
-            ("MQTT", f"mqtt://127.0.0.1:{self.ports.mqtt}", f"the site {names.edges[0]}"),
-            ("MQTT", f"mqtt://127.0.0.1:{self.ports.second_mqtt}", f"the site {names.edges[1]}"),
-            ("uplink", f"mqtt://127.0.0.1:{self.ports.uplink}", f"{uplink}, for edges of your own"),
-            ("Kafka", core.addresses, "your cluster" if self.placement.is_external else f"core-1; {rest}"),
+            *(("MQTT", site.url, f"the site {site.name}") for site in self.plan.sites),
+            ("uplink", f"mqtt://127.0.0.1:{self.plan.ports.uplink}", f"{uplink}, for edges of your own"),
+            ("Kafka", core.addresses, "your cluster" if self.plan.placement.is_external else f"core-1; {rest}"),
             ("stream", names.stream, who),
-            ("data", _home(self.data_dir), self._age()),
+            ("data", _home(self.plan.data_dir.path), self._age()),
             *([("alarms", _home(self.alarm_rules), "the rules; monitor key a")] if self.alarm_rules else []),
         ]
 
     def tries(self) -> list[tuple[str, str]]:
         """Return the things to try, each with the lines to paste."""
-        core, stream = self._core, self.placement.names.stream
+        core, stream, postgres = self._core, self.plan.placement.names.stream, self.plan.postgres
         return [
             ("read", read_line(core, stream)),
-            ("publish", mosquitto_line(self.ports)),
+            ("publish", mosquitto_line(self.plan.sites[0].listen)),
             (f"read from Python ({python_name()})", python_program(core.addresses, stream, self.login_settings)),
+            *([("query in SQL, such as: TABLE readings_current;", postgres.psql)] if postgres else []),
         ]
 
     def faults(self) -> list[tuple[str, str]]:
         """Return the commands that inject a failure, each with what it shows."""
-        kill_leader = dev_command("kill-leader", self.data_dir), "kill a leader; another takes over"
-        kill_broker = dev_command("kill-broker", self.data_dir), "kill the broker; nothing is lost"
+        kill_leader = dev_command("kill-leader", self.plan.data_dir.path), "kill a leader; another takes over"
+        kill_broker = dev_command("kill-broker", self.plan.data_dir.path), "kill the broker; nothing is lost"
         return [
-            *([] if self.placement.is_external else [kill_leader]),
+            *([] if self.plan.placement.is_external else [kill_leader]),
             *([kill_broker] if self.via_broker else []),
-            (dev_command("cut-uplink 10", self.data_dir), "simulate an outage of one site"),
+            (dev_command("cut-uplink 10", self.plan.data_dir.path), "simulate an outage of one site"),
             (command(shlex.join(["tui", *self._core.words()])), "open the monitor"),
         ]
 
@@ -142,7 +140,7 @@ class Welcome:
         between = "   " if width + max(len(what) for _, what in self.faults()) <= WIDTH - 5 else "\n      "
         for words, what in self.faults():
             text.append(f"  {words:<{width}}").append(f"{between}{what}\n", "dim")
-        if self.placement.is_external:
+        if self.plan.placement.is_external:
             text.append("  kill-leader is not offered, because tidegate dev did not start this cluster.\n", "dim")
         key = "The key q in the monitor" if self.opens_monitor else "Ctrl+C"
         text.append(f"\n{key} stops everything and keeps the data.", "dim")
@@ -151,26 +149,14 @@ class Welcome:
     @property
     def _core(self) -> CoreAccess:
         """The core as the commands name it. Of the environment's own nodes, the first is enough."""
-        return self.placement.core if self.placement.is_external else CoreAccess(f"127.0.0.1:{self.ports.kafka[0]}")
+        return (
+            self.plan.placement.core
+            if self.plan.placement.is_external
+            else CoreAccess(f"127.0.0.1:{self.plan.ports.kafka[0]}")
+        )
 
     def _age(self) -> str:
         return f"resumed, {self.resumed_events:,} events so far" if self.resumed_events else "new; kept after you stop"
-
-
-def endpoints(ports: Ports, placement: Placement, data_dir: Path) -> dict[str, object]:
-    """Return the addresses as values for programs."""
-    return {
-        "kafka": placement.core.addresses,
-        "external_core": placement.is_external,
-        "login": dict(placement.core.options),
-        "mqtt": f"mqtt://127.0.0.1:{ports.mqtt}",
-        "uplink": f"mqtt://127.0.0.1:{ports.uplink}",
-        "stream": placement.names.stream,
-        "edge": placement.names.edges[0],
-        "second_edge": placement.names.edges[1],
-        "second_mqtt": f"mqtt://127.0.0.1:{ports.second_mqtt}",
-        "data_dir": str(data_dir),
-    }
 
 
 def _home(path: Path) -> str:

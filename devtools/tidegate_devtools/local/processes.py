@@ -73,13 +73,29 @@ def die_with(parent: int, number: signal.Signals = signal.SIGKILL) -> None:
 
 
 class Process:
-    """A process that writes to a log file and is named after it. It can be started again after it has exited."""
+    """A process that writes to a log file and is named after it. It can be started again after it has exited.
 
-    def __init__(self, command: Sequence[str], log_path: Path, env: Mapping[str, str] | None = None) -> None:
+    `options` are further arguments of `subprocess.Popen`.
+    """
+
+    stop_signal = signal.SIGTERM
+    orphan_signal = signal.SIGKILL
+    """What the process gets if the one that has started it dies."""
+    failure_hint = "these are the last lines of its log; it needs only a free port on 127.0.0.1 and some disk space"
+
+    def __init__(
+        self,
+        command: Sequence[str],
+        log_path: Path,
+        env: Mapping[str, str] | None = None,
+        *,
+        options: Mapping[str, Any] | None = None,
+    ) -> None:
         self.name = log_path.stem
         self.command = list(command)
         self.log_path = log_path
         self._env = {"PYTHONUNBUFFERED": "1", **(env or {})}
+        self._options: dict[str, Any] = {"stdin": subprocess.DEVNULL, **(options or {})}
         self._started: subprocess.Popen[bytes] | None = None
 
     @property
@@ -98,16 +114,21 @@ class Process:
 
     def start(self, *, own_session: bool = True) -> None:
         """Start the process. In its own session it does not get Ctrl-C, and it dies with the thread that started it."""
+        when_orphaned = partial(die_with, os.getpid(), self.orphan_signal)
         with self.log_path.open("ab") as log:
             self._started = subprocess.Popen(
                 self.command,
-                stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
                 start_new_session=own_session,
-                preexec_fn=partial(die_with, os.getpid()) if own_session else None,  # noqa: PLW1509 # takes no lock
+                preexec_fn=when_orphaned if own_session else None,  # noqa: PLW1509 # takes no lock
                 env=os.environ | self._env,
+                **self._options,
             )
+
+    async def ready(self) -> Address | None:
+        """Wait until the process can be used, and return the address that it listens on, if it reports one."""
+        return None
 
     def send_signal(self, number: signal.Signals) -> None:
         """Signal it, if it still runs."""
@@ -148,10 +169,10 @@ class Process:
         return popen.wait()
 
     async def stop(self) -> None:
-        """Send SIGTERM, and then SIGKILL if the process does not exit in time."""
+        """Send `stop_signal`, and then SIGKILL if the process does not exit in time."""
         if not self.running():
             return
-        self.send_signal(signal.SIGTERM)
+        self.send_signal(self.stop_signal)
         try:
             async with closing_timeout(STOP_TIMEOUT_S):
                 await self.ended()
@@ -161,10 +182,7 @@ class Process:
     def failure(self, what: str) -> ComponentFailedError:
         """Build an error that says what went wrong and shows the end of the log."""
         shown = "".join(f"\n  {line}" for line in self.last_lines(LOG_LINES_SHOWN))
-        return ComponentFailedError(
-            f"{self.name} {what}{shown and ':'}{shown}",
-            hint="these are the last lines of its log; it needs only a free port on 127.0.0.1 and some disk space",
-        )
+        return ComponentFailedError(f"{self.name} {what}{shown and ':'}{shown}", hint=self.failure_hint)
 
     def last_lines(self, count: int) -> list[str]:
         """The last lines of its log."""

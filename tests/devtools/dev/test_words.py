@@ -10,10 +10,12 @@ from pathlib import Path
 import pytest
 
 from tidegate_admin.trust.contexts.running_dev import default_data_dir
-from tidegate_devtools.dev.data_dir import EdgeLog, Stored
+from tidegate_devtools.dev.data_dir import DataDir, EdgeLog, Stored
 from tidegate_devtools.dev.faults import proof
 from tidegate_devtools.dev.options import USUAL
 from tidegate_devtools.dev.placement import Placement
+from tidegate_devtools.dev.plan import Plan
+from tidegate_devtools.dev.sites import usual_sites
 from tidegate_devtools.dev.verifying_consumer import VerifyingConsumer
 from tidegate_devtools.dev.welcome import WIDTH, Welcome
 
@@ -26,10 +28,11 @@ def welcome(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Welcome:
     monkeypatch.setenv("PATH", str(program.parent))
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.delenv("XDG_STATE_HOME", raising=False)
+    own = Placement.own(USUAL)
     return Welcome(
-        ports=USUAL,
-        placement=Placement.own(USUAL),
-        data_dir=default_data_dir(),
+        plan=Plan(
+            ports=USUAL, placement=own, data_dir=DataDir(default_data_dir()), sites=usual_sites(USUAL, own.names)
+        ),
         devices=20,
         rate_hz=2.0,
         seconds=3.21,
@@ -62,7 +65,8 @@ def test_what_is_pasted_begins_at_the_lines_edge(welcome: Welcome) -> None:
 
 
 def test_commands_name_a_data_directory_that_is_not_the_usual_one(welcome: Welcome) -> None:
-    elsewhere = replace(welcome, data_dir=Path("/tmp/with a space"), devices=0, resumed_events=12_345)
+    plan = replace(welcome.plan, data_dir=DataDir(Path("/tmp/with a space")))
+    elsewhere = replace(welcome, plan=plan, devices=0, resumed_events=12_345)
     (line,) = (line for line in elsewhere.text().plain.splitlines() if "kill-leader" in line)
     assert shlex.split(line)[:5] == ["tidegate", "dev", "kill-leader", "--data-dir", "/tmp/with a space"]
     assert "no devices: publish yourself" in elsewhere.text().plain

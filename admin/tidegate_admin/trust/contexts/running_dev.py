@@ -32,7 +32,12 @@ def default_data_dir(environment: Mapping[str, str] = os.environ) -> Path:
 
 
 def running_core() -> RunningCore | None:
-    """Return the core of this user's running `tidegate dev`, or None if none runs.
+    """Return the core of the `tidegate dev` that `running_data_dir` finds, or None if none runs."""
+    return _core_in(data_dir) if (data_dir := running_data_dir()) else None
+
+
+def running_data_dir() -> Path | None:
+    """Return the data directory of this user's running `tidegate dev`, or None if none runs.
 
     If TIDEGATE_DEV_DATA_DIR is set, only that directory counts. Otherwise the default directory comes first, and then
     the others, the last one started first.
@@ -40,11 +45,11 @@ def running_core() -> RunningCore | None:
     if sys.platform != "linux":  # `tidegate dev` needs Linux
         return None
     if chosen := os.environ.get(DATA_DIR_VARIABLE):
-        return _core_in(Path(chosen))
+        return Path(chosen) if _core_in(Path(chosen)) else None
     links: list[Path] = []
     with suppress(OSError):
         links = sorted(_links().iterdir(), key=lambda link: -link.lstat().st_mtime_ns)
-    return next(filter(None, map(_core_in, [default_data_dir(), *links])), None)
+    return next(filter(_core_in, [default_data_dir(), *(Path(os.path.realpath(link)) for link in links)]), None)
 
 
 @contextmanager
