@@ -61,6 +61,11 @@ class Station:
         self._client.publish(topic, json.dumps(fields), qos=1)
 
 
+def subscribe(client: Client, *_: object) -> None:
+    """Subscribe after each connect. The edge then sends the setpoint that it has retained."""
+    client.subscribe("station/setpoint", qos=1)
+
+
 def main() -> None:
     """Publish until the program is stopped."""
     parser = argparse.ArgumentParser(description="Simulate a pump station, of which one pump runs dry.")
@@ -72,7 +77,7 @@ def main() -> None:
 
     client = Client(CallbackAPIVersion.VERSION2, client_id="logger")
     station = Station(client, buffered.start)
-    client.on_connect = lambda *_: client.subscribe("station/setpoint", qos=1)
+    client.on_connect = subscribe
     client.on_message = station.take_setpoint
     client.connect(edge.host, edge.port)
     client.loop_start()

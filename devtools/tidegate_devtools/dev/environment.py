@@ -267,7 +267,7 @@ class _Environment:
 
     def _components(self, plan: Plan) -> str:
         options, edges = self._options, len(plan.sites)
-        *firsts, last = [
+        names = [
             *([] if plan.placement.is_external else ["three core nodes"]),
             "a bridge",
             *(["an MQTT broker (amqtt)"] if options.via_broker else []),
@@ -275,7 +275,7 @@ class _Environment:
             *(["PostgreSQL with its sink"] if plan.postgres else []),
             *([f"{options.devices} devices"] if options.devices else []),
         ]
-        return f"{', '.join(firsts)} and {last}"
+        return f"{', '.join(names[:-1])} and {names[-1]}"
 
     def _warn_of_another(self) -> None:
         if (found := running_data_dir()) and not found.samefile(self._data_dir.path):
