@@ -1,4 +1,4 @@
-# Builds four images without a package manager. See docs/install/software.md.
+# Builds four images without a package manager. See docs/reference/images.md.
 #   edge      (the default) only what an edge needs
 #   sink      the sinks and the alarm service
 #   server    all components and commands, with PostgreSQL's programs and a shell

@@ -1,4 +1,4 @@
-# Runs the whole pipeline on one machine: edge -> broker -> bridge -> core. See docs/install/software.md.
+# Runs the whole pipeline on one machine: edge -> broker -> bridge -> core. See docs/install/container-trial.md.
 # No service requires a login, so ports are published on 127.0.0.1 only.
 
 # Compose finds containers and volumes by this name alone. Its default, the folder's name, can be that of a real gateway.
@@ -6,7 +6,7 @@ name: >-
   trial-${TIDEGATE_TRIAL:?this trial needs a name, so that your commands reach no other deployment.
   Add a line such as TIDEGATE_TRIAL=first to .env, with a name that no other trial on this machine has.
   To keep the data of a trial from Tidegate 0.5.0 or earlier, also set COMPOSE_PROJECT_NAME there to this folder's name,
-  unless that is tidegate and this machine has a gateway from deploy/compose. See docs/install/software.md}
+  unless that is tidegate and this machine has a gateway from deploy/compose. See docs/install/container-trial.md}
 
 x-part: &part
   read_only: true
@@ -39,7 +39,7 @@ x-kafka-settings: &kafka-settings
   KAFKA_LISTENERS: INTERNAL://:19092,CONTROLLER://:19093,HOST://:9092
   KAFKA_LISTENER_SECURITY_PROTOCOL_MAP: INTERNAL:PLAINTEXT,CONTROLLER:PLAINTEXT,HOST:PLAINTEXT
   KAFKA_LOG_DIRS: /var/lib/kafka/data
-  # Without these settings, events can be lost or duplicated. See docs/install/own-kafka.md.
+  # Without these settings, events can be lost or duplicated. See docs/reference/apache-kafka.md.
   KAFKA_DEFAULT_REPLICATION_FACTOR: "3"
   KAFKA_MIN_INSYNC_REPLICAS: "2"
   KAFKA_LOG_FLUSH_INTERVAL_MESSAGES: "1"

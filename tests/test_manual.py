@@ -56,8 +56,8 @@ def test_every_page_and_heading_in_a_message_exists_and_none_is_a_path():
 @pytest.mark.parametrize("name", ["install/software", "docs/install/software.md", "../install/software.md", "software"])
 def test_a_page_is_found_by_its_name_by_a_link_and_by_the_path_that_an_older_site_reports(name):
     assert in_process("manual", name).stdout == manual("install/software")
-    section = in_process("manual", f"{name}#install-with-pip").stdout
-    assert section.strip() == manual("install/software", "Install with pip").strip()
+    section = in_process("manual", f"{name}#install-from-files").stdout
+    assert section.strip() == manual("install/software", "Install from files").strip()
 
 
 @pytest.mark.parametrize(

@@ -131,7 +131,7 @@ class Steps:
         yield _row("acknowledged and checked in PostgreSQL", sites.acknowledged, "events", note)
 
     def _process_rows(self, shares: dict[str, float], written: dict[str, float]) -> Iterator[Measurement]:
-        """Yield the columns of the table in docs/install/sizing.md."""
+        """Yield the columns of the table in docs/reference/capacity.md."""
         bridges = self._gateway.empty_mib
         memory_mib = {name: resident_mib(pid) for name, pid in self._gateway.pids.items()}
         memory_mib["load"] = sum(map(resident_mib, self._sites.pids))

@@ -1,6 +1,6 @@
 """Sends a command to one valve, and then one to all devices of its site.
 
-Run it in the folder that has control.properties. See `tidegate manual sites/commands`.
+Run it in the folder that has control.properties. See `tidegate manual sites/command-programs`.
 """
 
 import asyncio

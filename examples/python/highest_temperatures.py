@@ -1,6 +1,6 @@
 """Prints each freezer's highest temperature in the last hour, with pandas. It needs the extra `frames`.
 
-Run it in the folder that has reports.properties. See `tidegate manual data/python`.
+Run it in the folder that has reports.properties. See `tidegate manual data/pandas`.
 """
 
 from datetime import UTC, datetime, timedelta

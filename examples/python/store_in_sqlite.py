@@ -1,6 +1,6 @@
 """Stores each event exactly once in the SQLite file readings.db, even if the program is killed.
 
-Run it in the folder that has reports.properties. See `tidegate manual data/python`.
+Run it in the folder that has reports.properties. See `tidegate manual data/exactly-once`.
 """
 
 import sqlite3

@@ -148,7 +148,7 @@ def _report_at_deadline() -> None:
     structlog.get_logger().error(
         "stop_timed_out",
         reason=f"the service has not stopped within {_stop.deadline_s:g} s of the signal, and exits now",
-        hint="see `tidegate manual operate/troubleshooting#a-service-does-not-stop-in-time`",
+        hint="see `tidegate manual operate/service-problems#a-service-does-not-stop-in-time`",
         tasks=pending_work.tasks(_stop.loop) if _stop.loop else [],
         threads=[line for line in pending_work.threads() if not line.startswith("stop-deadline")],
     )

@@ -1,6 +1,6 @@
 """Computes a counter's increase from one reading to the next, through rollovers and resets. It does no I/O.
 
-The PostgreSQL sink applies the same rule in SQL. The manual explains it in `data/states-and-counters`.
+The PostgreSQL sink applies the same rule in SQL. The manual explains it in `reference/counters`.
 """
 
 from __future__ import annotations

@@ -438,7 +438,7 @@ def _explained(error: ValidationError, settings: Mapping[str, Any]) -> ConfigErr
     first = error.errors()[0]
     path, owner, known = [str(part) for part in first["loc"][:1]], "a mapping", FIELDS
     reason = first["msg"].removeprefix("Value error, ")
-    hint = "`tidegate manual reference/payloads` lists the settings of a mapping"
+    hint = "`tidegate manual reference/mapping-settings` lists the settings of a mapping"
     match first["loc"]:
         case (str(table), int(index), *inner) if table in TABLES:
             entry, owner, known = settings[table][index], "the entry", tuple(TABLES[table].model_fields)

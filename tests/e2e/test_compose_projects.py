@@ -56,7 +56,7 @@ def ports_on_all_addresses(folder):
 def test_new_deployments_in_two_clones_share_nothing_and_open_one_port(page, tmp_path):
     names = ["tidegate"]  # a gateway of 0.5.0
     for top in (clone(tmp_path / "first"), clone(tmp_path / "second")):
-        write_env(top, manual("install/software", "Run in containers"))
+        write_env(top, manual("install/container-trial"))
         assert "compose up" in write_env(top / GATEWAY, (ROOT / page).read_text())
         assert ports_on_all_addresses(top / GATEWAY) == {8883}
         for found in (model(top), model(top / GATEWAY)):

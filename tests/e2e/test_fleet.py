@@ -35,7 +35,7 @@ from tidegate_runtime.tls.identity import read_certificate
 SET_UP = ("1. Install the server", "2. Add a site", "4. Give a consumer a login")
 FIRST_PAGE = manual("install/gateway", *SET_UP)
 SECOND_PAGE = manual("operate/servers", "Add core nodes", "Add a second bridge")
-HEALTH = manual("operate/servers", "Check the cluster's health")
+HEALTH = manual("operate/restart-servers", "Check the cluster's health")
 FIRST_PAGE_COMMANDS_MAX = 5
 SERVERS = {
     "server": "10.0.0.1",
@@ -315,7 +315,7 @@ def the_clusters_backup_grows_old(operator):
 
 
 def a_restored_cluster_gets_back_what_no_backup_has(operator):
-    fleet, section = operator.fleet, manual("operate/recover", "Back up and restore only the core's data")
+    fleet, section = operator.fleet, manual("operate/core-backup")
     back_up, check, restore = re.findall(r"`(sudo tidegate .*?)`", section)
 
     def at_once(machines, command):
@@ -557,16 +557,16 @@ STORY = (
     sites_run,
     manual("sites/device-certificates", "Give devices certificates"),
     manual("data/readers"),
-    manual("operate/servers", "Replace or remove a node", "Move partitions"),
+    manual("operate/remove-servers", "Replace or remove a node") + manual("operate/move-partitions"),
     HEALTH,
     renewals_become_due,
-    manual("operate/servers", "Restart or reboot a server"),
+    manual("operate/restart-servers", "Restart or reboot a server"),
     all_show_new_certificates,
     manual("operate/upgrade"),
-    manual("operate/recover", "Back up and restore an edge"),
+    manual("operate/edge-backup"),
     the_edge_resumes,
     a_restored_cluster_gets_back_what_no_backup_has,
-    manual("operate/recover", "Sync the site list"),
+    manual("operate/rollback", "Sync the site list"),
     all_goes_wrong,
     manual("sites/stolen-site"),
     the_revoked_are_out,

@@ -1,5 +1,5 @@
 """Tests that a running cluster can be backed up node by node, and restored with the commands of
-docs/operate/recover.md.
+docs/operate/core-backup.md.
 """
 
 from __future__ import annotations

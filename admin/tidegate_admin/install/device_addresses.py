@@ -61,7 +61,7 @@ def _login(settings: EdgeSettings, listeners: list[ListenerSettings]) -> str:
         one if one.own_rules else settings for one in listeners if not one.require_certificate
     ]
     if not rules:
-        return "devices need a certificate; see `tidegate manual sites/devices`"
+        return "devices need a certificate; see `tidegate manual sites/device-certificates`"
     if any(one.allow_anonymous for one in rules):
         return "devices need no password, because allow_anonymous is set"
     if not settings.central_accounts:

@@ -70,7 +70,7 @@ def service_program(root: Path) -> Path:
     hidden = [path for path in needed if any(map(path.is_relative_to, HIDDEN_FROM_SERVICES))]
     if hidden and root == Path("/") and systemd.is_booted(root):
         raise ConfigError(
-            f"a service can't see {hidden[0]}", hint="install into /opt/tidegate (`tidegate manual install/software`)"
+            f"a service can't see {hidden[0]}", hint="install into /opt/tidegate (`tidegate manual install/pip`)"
         )
     return program
 

@@ -147,6 +147,6 @@ def unit_program(program: Path) -> str:
     if set(str(program)) & set("\"'\\"):
         raise ConfigError(
             f"systemd runs no program with a quote or a backslash in its path: {program}",
-            hint="install Tidegate into another folder (`tidegate manual install/software`)",
+            hint="install Tidegate into another folder (`tidegate manual install/pip`)",
         )
     return f'"{unit_path(program)}"'

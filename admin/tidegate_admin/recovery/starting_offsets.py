@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from tidegate.kafka_admin.streams import StreamReport
 
 READERS: Final = "readers of offset ranges, such as Spark with maxOffsetsPerTrigger,"
-MANUAL: Final = "see `tidegate manual reference/kafka-clients`"
+MANUAL: Final = "see `tidegate manual reference/offset-jumps`"
 _EARLIEST: Final = -2
 """Spark needs an offset for every partition. This one skips no record."""
 

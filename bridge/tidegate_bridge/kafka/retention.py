@@ -133,7 +133,7 @@ class Retention:
             self._deleted.clear()  # a node that crashes can forget the last deletions
             return ROUND_S_MIN
         except (TidegateError, MessageError) as error:
-            remedy = getattr(error, "hint", "") or "see `tidegate manual install/own-kafka`"
+            remedy = getattr(error, "hint", "") or "see `tidegate manual reference/apache-kafka#retention`"
             obstacle = f"retention is not enforced, so the cluster's disks fill up: {error}", remedy
             if obstacle != self._obstacle:
                 _log.warning("core_limit", limit=obstacle[0], remedy=obstacle[1])

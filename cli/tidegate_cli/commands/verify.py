@@ -131,9 +131,7 @@ def _report(verdict: Verdict) -> str:
         f" {event.offset}, after #{event.after_sequence} at offset {event.after_offset}"
         for event in verdict.out_of_order_examples
     ]
-    lines += [
-        f"damage: {printable(str(damage))} (`tidegate manual operate/troubleshooting`)" for damage in verdict.damage
-    ]
+    lines += [f"damage: {printable(str(damage))} (`tidegate manual operate/disk-damage`)" for damage in verdict.damage]
     if verdict.is_accounted_for:
         others = ", or was filtered" if verdict.filtered else ""
         if verdict.lost:

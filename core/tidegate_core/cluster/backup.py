@@ -185,7 +185,7 @@ def _copy_partition(source: Path, target: Path, copy: NodeCopy) -> int:
             if not source.exists():  # deleted, or moved to another node
                 break
             if tried == TRIES:
-                hint = "no copy was made; back up the other nodes, and see `tidegate manual operate/troubleshooting`"
+                hint = "no copy was made; back up the other nodes, and see `tidegate manual operate/disk-damage`"
                 raise IntegrityError(f"{source} can't be copied: {error}", hint=hint) from error
             time.sleep(tried * RETRY_S)
         else:
@@ -257,7 +257,7 @@ def _read_placement(directory: Path, node_id: NodeId) -> dict[str, tuple[str, Se
     try:
         image = read_image(directory, node_id)
     except PartitionDamaged as error:
-        raise IntegrityError(str(error), hint="see `tidegate manual operate/troubleshooting`") from error
+        raise IntegrityError(str(error), hint="see `tidegate manual operate/disk-damage`") from error
     return {
         f"{topic.name}-{index}": (topic.topic_id.hex, replicas)
         for topic in image.topics.values()

@@ -61,7 +61,7 @@ class KafkaServer:
                 "every certificate from tls_authorities, except those with `--role edge`, can read and write every "
                 "stream"
             )
-            _log.warning("core_is_open", reason=reason, hint="`tidegate manual install/by-hand#close-an-open-cluster`")
+            _log.warning("core_is_open", reason=reason, hint="`tidegate manual operate/open-cluster`")
         bound = await self._bind(Listener("", address, address, identity is not None, has_login=False))
         for listener in self.settings.further_listeners:
             port = (await self._bind(listener)).port

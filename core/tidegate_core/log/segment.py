@@ -47,7 +47,7 @@ INDEX_SUFFIX: Final = ".index"
 OFFSET_DELTA_MAX: Final = 2**31 - 1
 """A segment holds offsets up to this far from its base, as in Kafka."""
 
-DAMAGE_HINT: Final = "nothing was deleted; see `tidegate manual operate/troubleshooting` for the next steps"
+DAMAGE_HINT: Final = "nothing was deleted; see `tidegate manual operate/disk-damage` for the next steps"
 
 OFFSET_ZERO: Final = Offset(0)
 OFFSET_MAX: Final = Offset(2**63 - 1)

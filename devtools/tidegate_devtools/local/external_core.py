@@ -95,7 +95,7 @@ async def _failure_of(step: Callable[[], Awaitable[None]]) -> str:
 
 
 async def _forget(admin: KafkaAdmin, core: CoreAccess, names: Names) -> None:
-    """Write a tombstone for each status report, as docs/install/by-hand.md describes."""
+    """Write a tombstone for each status report, as docs/operate/by-hand-changes.md describes."""
     topics = (await admin.describe_cluster()).topics
     keys = [*((EDGES_STREAM, edge) for edge in names.edges), (BRIDGES_STREAM, names.bridge)]
     tombstones = [(name, key, partition_for(key, len(topics[name].partitions))) for name, key in keys if name in topics]

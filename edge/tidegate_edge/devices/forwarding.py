@@ -22,7 +22,7 @@ _NO_READINGS: Final = re.compile(
     r"|^tasmota/discovery/|^homeassistant/(?:status|.+/config)$"
     r"|^spBv1\.0/(?:STATE|[^/]+/[ND](?:DEATH|CMD))/|^STATE/[^/]+$"
 )
-"""The topics for connections, commands and discovery. docs/sites/stopped-readings.md lists them."""
+"""The topics for connections, commands and discovery. docs/reference/silence.md lists them."""
 _BIRTH: Final = re.compile(r"spBv1\.0/[^/]+/[ND]BIRTH/")
 
 

@@ -37,7 +37,7 @@ from tidegate_wire.uplink.event import CLOCK_UNSET, LOSS_STREAM
 EXPIRY_PAUSE_S_MAX: Final = 600.0
 _BUDGET_WARNING_INTERVAL_S: Final = 3_600.0
 _BUDGET_HINT: Final = "a device that waits for each PUBACK may fall behind; raise or remove disk_write_budget_gb_day"
-_LOSS_HINT: Final = "the stream tidegate.losses has the details; see `tidegate manual operate/troubleshooting`"
+_LOSS_HINT: Final = "the stream tidegate.losses has the details; see `tidegate manual operate/missing-events`"
 _STREAM_FULL_HINT: Final = (
     "its events are not acknowledged until the uplink makes room; see the stream's backlog_bytes_max and when_full"
 )

@@ -60,7 +60,7 @@ SITES_STREAM: Final = "tidegate.sites"
 
 LOST_ROTATION: Final = (
     "this gateway was restored from before a step of a CA rotation; restore a newer backup, or see "
-    "`tidegate manual operate/certificates`"
+    "`tidegate manual operate/replace-ca`"
 )
 """A reason why a bridge admits no edge. Neither waiting nor a sync of the site list removes it."""
 SYNC_HINT: Final = "run `tidegate site sync` where the CA's folder is"

@@ -35,7 +35,7 @@ LANDING_BYTES: Final = 64 * 1024
 _INT32: Final = struct.Struct(">i")
 _CORRELATION_ID_MAX: Final = 2**31 - 1
 _TLS_ALERT: Final = 0x1503
-_OTHER_LISTENER: Final = "see the cluster's listeners (`tidegate manual install/by-hand`)"
+_OTHER_LISTENER: Final = "see the cluster's listeners (`tidegate manual install/by-hand-logins`)"
 _NO_LOGIN: Final = "it accepts no login at this address: leave out sasl_username, or use the port of a SASL listener"
 
 T = TypeVar("T")

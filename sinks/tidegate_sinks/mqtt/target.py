@@ -180,7 +180,7 @@ class MqttTarget:
                     client=event.client_id[:200],
                     topic=event.topic[:200],
                     reason=f"the event is not republished, because {reason}",
-                    hint="keep the sink's messages from reaching this edge; see `tidegate manual data/sinks`",
+                    hint="keep the sink's messages from reaching this edge; see `tidegate manual reference/mqtt-loops`",
                 )
 
     def _flush(self) -> None:

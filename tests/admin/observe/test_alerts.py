@@ -328,7 +328,7 @@ def test_damage_in_the_core_is_told(world: FeedState, lost: int, health: Health)
     assert (alert.health, alert.subject, alert.text) == (
         health,
         "node:2",
-        f"{damage}; see `tidegate manual operate/troubleshooting`",
+        f"{damage}; see `tidegate manual operate/disk-damage`",
     )
 
 

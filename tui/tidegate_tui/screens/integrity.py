@@ -61,7 +61,7 @@ def verdict(
 ) -> IntegritySummary:
     """Sum up the table. With `stale` figures, or an alert whose cause may hide a loss, the verdict is never good."""
     if harmful := [str(damaged) for damaged in damage if damaged.is_loss]:
-        text = "Records were lost to disk damage in the core. See `tidegate manual operate/troubleshooting`"
+        text = "Records were lost to disk damage in the core. See `tidegate manual operate/disk-damage`"
         return IntegritySummary(
             health=Health.DOWN, text=text, details=(*map(safe_text, harmful[:_NAMED_MAX]), *_sums(rows))
         )

@@ -456,7 +456,7 @@ def _core(core: str, plan: Plan) -> list[Finding]:
             failed(
                 f"core {core}",
                 str(error),
-                error.hint or "`tidegate manual install/own-kafka` has the settings",
+                error.hint or "`tidegate manual reference/apache-kafka#topic-settings` has the settings",
                 error.exit_code,
             )
         ]

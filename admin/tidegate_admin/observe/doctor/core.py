@@ -304,7 +304,7 @@ def _judge_damage(reach: CoreReach) -> list[Finding]:
     others = len(reach.damage) - 1
     words = f"{worst}; {others} more damaged" if others else str(worst)
     then = "see" if worst.problem else f"remove {worst.path} there; see"
-    remedy = f"check the disk of node {worst.node}, then {then} `tidegate manual operate/troubleshooting`"
+    remedy = f"check the disk of node {worst.node}, then {then} `tidegate manual operate/disk-damage`"
     if worst.is_loss and reach.component != "bridge":
         return [failed("damage", words, remedy, IntegrityError.exit_code)]
     return [warning("damage", words, remedy)]

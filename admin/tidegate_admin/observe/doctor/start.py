@@ -123,7 +123,7 @@ def _judge_node(identity: TlsIdentity, superusers: Sequence[str]) -> Finding | N
             "none: any certificate that tls_authorities signed, except with `--role edge`, can read and write"
             " every stream"
         )
-        remedy = "use certificate roles or superusers: `tidegate manual install/by-hand#close-an-open-cluster`"
+        remedy = "use certificate roles or superusers: `tidegate manual operate/open-cluster`"
         return warning("access rules", found, remedy)
     try:
         check_is_node(own, superusers)

@@ -14,7 +14,7 @@ from tidegate_runtime.tls.identity import TlsFault, TlsIdentity, expiring_ca
 from tidegate_wire.errors import ConfigError
 
 _ROTATE: Final = (
-    "replace the CA with `tidegate pki rotate` on the first server; see `tidegate manual operate/certificates`"
+    "replace the CA with `tidegate pki rotate` on the first server; see `tidegate manual operate/replace-ca`"
 )
 _RENEW: Final = "run `tidegate pki issue NAME --dir DIR --renew` on the machine with the CA, and copy the files here"
 _RENEWS_ITSELF: Final = "a running edge renews it as soon as it can reach the address in its `join` setting"

@@ -286,7 +286,7 @@ def nodes(snapshot: Snapshot) -> Iterator[Finding]:
             yield Finding(
                 cause,
                 subject,
-                f"{damage}; see `tidegate manual operate/troubleshooting`",
+                f"{damage}; see `tidegate manual operate/disk-damage`",
                 "Run `tidegate doctor`.",
                 word=str(damage),
             )
@@ -320,7 +320,7 @@ def certificates(snapshot: Snapshot) -> Iterator[Finding]:
         text = f"{what} {'expires' if left_ms > 0 else 'expired'} {when(one.expires_ms, snapshot.now_ms)} ({where})."
         hint = f"Run `tidegate pki issue {quote(one.name)} --renew`, and copy the new files to the machine."
         if one.is_ca:
-            hint = "Replace it with `tidegate pki rotate`; see `tidegate manual operate/certificates`."
+            hint = "Replace it with `tidegate pki rotate`; see `tidegate manual operate/replace-ca`."
         elif of[0].startswith("group:"):
             reader = "alarm service" if of[0] == f"group:{ALARMS_GROUP}" else "sink"
             hint = f"Run `tidegate reader add {quote(one.name)}` again, and give the {reader} the new login."

@@ -40,7 +40,7 @@ _NEXT_STEPS: Final = {
     "series": "Run {command} to see the fields, and map the topic to keep fewer ({page}). Or raise the sink's limit, "
     "and run {remap}.",
     "client_ids": "Run {command}, and map the topic so that it names the device ({page}).",
-    "mixed": "Run {remap} (`tidegate manual data/postgres`).",
+    "mixed": "Run {remap} (`tidegate manual data/remap`).",
     "unfinished": "Run {remap}, with the same --topic and --site as before.",
     "upgrade": "",
     "layout": "",

@@ -290,7 +290,7 @@ class ReaderRegistry:
                 await asyncio.sleep(0.5)
             else:
                 if Operation.ALTER in allowed.cluster or any(Operation.WRITE in one for one in allowed.topics.values()):
-                    self._warn("the cluster lets this reader do more than read; see `tidegate manual install/by-hand`")
+                    self._warn("the cluster lets this reader do more than read: `tidegate manual operate/open-cluster`")
                 return
 
     def _warn(self, text: str) -> None:

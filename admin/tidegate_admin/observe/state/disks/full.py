@@ -55,9 +55,7 @@ def full_disks(snapshot: Snapshot) -> Iterator[Finding]:
                 text += " Status reports can't be stored either, so the state of bridges and sites is not known."
             hint = f"{FULL_DISK_REMEDY[0].upper()}{FULL_DISK_REMEDY[1:]}."
             if (sql_bytes := _sql_bytes(snapshot, node)) > (node.disk_used_bytes or 0):
-                hint += (
-                    f" PostgreSQL takes {size(sql_bytes)} there; see `tidegate manual data/postgres#delete-old-data`."
-                )
+                hint += f" PostgreSQL takes {size(sql_bytes)} there; see `tidegate manual data/retention`."
             yield Finding(causes.DISK_NEARLY_FULL, f"node:{node.node_id}", text, hint, word=DISK_FULL)
 
 

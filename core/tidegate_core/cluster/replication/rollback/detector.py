@@ -88,7 +88,7 @@ class RollbackDetector:
                 records=sealed.offset - offset,
                 kept_in=str(path),
                 hint=(
-                    "another node's disk was rolled back; `tidegate manual operate/troubleshooting` shows how to "
+                    "another node's disk was rolled back; `tidegate manual operate/rolled-back-node` shows how to "
                     "produce these records again"
                 ),
             )
