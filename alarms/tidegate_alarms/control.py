@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from datetime import tzinfo
+from typing import Final
 
 from tidegate.alarms import ALARMS_STATE_STREAM, Alarm
 from tidegate.kafka_admin.stream_tail import StreamTail
@@ -12,16 +13,20 @@ from tidegate_admin.cluster.stream_append import append_records
 from tidegate_admin.fleet.sites.labels import nearest
 from tidegate_alarms.cluster import Cluster, wall_ms
 from tidegate_alarms.journal import create_streams, is_service_running, read_open
-from tidegate_alarms.mutes import Changes, Target, with_mute
+from tidegate_alarms.mute_end import parse_end_ms
+from tidegate_alarms.mutes import Changes, Mute, Retirement, Target, with_mute
 from tidegate_alarms.outcomes import Outcome
 from tidegate_alarms.settings import AlarmSettings, zone_named
 from tidegate_alarms.snapshot import decode_snapshot
 from tidegate_alarms.stored_state import SNAPSHOT_KEY, TIME_ZONE_KEY, StoredState, whole_in
 from tidegate_alarms.table_requests import new_request, read_answer
-from tidegate_alarms.wording import listing, printable
+from tidegate_alarms.wording import listing, local_time, printable
 from tidegate_runtime.hints import by_platform
-from tidegate_wire.errors import RefusedError, TidegateError
+from tidegate_wire.errors import ConfigError, RefusedError, TidegateError
 from tidegate_wire.uplink.event import EDGES_STREAM
+
+NOT_RUNNING: Final = "the alarm service is not running; it applies the mutes and retirements when it starts"
+_TEXT_CHARS_MAX: Final = 600
 
 
 class Control:
@@ -30,6 +35,29 @@ class Control:
     def __init__(self, cluster: Cluster, stored: StoredState, zone: tzinfo, *, is_running: bool) -> None:
         self.table, self.zone, self.is_running = stored.table, zone, is_running
         self._cluster, self._stored = cluster, stored
+
+    async def mute(self, site: str, sensor: str | None, until: str, reason: str = "", *, force: bool = False) -> str:
+        """Mute a sensor or a whole site, and return what was done. `force` accepts one that is not known yet."""
+        target, now_ms = _target(site, sensor, reason), wall_ms()
+        mute = Mute(**dict(target), from_ms=now_ms, until_ms=parse_end_ms(until, now_ms, self.zone))
+        name = target.name if force else await self._checked_name(target)
+        await self.store(self.table.mute(mute))
+        return f"Muted {name} until {local_time(mute.until_ms, self.zone)}. What is still wrong then is sent."
+
+    async def unmute(self, site: str, sensor: str | None) -> tuple[list[str], str]:
+        """End a sensor's mute, or all at a site. Return a sentence for each, and one on the site's others, if any."""
+        lasting = self.table.lasting(now_ms := wall_ms())
+        await self.store(changes := self.table.unmute(_target(site, sensor), now_ms))
+        ended = [f"Ended the mute of {lasting.pop(key).name}." for key in changes]
+        others = [one.sensor or "the whole site" for one in lasting.values() if one.site == site]
+        return ended, f"Still muted at {site}: {', '.join(others)}." if others else ""
+
+    async def retire(self, site: str, sensor: str, reason: str = "", *, force: bool = False) -> str:
+        """Retire a sensor, and return what was done."""
+        target = _target(site, sensor, reason)
+        name = target.name if force else await self._checked_name(target)
+        await self.store(self.table.retire(Retirement(**dict(target), time_ms=wall_ms())))
+        return f"Retired {name}. The service closes its alarms, and watches it again if it sends a usable value."
 
     async def sensors_of(self, target: Target) -> list[str]:
         """Return the watched sensors that a target covers. Raises `RefusedError` if its site or sensor is unknown."""
@@ -62,10 +90,25 @@ class Control:
         await create_streams(self._cluster.admin)
         await append_records(self._cluster.admin, ALARMS_STATE_STREAM, changes.items())
 
+    async def _checked_name(self, target: Target) -> str:
+        """A topic or a device may stand for more sensors than the operator thinks."""
+        sensors = await self.sensors_of(target)
+        is_plain = not target.sensor or sensors == [target.sensor]
+        return printable(target.name if is_plain else f"{target.name} ({listing(sensors[:10], len(sensors))})")
+
     async def _reporting_sites(self) -> set[str]:
         reports = StreamTail(self._cluster.admin, EDGES_STREAM).read_on()
         exists = {record.key: record.value is not None async for record in reports}
         return {key.decode(errors="replace") for key in exists if key and exists[key]}
+
+
+def _target(site: str, sensor: str | None, reason: str = "") -> Target:
+    if "" in (site, sensor):  # an unset variable in a script must not silence a whole site
+        raise ConfigError("the name of the site or sensor is empty", hint="give it as `tidegate alarms list` shows it")
+    for name, text in (("SITE", site), ("SENSOR", sensor or ""), ("--reason", reason)):
+        if len(text) > _TEXT_CHARS_MAX or text.encode(errors="replace").decode() != text:
+            raise ConfigError(f"{name} can't be stored", hint=f"give at most {_TEXT_CHARS_MAX} characters, in UTF-8")
+    return Target(site=site, sensor=sensor or "", reason=reason)
 
 
 @asynccontextmanager

@@ -14,7 +14,6 @@ import typer
 from tidegate_admin.components import Component
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.notices import show_notices
-from tidegate_wire.errors import ConfigError
 
 if TYPE_CHECKING:
     from tidegate_admin.settings.component_call import ComponentCall
@@ -59,7 +58,6 @@ Examples:
 Stop watching a sensor that is gone, and close its alarms. If it sends a usable value later, it is watched again.
 """
 
-_TEXT_CHARS_MAX: Final = 600
 _SENSOR: Final = typer.Argument(metavar="SENSOR", help="The sensor as its alarms name it, or its topic or its device.")
 
 Site = Annotated[str, typer.Argument(metavar="SITE", help="The site's name.")]
@@ -77,37 +75,18 @@ AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON object for 
 async def _mute(
     control: Control, *, site: Site, sensor: AnySensor = None, until: Until, reason: Reason = "", force: Force = False
 ) -> None:
-    from tidegate_alarms.cluster import wall_ms
-    from tidegate_alarms.mute_end import parse_end_ms
-    from tidegate_alarms.mutes import Mute
-    from tidegate_alarms.wording import local_time
-
-    target, now_ms = _target(site, sensor, reason), wall_ms()
-    mute = Mute(**dict(target), from_ms=now_ms, until_ms=parse_end_ms(until, now_ms, control.zone))
-    name = target.name if force else await _checked_name(control, target)
-    await control.store(control.table.mute(mute))
-    typer.echo(f"Muted {name} until {local_time(mute.until_ms, control.zone)}. What is still wrong then is sent.")
+    typer.echo(await control.mute(site, sensor, until, reason, force=force))
 
 
 async def _unmute(control: Control, *, site: Site, sensor: AnySensor = None) -> None:
-    from tidegate_alarms.cluster import wall_ms
-
-    lasting = control.table.lasting(now_ms := wall_ms())
-    await control.store(ended := control.table.unmute(_target(site, sensor), now_ms))
-    for key in ended:
-        typer.echo(f"Ended the mute of {lasting.pop(key).name}.")
-    if others := [one.sensor or "the whole site" for one in lasting.values() if one.site == site]:
-        say(f"Still muted at {site}: {', '.join(others)}.")
+    ended, still_muted = await control.unmute(site, sensor)
+    typer.echo("\n".join(ended))
+    if still_muted:
+        say(still_muted)
 
 
 async def _retire(control: Control, *, site: Site, sensor: Sensor, reason: Reason = "", force: Force = False) -> None:
-    from tidegate_alarms.cluster import wall_ms
-    from tidegate_alarms.mutes import Retirement
-
-    target = _target(site, sensor, reason)
-    name = target.name if force else await _checked_name(control, target)
-    await control.store(control.table.retire(Retirement(**dict(target), time_ms=wall_ms())))
-    typer.echo(f"Retired {name}. The service closes its alarms, and watches it again if it sends a usable value.")
+    typer.echo(await control.retire(site, sensor, reason, force=force))
 
 
 async def _list(control: Control, *, as_json: AsJson = False) -> None:
@@ -125,36 +104,16 @@ async def _list(control: Control, *, as_json: AsJson = False) -> None:
         say("Nothing is muted or retired.")
 
 
-def _target(site: str, sensor: str | None, reason: str = "") -> Target:
-    from tidegate_alarms.mutes import Target
-
-    if "" in (site, sensor):  # an unset variable in a script must not silence a whole site
-        raise ConfigError("the name of the site or sensor is empty", hint="give it as `tidegate alarms list` shows it")
-    for name, text in (("SITE", site), ("SENSOR", sensor or ""), ("--reason", reason)):
-        if len(text) > _TEXT_CHARS_MAX or text.encode(errors="replace").decode() != text:
-            raise ConfigError(f"{name} can't be stored", hint=f"give at most {_TEXT_CHARS_MAX} characters, in UTF-8")
-    return Target(site=site, sensor=sensor or "", reason=reason)
-
-
-async def _checked_name(control: Control, target: Target) -> str:
-    """A topic or a device may stand for more sensors than the operator thinks."""
-    from tidegate_alarms.wording import listing, printable
-
-    sensors = await control.sensors_of(target)
-    is_plain = not target.sensor or sensors == [target.sensor]
-    return printable(target.name if is_plain else f"{target.name} ({listing(sensors[:10], len(sensors))})")
-
-
 def make_command(act: Callable[..., Awaitable[None]], help_text: str, component: Component) -> Callable[..., None]:
     """Build a command with the service's settings, and the keyword parameters of `act`."""
-    from tidegate_alarms.control import Control, open_control
+    from tidegate_alarms.control import NOT_RUNNING, Control, open_control
     from tidegate_cli.commands.component_command import make_function
 
     async def run(settings: AlarmSettings, options: dict[str, object]) -> None:
         async with open_control(settings) as control:
             await act(control, **options)
         if not control.is_running:
-            say("warning: the alarm service is not running; it applies the mutes and retirements when it starts")
+            say(f"warning: {NOT_RUNNING}")
 
     def command(call: ComponentCall, **options: object) -> None:
         gathered = call.gather()

@@ -54,8 +54,15 @@ def changes_kept(context: Any) -> Iterator[None]:
             if Write.NOT_REPEATED in written and _has_backup(root):
                 _note(context, keeping.noted_options, root)
         finally:
-            if keeping.afterwards:
-                _keep(root, written, catches_up=keeping.catches_up)
+            if keeping.afterwards and (notices := _keep(root, written, catches_up=keeping.catches_up)):
+                from tidegate_cli.commands.notices import show_notices
+
+                show_notices(notices)
+
+
+def keep_now(written: set[Write]) -> list[Notice]:
+    """Keep a change of a command that goes on running, such as the monitor. Return the warnings."""
+    return _keep(_root(), written, catches_up=False)
 
 
 def probe_backups(*, with_records: bool) -> list[Notice]:
@@ -113,19 +120,18 @@ def _note(context: Any, noted_options: Collection[str], root: Path) -> None:
         note_command(root / "etc/tidegate", typed)
 
 
-def _keep(root: Path, written: set[Write], *, catches_up: bool) -> None:
+def _keep(root: Path, written: set[Write], *, catches_up: bool) -> list[Notice]:
     has_backup, has_records = _has_backup(root), Write.RECORDS in written
     changed_own_core = (has_records or Write.METADATA in written) and os.access(
         root / "etc/tidegate/core.toml", os.F_OK
     )
     if not ((has_backup or changed_own_core) and _can_keep(root)):
-        return
+        return []
     from tidegate_admin.install.server.layout import ServerLayout
     from tidegate_admin.recovery.backup.changes import copy_core_metadata, keep_changes
-    from tidegate_cli.commands.notices import show_notices
 
     if has_backup:
-        show_notices(keep_changes(ServerLayout(root), with_records=has_records or catches_up))
-    else:  # `cluster restore` and `site sync --recover` need the copy too
-        with suppress(OSError, ModuleNotFoundError):
-            copy_core_metadata(ServerLayout(root), with_records=has_records)
+        return keep_changes(ServerLayout(root), with_records=has_records or catches_up)
+    with suppress(OSError, ModuleNotFoundError):  # `cluster restore` and `site sync --recover` need the copy too
+        copy_core_metadata(ServerLayout(root), with_records=has_records)
+    return []

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from enum import StrEnum
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
@@ -141,15 +141,11 @@ def logs(
     login: LoginOptions,
 ) -> None:
     """Print a site's latest log lines."""
+    from tidegate_admin.fleet.sites.diagnostics import log_line  # noqa: PLC0415 # `tidegate --help` must not load a Kafka client
+
     request = LogsRequest(lines=lines, level=level.value).encode()
     for entry in _ask(cluster_of(core, login, channel), site, LOGS_HANDLER, request, wait).entries:
-        typer.echo(json.dumps(entry) if as_json else printable(_log_line(dict(entry))))
-
-
-def _log_line(fields: dict[str, Any]) -> str:
-    time, level, event = (fields.pop(name, "") for name in ("timestamp", "level", "event"))
-    details = (f"{name}={json.dumps(value, ensure_ascii=False)}" for name, value in fields.items())
-    return " ".join((f"{time} {level!s:<7} {event}", *details))
+        typer.echo(json.dumps(entry) if as_json else printable(log_line(entry)))
 
 
 def _ask(cluster: Cluster, site: str, handler: str, payload: bytes, wait_s: float) -> Diagnostics:

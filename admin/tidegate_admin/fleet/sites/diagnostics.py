@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import json
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 from tidegate_admin.fleet.rollout.engine import Cluster, Event, Pace, Rollout, SiteRequest
 from tidegate_admin.fleet.rollout.outcomes import SiteOutcome, Status
@@ -74,6 +76,14 @@ def answer_in(outcome: SiteOutcome) -> Diagnostics:
         return Diagnostics.decode(outcome.answers[0])
     except UplinkMessageError as error:
         raise RefusedError(f"the answer of {site} can't be read: {error}", hint=_at_the_site()) from error
+
+
+def log_line(entry: Mapping[str, Any]) -> str:
+    """Return an entry of an edge's log as text. It may hold control characters."""
+    fields = dict(entry)
+    time, level, event = (fields.pop(name, "") for name in ("timestamp", "level", "event"))
+    details = (f"{name}={json.dumps(value, ensure_ascii=False)}" for name, value in fields.items())
+    return " ".join((f"{time} {level!s:<7} {event}", *details))
 
 
 async def uplink_states(core: str | None, login: LoginOptions, directory: Path) -> dict[str, str]:
