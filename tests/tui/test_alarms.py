@@ -1,5 +1,7 @@
 """Tests the Alarms screen, and the overview's line of open alarms."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from tests.support.waiting import until
@@ -31,8 +33,8 @@ def test_an_operator_sees_the_open_alarms(snap_compare, size, keys):
 async def test_unknown_is_never_shown_as_none():
     app = monitor(healthy_picture())
     async with app.run_test(size=SMALL) as pilot:
-        await shows(app, "All is well:")
-        assert "unknown" not in screen_text(app)
+        await shows(app, "Whether an alarm is open is unknown")
+        assert "Open alarms unknown" not in screen_text(app)
         feed_of(app).show(with_alarms(healthy_picture(), (), "it is stopped"))
         await shows(app, "Open alarms unknown (key a): it is stopped.")
         await pilot.press("a")
@@ -44,6 +46,59 @@ async def test_unknown_is_never_shown_as_none():
         feed_of(app).show(with_alarms(healthy_picture()))
         await shows(app, "No alarm is open.")
         await until(lambda: not app.screen.query_one("#alarms-unknown").display)
+
+
+@pytest.mark.parametrize(
+    ("alarms", "unknown_because", "words"),
+    [
+        (ALARMS[:2], "", "See the 2 open alarms"),
+        (ALARMS[-1:], "", "See the 1 open alarm"),  # its alert has ended, and the service has not cleared it yet
+        ((), "it is stopped", "Whether an alarm is open is unknown"),
+    ],
+)
+async def test_all_is_well_only_if_the_alarms_are_known_and_none_is_open(alarms, unknown_because, words):
+    app = monitor(with_alarms(healthy_picture()))
+    async with app.run_test(size=SMALL):
+        await shows(app, "All is well")
+        feed_of(app).show(with_alarms(healthy_picture(), alarms, unknown_because))
+        await shows(app, words)
+        assert "is well" not in screen_text(app)
+
+
+@pytest.mark.parametrize(
+    ("keys", "words"),
+    [
+        ("a m", "To mute an alarm,"),
+        ("a u", "To unmute an alarm,"),
+        ("2 r", "To restart a site's edge,"),
+        ("2 enter l", "To ask a site for its log,"),
+    ],
+)
+async def test_without_write_the_operators_keys_say_what_they_need(keys, words):
+    app = monitor(with_alarms(healthy_picture(), ALARMS))
+    async with app.run_test(size=ROOMY) as pilot:
+        await pilot.press(*keys.split())
+        (told,) = await until(lambda: [one.message for one in app._notifications])
+        assert told == f"This monitor is read-only. {words} start it with --write."
+
+
+async def test_a_mute_is_for_the_alarms_sensor_or_else_its_site_and_needs_the_sites_name():
+    async def mute(*arguments):
+        asked.append(arguments)
+        return "Muted."
+
+    asked, offline = [], ALARMS[-1]
+    app = monitor(
+        with_alarms(healthy_picture(), [ALARMS[0], offline]), write=True, operations=SimpleNamespace(mute=mute)
+    )
+    async with app.run_test(size=ROOMY) as pilot:
+        await pilot.press("a", "m", *"2h", "enter", "escape")
+        await pilot.press("m", *"1d", "tab", *"ice", "enter", *ALARMS[0].site, "enter")
+        await pilot.press("down", "m", *"3h", "enter")
+        await shows(app, f"any alarm of the whole site {offline.site}")
+        await pilot.press(*offline.site, "enter")
+        await until(lambda: len(asked) == 2)
+        assert asked == [(ALARMS[0].site, ALARMS[0].sensor, "1d", "ice"), (offline.site, None, "3h", "")]
 
 
 async def test_the_overview_has_the_services_own_problems_and_repeats_no_alert():

@@ -16,7 +16,7 @@ import psutil
 import pytest
 from textual.binding import Binding
 
-from tests.support.markdown import manual, section_of
+from tests.support.markdown import manual
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 from tidegate_tui.navigation import SCREENS
@@ -36,7 +36,7 @@ def tidegate_tui(*arguments: str) -> subprocess.CompletedProcess[str]:
         (["--core", "nowhere"], "error: --core: 'nowhere' is not HOST:PORT"),
         (["--core", "127.0.0.1:1"], "hint: serve it to a browser with --web 8000"),
         (["--core", "127.0.0.1:1", "--theme", "plaid"], "hint: there are tide, ebb, colour-blind, high-contrast, and"),
-        (["--core", "127.0.0.1:1", "--screen", "attic"], "hint: the screens are overview, edges, streams"),
+        (["--core", "127.0.0.1:1", "--screen", "attic"], "hint: the screens are overview, sensors, alarms, sites"),
         (["--core", "127.0.0.1:1", "--web", "x:y"], "hint: for example --web 8000"),
         (["--core", "127.0.0.1:1", "--web", "0", "--screenshot", "a.svg"], "hint: leave one of them out"),
         (["--core", "127.0.0.1:1", "--screenshot", "a.png"], "hint: it writes SVG"),
@@ -56,6 +56,12 @@ def test_a_picture_of_a_core_that_does_not_answer_is_refused_with_exit_code_3(tm
     assert ended.returncode == 3
     assert "did not answer within 1 s" in ended.stderr
     assert not file.exists()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["edges", "sites"])
+def test_the_screen_of_the_sites_has_both_of_its_names(name: str) -> None:
+    assert "the monitor needs a terminal" in tidegate_tui("--core", "127.0.0.1:1", "--screen", name).stderr
 
 
 def test_help_shows_examples_first() -> None:
@@ -117,9 +123,7 @@ async def test_when_the_web_server_ends_so_do_the_monitors_of_its_open_tabs() ->
 
 def test_the_manual_names_each_screen_and_key_and_only_real_options() -> None:
     text = manual("operate/monitor")
-    named = set(
-        re.findall(r"(?:`|tidegate tui )(--[a-z-]+)", text.replace(section_of(text, "Restart edges remotely"), ""))
-    )
+    named = set(re.findall(r"(?:`|tidegate tui )(--[a-z-]+)", text + manual("reference/monitor")))
     assert named
     assert named <= set(re.findall(r"--[a-z-]+", tidegate_tui("--help").stdout))
     for place in SCREENS:

@@ -72,7 +72,7 @@ async def test_enter_drills_down_and_escape_comes_back_to_the_same_row() -> None
     async with app.run_test(size=ROOMY) as pilot:
         await pilot.press("2", "down", "enter")
         await pilot.pause()
-        assert "Edge hamar-1" in screen_text(app)
+        assert "Site hamar-1" in screen_text(app)
         await pilot.press("escape")
         await pilot.pause()
         selected = table(app).selected
@@ -172,7 +172,7 @@ async def test_c_copies_the_selected_row_as_plain_text() -> None:
     async with app.run_test(size=ROOMY) as pilot:
         await pilot.press("2", "c")
         await pilot.pause()
-        assert app.clipboard.startswith("Edge: oslo-3\tState: ✖ offline\tBacklog: 12,410")
+        assert app.clipboard.startswith("Site: oslo-3\tState: ✖ offline\tBacklog: 12,410")
 
 
 async def test_what_was_copied_is_told_by_its_first_line() -> None:
@@ -326,7 +326,7 @@ async def test_screens_that_need_tidegates_streams_say_what_is_missing_and_the_o
     async with app.run_test(size=ROOMY) as pilot:
         await pilot.press("2")
         await pilot.pause()
-        assert "Edges: this cluster has no stream tidegate.edges." in screen_text(app)
+        assert "Sites: this cluster has no stream tidegate.edges." in screen_text(app)
         for key, there in (("3", "2 streams"), ("4", "3 groups"), ("8", "3 nodes")):
             await pilot.press(key)
             await pilot.pause()

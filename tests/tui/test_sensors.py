@@ -21,7 +21,7 @@ from tidegate_tui.events.event_text import columns_for, row_line
 from tidegate_tui.events.fields import value_text
 from tidegate_tui.events.plot import plot_lines
 from tidegate_tui.events.sensors import HISTORY_VALUES, SensorIndex, SensorKey
-from tidegate_tui.events.series import Point, RangeSeries
+from tidegate_tui.events.series import Point, RangeSeries, Track
 from tidegate_tui.symbols import UNICODE
 from tidegate_tui.text import plain
 
@@ -146,7 +146,7 @@ def test_any_value_can_be_listed_and_plotted(values):
     for sensor in index.sensors():
         assert value_text(sensor.value).isprintable()
         assert len(UNICODE.trend(sensor.history, 10)) == 10
-    assert len(plot_lines(plotted.points(NOW_MS), 60, 10, ascii_only=False)) <= 10
+    assert len(plot_lines([plotted.series[0].track()], 60, 10, ascii_only=False)) <= 10
 
 
 def test_a_wrong_clock_does_not_push_other_readings_out_of_a_plot():
@@ -160,7 +160,10 @@ def test_lines_of_different_units_can_each_have_their_own_scale():
     lines = [[Point(time_ms=t, lowest=v, highest=v, last=v) for t, v in enumerate(vs)] for vs in ([1, 2], [900, 100])]
 
     def rows_of_the_first(**options):
-        rows = [plain(row) for row in plot_lines(lines, 40, 9, ascii_only=True, **options)[:-1]]
+        rows = [
+            plain(row)
+            for row in plot_lines([Track(points=one) for one in lines], 40, 9, ascii_only=True, **options)[:-1]
+        ]
         return sum("1" in row.partition("|")[2] for row in rows)
 
     assert (rows_of_the_first(), rows_of_the_first(own_scales=True)) == (1, 8)

@@ -51,8 +51,8 @@ async def test_an_alert_that_does_not_fit_its_line_is_shown_whole_below() -> Non
 @pytest.mark.parametrize(
     ("keys", "titles"),
     [
-        ("2", ("Edge", "State", "Backlog", "Complete up to", "Drains in")),
-        ("7", ("Edge", "Stream", "Acked", "Read", "Gaps", "Dups", "Lost")),
+        ("2", ("Site", "State", "Backlog", "Complete up to", "Drains in")),
+        ("7", ("Site", "Stream", "Acked", "Read", "Gaps", "Dups", "Lost")),
         ("8", ("Node", "State", "Address", "Leads", "Lagging", "Disk free")),
     ],
 )

@@ -39,7 +39,8 @@ def test_birth_data_and_death_update_one_sensor():
         "cm",
         (3, -12),
     )
-    assert SensorSeries(sensor.key).value_in(DATA) == -12
+    plotted = [value.number for one in (DATA, historical) for _, value in SensorSeries(sensor.key).readings_in(one)]
+    assert plotted == [-12, 7]
     index.add([event("NDEATH/n", b"", stale={"": ("bdSeq",), "tank": ("level",)})])
     assert [sensor.value for sensor in index.sensors()] == ["stale"]
 

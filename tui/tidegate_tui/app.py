@@ -24,6 +24,7 @@ from tidegate_admin.observe.state.model import LinkState, Snapshot
 from tidegate_tui import gc_schedule, symbols
 from tidegate_tui.context import MonitorContext
 from tidegate_tui.navigation import SCREENS, ScreenEntry, open_screen
+from tidegate_tui.operations import Operations
 from tidegate_tui.screens.base import MonitorScreen
 from tidegate_tui.themes import DEFAULT_THEME, THEMES, AsciiFilter
 from tidegate_wire.errors import UnreachableError
@@ -77,6 +78,7 @@ class MonitorApp(App[None]):
         feed: The source of all data. It runs while the app runs.
         core: The core's addresses as the user typed them.
         write: Whether keys may change the cluster.
+        operations: The operator's commands that keys may run, if `write` is set.
         ascii_only: Whether to draw with ASCII only.
         theme: One of `themes.THEMES`, or one of Textual's themes.
         first: The name of the screen to open first.
@@ -97,6 +99,7 @@ class MonitorApp(App[None]):
         *,
         core: str,
         write: bool = False,
+        operations: Operations | None = None,
         ascii_only: bool = False,
         theme: str = DEFAULT_THEME,
         first: str = "overview",
@@ -107,7 +110,12 @@ class MonitorApp(App[None]):
         self._collector = gc_schedule.IdleGarbageCollector(_monotonic_ms)
         self.feed = feed
         self.context = MonitorContext(
-            feed=feed, core=core, write=write, symbols=symbols.ASCII if ascii_only else symbols.UNICODE, now_ms=now_ms
+            feed=feed,
+            core=core,
+            write=write,
+            operations=operations,
+            symbols=symbols.ASCII if ascii_only else symbols.UNICODE,
+            now_ms=now_ms,
         )
         self._first = first
         self._left_in_theme: dict[str, str] = {}
@@ -204,6 +212,13 @@ SIZE: Final = (120, 34)
 _FONT_FACES = re.compile(r"\s*@font-face\s*\{[^}]*\}", re.DOTALL)
 
 
+def screenshot_of(app: MonitorApp) -> str:
+    """Return what the running monitor shows, as SVG."""
+    # Remote fonts would be fetched by everyone who opens the screenshot, and every machine has a monospaced font.
+    svg = _FONT_FACES.sub("", app.export_screenshot())
+    return svg.replace("<svg ", '<svg xml:space="preserve" ', 1)  # some viewers drop the blanks that start a text
+
+
 async def write_screenshot(app: MonitorApp, file: Path, *, seconds: float, size: tuple[int, int] = SIZE) -> None:
     """Run the monitor without a terminal for some seconds and write what it shows then as SVG.
 
@@ -216,8 +231,7 @@ async def write_screenshot(app: MonitorApp, file: Path, *, seconds: float, size:
     async def watch(pilot: Pilot[object]) -> None:
         await asyncio.sleep(seconds)
         await pilot.pause()
-        # Remote fonts would be fetched by everyone who opens the screenshot, and every machine has a monospaced font.
-        snapshots.append(_FONT_FACES.sub("", app.export_screenshot()))
+        snapshots.append(screenshot_of(app))
         app.exit()
 
     await app.run_async(headless=True, size=size, auto_pilot=watch)

@@ -1,13 +1,13 @@
-"""Defines the dialogs that open over a screen: help, a choice, an export, a command and a confirmation."""
+"""Defines the dialogs that open over a screen: help, a choice, an export, a form and a confirmation."""
 
 from __future__ import annotations
 
 import asyncio
 import io
 import json
-from collections.abc import Iterable, Sequence, Set
+from collections.abc import Iterable, Mapping, Sequence, Set
 from pathlib import PurePath
-from typing import ClassVar
+from typing import ClassVar, TypeVar
 
 from textual.app import ComposeResult
 from textual.binding import Binding, BindingType
@@ -21,6 +21,8 @@ from tidegate_tui.export import Export, export_text, rows_in_words, write_export
 from tidegate_tui.text import safe_text
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.uplink.commands import EXPIRES_S, Command
+
+Answer = TypeVar("Answer")
 
 # A short list to choose from, over the screen.
 
@@ -200,29 +202,27 @@ class ExportDialog(ModalScreen[str | None]):
         self.dismiss(None)
 
 
-class CommandDialog(ModalScreen[Command | None]):
-    """Asks for the recipient and the text of a command. It does not send the command."""
+class FormDialog(ModalScreen[Answer | None]):
+    """Asks for several texts. Its result is what `parse` makes of them, or None if the user cancels."""
 
     BINDINGS: ClassVar[list[BindingType]] = [Binding("escape", "dismiss", "Cancel", key_display="Esc")]
 
-    def __init__(self, edges: Set[str], edge: str, device: str) -> None:
+    def __init__(self, title: str, fields: Mapping[str, str], hint: str, optional: Set[str] = frozenset()) -> None:
         super().__init__()
-        self._edges = edges
-        self._fields = {
-            "Edge": edge,
-            "Device": device if device.isprintable() else "",
-            "Command": "",
-            "Expires in s": str(EXPIRES_S),
-        }
+        self._form_title, self._fields, self._hint, self._optional = title, fields, hint, optional
+
+    def parse(self, texts: Sequence[str]) -> Answer:
+        """Return the result for the texts of the fields. A `ValueError` is shown in the dialog."""
+        raise NotImplementedError
 
     def compose(self) -> ComposeResult:
         """A line for each field."""
         with Vertical(classes="dialog") as box:
-            box.border_title = Content("Send a command")
+            box.border_title = Content(self._form_title)
             box.border_subtitle = Content("Tab: next field, Enter: continue, Esc: cancel")
             for label, value in self._fields.items():
-                yield Horizontal(Static(label), Input(value, compact=True))
-            yield Static("Device: its client id, or * for all. Command: JSON, or any text.", id="command-answer")
+                yield Horizontal(Static(label), Input(value, compact=True, name=label))
+            yield Static(Content(self._hint), id="form-answer")
 
     def on_mount(self) -> None:
         """Focus the first field that needs input."""
@@ -234,20 +234,49 @@ class CommandDialog(ModalScreen[Command | None]):
         if self._focus_empty():
             return
         try:
-            self.dismiss(self._command())
+            self.dismiss(self.parse([field.value.strip() for field in self.query(Input)]))
         except ValueError as error:
-            self.query_one("#command-answer", Static).update(Content.styled(safe_text(str(error)), "bold $error"))
+            self.query_one("#form-answer", Static).update(Content.styled(safe_text(str(error)), "bold $error"))
 
     def _focus_empty(self) -> bool:
-        empty = next((field for field in self.query(Input) if not field.value.strip()), None)
+        needed = (field for field in self.query(Input) if field.name not in self._optional)
+        empty = next((field for field in needed if not field.value.strip()), None)
         if empty is not None:
             self.set_focus(empty)
         return empty is not None
 
-    def _command(self) -> Command:
-        edge, device, payload, expires = (field.value.strip() for field in self.query(Input))
+
+class MuteDialog(FormDialog[tuple[str, str]]):
+    """Asks for the end of a mute, and its reason. It does not store the mute."""
+
+    def __init__(self, name: str) -> None:
+        hint = "Until: a duration such as 2h, a time such as 18:00, or a date. The reason is optional."
+        super().__init__(f"Mute {safe_text(name, 60)}", {"Until": "", "Reason": ""}, hint, {"Reason"})
+
+    def parse(self, texts: Sequence[str]) -> tuple[str, str]:
+        """Return both texts. Only the alarm service knows the time zone in which to read the first."""
+        until, reason = texts
+        return until, reason
+
+
+class CommandDialog(FormDialog[Command]):
+    """Asks for the recipient and the text of a command. It does not send the command."""
+
+    def __init__(self, edges: Set[str], edge: str, device: str) -> None:
+        fields = {
+            "Site": edge,
+            "Device": device if device.isprintable() else "",
+            "Command": "",
+            "Expires in s": str(EXPIRES_S),
+        }
+        super().__init__("Send a command", fields, "Device: its client id, or * for all. Command: JSON, or any text.")
+        self._edges = edges
+
+    def parse(self, texts: Sequence[str]) -> Command:
+        """Return a draft of the command."""
+        edge, device, payload, expires = texts
         if edge not in self._edges:
-            raise ValueError(f"No edge named {edge} has sent a status report. Check the name.")
+            raise ValueError(f"No site named {edge} has sent a status report. Check the name.")
         if not expires.isdecimal():
             raise ValueError("The expiry must be a whole number of seconds.")
         if payload.startswith("{"):

@@ -19,8 +19,10 @@ class ScreenEntry(NamedTuple):
 
 
 SCREENS: Final = (
-    ScreenEntry("1", "overview", "Overview", "OverviewScreen", "The whole pipeline, the worst edges and all alerts"),
-    ScreenEntry("2", "edges", "Edges", "EdgesScreen", "Each edge's state, backlog, disk and rates"),
+    ScreenEntry("1", "overview", "Overview", "OverviewScreen", "The whole pipeline, the worst sites and all alerts"),
+    ScreenEntry("0", "sensors", "Sensors", "SensorsScreen", "The last value of each sensor, with search and plots"),
+    ScreenEntry("a", "alarms", "Alarms", "AlarmsScreen", "The open alarms, which your rules have raised"),
+    ScreenEntry("2", "edges", "Sites", "EdgesScreen", "Each site's state, backlog, disk and rates"),
     ScreenEntry("3", "streams", "Streams", "StreamsScreen", "Each stream's partitions, leaders, size and rate"),
     ScreenEntry("4", "groups", "Groups", "GroupsScreen", "Each consumer group's members and lag"),
     ScreenEntry("5", "tail", "Tail", "TailScreen", "Live events, with a filter"),
@@ -28,9 +30,8 @@ SCREENS: Final = (
     ScreenEntry("7", "integrity", "Integrity", "IntegrityScreen", "Missing, duplicate and lost events"),
     ScreenEntry("8", "cluster", "Cluster", "ClusterScreen", "Nodes, controller, elections, disk"),
     ScreenEntry("9", "commands", "Commands", "CommandsScreen", "Pending commands and recent outcomes"),
-    ScreenEntry("0", "sensors", "Sensors", "SensorsScreen", "The last value of each sensor, with search and plots"),
-    ScreenEntry("a", "alarms", "Alarms", "AlarmsScreen", "The open alarms of the alarm service"),
 )
+"""In the order of the tabs. A screen's key and name never change."""
 
 
 async def open_screen(app: App[Any], name: str) -> Screen[Any]:

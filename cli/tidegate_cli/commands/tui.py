@@ -31,18 +31,19 @@ if TYPE_CHECKING:
 HELP = """\b
 Examples:
   tidegate tui --core 127.0.0.1:9092
-  tidegate tui --core 10.0.0.5:9092 --screen edges --theme high-contrast
+  tidegate tui --core 10.0.0.5:9092 --screen sites --theme high-contrast
   tidegate tui --core 127.0.0.1:9092 --screen integrity --audit-from earliest
+  tidegate tui --core 127.0.0.1:9092 --screen alarms --write
   tidegate tui --core 127.0.0.1:9092 --web 8000
   tidegate tui --core 127.0.0.1:9092 --screenshot monitor.svg
 
-Open the monitor. It shows sensors and their values, each site's backlog, the cluster's health, consumer lag, and
-whether any event was lost. It works with any Kafka cluster. Press ? for help on a screen. The monitor changes
-nothing unless you pass --write.
+Open the monitor. It shows sensors and their values, the open alarms, each site's backlog, the cluster's health,
+consumer lag, and whether any event was lost. It works with any Kafka cluster. Press ? for help on a screen. The monitor
+changes nothing unless you pass --write.
 """
 _CHECK_TIMEOUT_S: Final = 3.0
 _LOOPBACK: Final = "127.0.0.1"
-_SCREENS: Final = "overview, edges, streams, groups, tail, trace, integrity, cluster, commands, sensors, alarms"
+_SCREENS: Final = "overview, sensors, alarms, sites, streams, groups, tail, trace, integrity, cluster, commands"
 
 
 class AuditFrom(StrEnum):
@@ -57,7 +58,12 @@ def tui(
     *,
     core: Annotated[str, typer.Option(help="Addresses of the core, HOST:PORT[,HOST:PORT...].", metavar="HOST:PORT")],
     write: Annotated[
-        bool, typer.Option("--write", help="Allow resetting offsets, moving leaders and sending commands.")
+        bool,
+        typer.Option(
+            "--write",
+            help="Allow muting alarms, restarting edges, asking for their logs, sending commands, "
+            "resetting offsets and moving leaders.",
+        ),
     ] = False,
     ascii_only: Annotated[bool, typer.Option("--ascii", help="Draw with ASCII characters only.")] = False,
     theme: Annotated[
@@ -144,15 +150,14 @@ def _check_core(core: str) -> None:
 def _make_app(requested: _Options) -> MonitorApp:
     from tidegate_admin.observe.state.feed import TailFrom  # noqa: PLC0415 # as above
     from tidegate_admin.observe.state.kafka_feed import KafkaFeed  # noqa: PLC0415 # as above
+    from tidegate_cli.commands.tui_operations import CommandOperations  # noqa: PLC0415 # as above
     from tidegate_tui.app import MonitorApp  # noqa: PLC0415 # `tidegate --help` must not load Textual
     from tidegate_tui.navigation import SCREENS  # noqa: PLC0415 # as above
 
     _silence_logs()
-    names = [screen.name for screen in SCREENS]
-    if requested.screen not in names:
-        raise ConfigError(
-            f"--screen: there is no screen {requested.screen!r}", hint=f"the screens are {', '.join(names)}"
-        )
+    first = next((one.name for one in SCREENS if requested.screen in (one.name, one.title.lower())), None)
+    if first is None:
+        raise ConfigError(f"--screen: there is no screen {requested.screen!r}", hint=f"the screens are {_SCREENS}")
     feed = KafkaFeed(
         core=requested.core,
         audit_from=TailFrom(requested.audit_from.value),
@@ -160,7 +165,12 @@ def _make_app(requested: _Options) -> MonitorApp:
         ca_dir=requested.login.context.ca_dir if requested.login.context else None,
     )
     app = MonitorApp(
-        feed, core=requested.core, write=requested.write, ascii_only=requested.ascii_only, first=requested.screen
+        feed,
+        core=requested.core,
+        write=requested.write,
+        operations=CommandOperations(requested.core, requested.login),
+        ascii_only=requested.ascii_only,
+        first=first,
     )
     if requested.theme not in app.available_themes:
         own = "tide, ebb, colour-blind, high-contrast"

@@ -13,7 +13,7 @@ from tidegate_tui.events.difference import VALUES_MAX, Difference, LastPayloads,
 from tidegate_tui.events.filter import EventFilter
 from tidegate_tui.events.plot import plot_lines
 from tidegate_tui.events.sensors import SensorKey
-from tidegate_tui.events.series import SLOTS_MAX, Point, SensorSeries
+from tidegate_tui.events.series import SLOTS_MAX, Point, SensorSeries, Track
 from tidegate_tui.events.tail_state import ROW_BYTES, EventBuffer, Row, TailState
 from tidegate_tui.text import plain
 
@@ -227,7 +227,7 @@ def test_a_plot_fits_its_view(
     for time_ms in times:
         low, high = sorted((chance.uniform(-1e6, 1e6), chance.uniform(-1e6, 1e6)))
         points.append(Point(time_ms=time_ms, lowest=low, highest=high, last=chance.choice((low, high))))
-    lines = [plain(line) for line in plot_lines([points], width, height, ascii_only=ascii_only)]
+    lines = [plain(line) for line in plot_lines([Track(points=points)], width, height, ascii_only=ascii_only)]
     assert len(lines) <= height
     assert all(len(line) <= max(width, 40) for line in lines)
     if ascii_only:
@@ -236,7 +236,7 @@ def test_a_plot_fits_its_view(
 
 def test_a_flat_line_is_drawn_in_the_middle() -> None:
     points = [Point(time_ms=1_000 * number, lowest=5, highest=5, last=5) for number in range(20)]
-    lines = [plain(line) for line in plot_lines([points], 60, 8, ascii_only=True)]
+    lines = [plain(line) for line in plot_lines([Track(points=points)], 60, 8, ascii_only=True)]
     drawn = [number for number, line in enumerate(lines[:-1]) if "*" in line]
     assert drawn in ([3], [4])
 
@@ -244,5 +244,9 @@ def test_a_flat_line_is_drawn_in_the_middle() -> None:
 def test_nothing_is_drawn_where_nothing_was_measured() -> None:
     times = [*range(0, 10_000, 1_000), *range(90_000, 100_000, 1_000)]
     points = [Point(time_ms=time_ms, lowest=1, highest=1, last=1) for time_ms in times]
-    line = next(line for line in (plain(one) for one in plot_lines([points], 80, 6, ascii_only=True)) if "*" in line)
+    line = next(
+        line
+        for line in (plain(one) for one in plot_lines([Track(points=points)], 80, 6, ascii_only=True))
+        if "*" in line
+    )
     assert "*" not in line[30:60]

@@ -6,7 +6,7 @@ import json
 from typing import Any, Final, TypeAlias
 
 from tidegate.event import Event
-from tidegate.values import PayloadValues, Value, read_values
+from tidegate.values import VALUES_MAX, PayloadValues, Value, read_values
 from tidegate.values.meanings import reading_of
 from tidegate_tui.events import sparkplug
 from tidegate_tui.text import safe_text
@@ -74,15 +74,20 @@ def number(value: Any) -> float | None:
     return None
 
 
-def read_payload(event: Event) -> PayloadValues:
-    """Return the newest value of each sensor in an event, without Sparkplug's historical values and its controls.
-
-    The sensor list, the plots and Tail's rows all get their values here.
-    """
+def read_history(event: Event, values_max: int = VALUES_MAX) -> PayloadValues:
+    """Return all values in an event, also the earlier samples of a batch. Plots get their values here."""
     is_sparkplug = event.sparkplug_context is not None
     if len(event.payload) > (sparkplug.DECODED_BYTES_MAX if is_sparkplug else PARSED_BYTES_MAX):
         return PayloadValues([])
-    found = read_values(event, values_max=METRICS_MAX if is_sparkplug else PATHS_MAX)
+    return read_values(event, values_max=METRICS_MAX if is_sparkplug else values_max)
+
+
+def read_payload(event: Event) -> PayloadValues:
+    """Return the newest value of each sensor in an event, without Sparkplug's historical values and its controls.
+
+    The sensor list and Tail's rows get their values here.
+    """
+    is_sparkplug, found = event.sparkplug_context is not None, read_history(event, PATHS_MAX)
     newest: dict[tuple[str, str | None, str | None], Value] = {}
     for value in found.values:
         key = value.name, value.unit, value.device if found.is_mapped else None

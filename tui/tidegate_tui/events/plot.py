@@ -1,15 +1,19 @@
-"""Draws lines of values over time with text characters: braille dots, or ASCII marks."""
+"""Draws values over time with text characters: numbers as lines of braille dots or marks, and states as bands."""
 
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Sequence
 from itertools import groupby, pairwise
-from typing import Final
+from typing import Final, NamedTuple
+
+from rich.cells import cell_len
 
 from tidegate_admin import units
-from tidegate_tui.events.series import Point
-from tidegate_tui.text import Line, Piece, TextRole
+from tidegate_tui.events.fields import value_text
+from tidegate_tui.events.series import Period, Point, Track
+from tidegate_tui.text import Line, Piece, TextRole, fitted, safe_text
 
 LINE_ROLES: Final = (TextRole.NUMBER, TextRole.KEY, TextRole.BAD, TextRole.WORD, TextRole.PLAIN, TextRole.GOOD)
 """The colours of a plot's lines, and so their highest number. Each line also ends in its number."""
@@ -26,7 +30,7 @@ _VALUE_MAX: Final = 1e300
 
 
 def plot_lines(
-    lines: Sequence[Sequence[Point]],
+    tracks: Sequence[Track],
     width: int,
     height: int,
     *,
@@ -34,39 +38,102 @@ def plot_lines(
     span_ms: tuple[int, int] | None = None,
     own_scales: bool = False,
 ) -> list[Line]:
-    """Draw a plot in `height` rows of at most `width` cells, with values at the left and times below.
+    """Draw a plot in at most `height` rows of `width` cells: the lines, a band for each state, and the times.
 
     Args:
-        lines: The points of each line, oldest first.
+        tracks: What to draw of each sensor, oldest first.
         width: The cells that are available.
         height: The rows that are available.
-        ascii_only: Whether to draw without braille.
-        span_ms: The first and last time of the axis. By default the axis fits the points.
+        ascii_only: Whether to draw without braille and blocks.
+        span_ms: The first and last time of the axis. By default the axis fits the tracks.
         own_scales: Whether each line fills the height, for values of different units.
     """
-    points = [point for line in lines for point in line]
-    if not points:
-        return [(Piece("There are no numeric values to plot yet.", TextRole.NOTE),)]
-    rows, shared = height - 1, _bounds(points)
-    if width < 20 or rows < 2:
+    points = [point for track in tracks for point in track.points]
+    times_ms = [point.time_ms for point in points]
+    times_ms += [time_ms for track in tracks for period in track.periods for time_ms in period[1:]]
+    if not times_ms:
+        return [(Piece("There are no values to plot yet.", TextRole.NOTE),)]
+    if width < 20 or height < 3:
         return []
-    labels = ["max", *[""] * (rows - 2), "min"] if own_scales else _labels(*shared, rows)
-    label_width = max(len(label) for label in labels)
+    bands = _bands(tracks, max(0, min((height - 1) // 2, height - 3)) if points else height - 1, width // 4)
+    rows = height - 1 - len(bands) if points else 0
+    shared = _bounds(points) if points else (0.0, 1.0)
+    labels = [] if not points else ["max", *[""] * (rows - 2), "min"] if own_scales else _labels(*shared, rows)
+    label_width = max(map(cell_len, (*labels, *(band.label for band in bands))))
     columns = max(1, width - label_width - 2)
-    begin_ms, end_ms = span_ms or (min(point.time_ms for point in points), max(point.time_ms for point in points))
-    canvas = _Canvas(columns, rows, ascii_only=ascii_only, is_numbered=len(lines) > 1)
-    for index, line in enumerate(lines):
-        if line:
-            canvas.draw(index, line, (begin_ms, end_ms), _bounds(line) if own_scales else shared)
+    begin_ms, end_ms = span_ms or (min(times_ms), max(times_ms))
+    canvas = _Canvas(columns, rows, ascii_only=ascii_only, is_numbered=len(tracks) > 1)
+    for index, track in enumerate(tracks):
+        if track.points:
+            canvas.draw(index, track.points, (begin_ms, end_ms), _bounds(track.points) if own_scales else shared)
     axis, side = ("|", "|") if ascii_only else ("┤", "│")
+    labelled = [
+        *((label, TextRole.NOTE, row) for label, row in zip(labels, canvas.rows(), strict=True)),
+        *((band.label, band.role, band.row(columns, begin_ms, end_ms, ascii_only=ascii_only)) for band in bands),
+    ]
     drawn: list[Line] = [
-        (Piece(label.rjust(label_width), TextRole.NOTE), Piece(f" {axis if label else side}", TextRole.MUTED), *row)
-        for label, row in zip(labels, canvas.rows(), strict=True)
+        (
+            Piece(fitted(label, label_width, right=True), role),
+            Piece(f" {axis if label else side}", TextRole.MUTED),
+            *row,
+        )
+        for label, role, row in labelled
     ]
     layout = "%b %d %H:%M" if end_ms - begin_ms >= _DATED_FROM_MS else "%H:%M:%S"
     begin, end = units.utc(begin_ms, layout), f"{units.utc(end_ms, layout)} UTC"
     drawn.append((Piece(" " * (label_width + 2) + begin + end.rjust(max(1, columns - len(begin))), TextRole.NOTE),))
     return drawn
+
+
+def summary(track: Track, unit: str = "") -> str:
+    """Return the figures of a track for its legend, or an empty text if it has no values. It is safe to draw."""
+    if track.periods:
+        return f"state, last {value_text(track.periods[-1].word)}"
+    if not track.points:
+        return ""
+    last = f"{value_text(track.points[-1].last)} {safe_text(unit)}".rstrip()
+    if track.kind == "counter":
+        uncounted = f", {units.number_of(track.uncounted, 'steps')} not counted" if track.uncounted else ""
+        return f"counter, increase {last}{uncounted}"
+    low, high = min(point.lowest for point in track.points), max(point.highest for point in track.points)
+    return f"last {last}, min {value_text(low)}, max {value_text(high)}"
+
+
+class _Band(NamedTuple):
+    """One row of a plot, which is filled wherever a state held."""
+
+    label: str
+    role: TextRole
+    periods: Sequence[Period]
+
+    def row(self, columns: int, begin_ms: int, end_ms: int, *, ascii_only: bool) -> Line:
+        cells = [" "] * columns
+        for period in self.periods:
+            first, last = (
+                min(columns - 1, max(0, (time_ms - begin_ms) * columns // max(1, end_ms - begin_ms)))
+                for time_ms in (period.from_ms, max(period.from_ms, period.to_ms - 1))
+            )
+            cells[first : last + 1] = ("#" if ascii_only else "▆") * (last + 1 - first)
+        return (Piece("".join(cells), self.role),)
+
+
+def _bands(tracks: Sequence[Track], rows_max: int, label_width_max: int) -> list[_Band]:
+    """Return a band for each word of each state. The words that have no room share the last band."""
+    bands = []
+    for index, track in enumerate(tracks):
+        by_word: defaultdict[str, list[Period]] = defaultdict(list)
+        for period in track.periods:
+            by_word[period.word].append(period)
+        number = f"{index + 1} " if len(tracks) > 1 else ""
+        bands += [_Band(number + safe_text(word), LINE_ROLES[index], by_word[word]) for word in sorted(by_word)]
+    if 0 < rows_max < len(bands):
+        rest = bands[rows_max - 1 :]
+        others = [period for band in rest for period in band.periods]
+        bands[rows_max - 1 :] = [_Band(f"({len(rest)} more)", TextRole.MUTED, others)]
+    return [
+        band._replace(label=fitted(band.label, min(label_width_max, cell_len(band.label)), ellipsis="~"))
+        for band in bands[:rows_max]
+    ]
 
 
 def curve(values: Sequence[float], top: float, columns: int, rows: int, *, ascii_only: bool) -> list[str]:

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 from tidegate import sensors as sdk
 from tidegate.event import Event
 from tidegate.latest import Arrival, original_of
+from tidegate.mapping_fields import Kind
 from tidegate.sensors.sender import ANY_TOPIC, Sender
 from tidegate.values import WHOLE_PAYLOAD, PayloadValues, Value
 from tidegate_tui.events import sparkplug
@@ -83,6 +84,13 @@ class Sensor(NamedTuple):
     sender: Sender | None = None
     since_ms: int = 0
     """The sender of the last value, and the period of its name."""
+    kind: Kind = "measurement"
+    """What a mapping declares the last value to be."""
+
+    @property
+    def can_be_plotted(self) -> bool:
+        """Whether the sensor has sent numbers, or is declared a state."""
+        return bool(self.history) or self.kind == "state"
 
     @property
     def shown_key(self) -> SensorKey:
@@ -92,14 +100,6 @@ class Sensor(NamedTuple):
         is_shown = not key.source or set(key.source.split(",")) <= {key.device, *topic.split("/")}
         device = key.device or self.publisher
         return key._replace(device=device, topic=topic, field=key.field if is_shown else f"{key.source}/{key.field}")
-
-
-def reading_time_ms(event: Event) -> int:
-    """Return when the edge received an event, corrected by the known offset of the edge's clock.
-
-    Device clocks are often wrong by years, so the event's own time is used only for records that no edge wrote.
-    """
-    return Arrival.of(event).time_ms
 
 
 class SensorIndex:
@@ -155,7 +155,7 @@ class SensorIndex:
                 self._units[key] = value.unit
             if unit := value.unit or (value.number is None and self._units.get(key)):  # a failure states no unit
                 key = key._replace(unit=unit)
-            self._put(key, event, shown(value), value.number, arrival, sensor=sensor)
+            self._put(key, event, shown(value), value.number, arrival, sensor=sensor, kind=value.kind)
         while len(self._sensors) > self._sensors_max:
             self._sensors.popitem(last=False)
             self.is_incomplete = True
@@ -179,6 +179,7 @@ class SensorIndex:
         arrival: Arrival,
         *,
         sensor: sdk.Sensor | None = None,
+        kind: Kind = "measurement",
     ) -> None:
         if sum(map(len, key)) > NAME_CHARS_MAX:
             self.is_incomplete = True
@@ -194,5 +195,5 @@ class SensorIndex:
         publisher = event.device[:NAME_CHARS_MAX]
         sender, since_ms = (sensor.sender, sensor.since_ms) if sensor else (None, 0)
         self._sensors[key] = Sensor(
-            key, event.stream, kept, key.unit, arrival.time_ms, history, arrival, publisher, sender, since_ms
+            key, event.stream, kept, key.unit, arrival.time_ms, history, arrival, publisher, sender, since_ms, kind
         )

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import ClassVar, Final
 
 from textual.app import ComposeResult
+from textual.binding import Binding, BindingType
 from textual.content import Content
 from textual.widgets import Static
 
@@ -17,8 +18,10 @@ from tidegate_tui.context import MonitorContext
 from tidegate_tui.dialogs import HelpDialog
 from tidegate_tui.export import Export, tail_command
 from tidegate_tui.screens.base import TableScreen
-from tidegate_tui.symbols import Tone
+from tidegate_tui.screens.changes import ask_to_mute
+from tidegate_tui.symbols import Tone, tone_style
 from tidegate_tui.text import safe_text
+from tidegate_tui.widgets.alarm_line import ALERT_OR_ALARM
 from tidegate_tui.widgets.rows import Cell, Column, LazyCells, Row
 
 _COLUMNS: Final = (
@@ -43,12 +46,18 @@ class AlarmsScreen(TableScreen):
         "and Value is the sensor's last usable value. The service learned of a late alarm only "
         "afterwards, usually because the site was offline. Alarms of the rule 'status' are about the gateway itself, "
         "or about a sensor without a usable value. Nobody is notified of a muted alarm. "
-        "To set up the service and its rules, see `tidegate manual data/alarms`."
+        "To set up the service and its rules, see `tidegate manual data/alarms`.\n\n"
+        f"{ALERT_OR_ALARM}"
     )
     noun: ClassVar[str] = "alarms"
     columns: ClassVar[tuple[Column, ...]] = _COLUMNS
     sort: ClassVar[str] = "-began_ms"
     empty: ClassVar[str] = ""
+    BINDINGS: ClassVar[list[BindingType]] = [
+        Binding("m", "mute", "Mute", tooltip="Mute the alarms of this sensor, or else of this site (needs --write)"),
+        Binding("u", "unmute", "Unmute", tooltip="End the mute of this alarm (needs --write)"),
+        Binding("c", "copy", "Copy", show=False, tooltip="Copy the selection to the clipboard"),
+    ]
 
     def __init__(self, context: MonitorContext) -> None:
         super().__init__(context)
@@ -84,8 +93,10 @@ class AlarmsScreen(TableScreen):
         return [row for _, row in self._by_id.values()]
 
     def about(self, snapshot: Snapshot) -> Content:
-        """Say whether the list is current."""
-        return Content("last known" if snapshot.alarms.unknown_because else "")
+        """Say whether the list is current, and else where alarms come from."""
+        if snapshot.alarms.unknown_because:
+            return Content("last known")
+        return Content.styled("raised by the alarm service, from your rules", tone_style(Tone.MUTED))
 
     def on_live_table_highlighted(self) -> None:
         """The cursor is on another alarm."""
@@ -111,6 +122,14 @@ class AlarmsScreen(TableScreen):
         }
         lines = [(name, safe_text(text)) for name, text in facts.items() if text]
         self.app.push_screen(HelpDialog(safe_text(alarm.rule, 60), safe_text(alarm.text), lines))
+
+    def action_mute(self) -> None:
+        """Mute the selected alarm."""
+        ask_to_mute(self, self._selected())
+
+    def action_unmute(self) -> None:
+        """End the selected alarm's mute."""
+        ask_to_mute(self, self._selected(), unmute=True)
 
     def selection_command(self) -> str:
         """Return a command that prints every raise and clear."""

@@ -191,7 +191,7 @@ class MonitorScreen(Screen[None]):
                     f"{self.title_word}: this cluster has no stream {names}.\n\n"
                     "No Tidegate bridge has written to this Kafka cluster yet. Streams, Groups, Tail, Sensors and "
                     "Cluster work without one.\n\n"
-                    "To see edges here, start a bridge for this cluster:\n\n"
+                    "To see sites here, start a bridge for this cluster:\n\n"
                     f"  tidegate bridge --listen 127.0.0.1:1884 --core {safe_text(self.context.core)}"
                 )
             )

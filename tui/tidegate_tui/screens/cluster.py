@@ -32,7 +32,7 @@ _NODES: Final = (
 _BRIDGES: Final = (
     Column(name="bridge", title="Bridge", width=16, grows=1),
     Column(name="state", title="State", width=10),
-    Column(name="edges_online", title="Edges", width=6, right=True, descending=True),
+    Column(name="edges_online", title="Sites", width=6, right=True, descending=True),
     Column(name="rate_per_s", title="Rate", width=9, right=True, descending=True),
     Column(name="load_percent", title="Load", width=5, right=True, descending=True),
     Column(name="batches_in_flight", title="In flight", width=9, right=True, rank=2, descending=True),

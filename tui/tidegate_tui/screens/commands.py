@@ -20,7 +20,7 @@ from tidegate_wire.uplink.commands import Status
 
 _COLUMNS: Final = (
     Column(name="place", title="#", width=4, right=True),
-    Column(name="edge", title="Edge", width=11, grows=1),
+    Column(name="edge", title="Site", width=11, grows=1),
     Column(name="device", title="Device", width=11, grows=1),
     Column(name="state", title="State", width=13),
     Column(name="since_ms", title="Since", width=10, right=True, rank=1, descending=True),

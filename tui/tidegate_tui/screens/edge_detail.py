@@ -1,4 +1,4 @@
-"""Shows one edge in detail: its state, its rate over time, its streams and its devices."""
+"""Shows one site in detail: its state, its rate over time, its streams and its devices."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator
 from typing import ClassVar, Final
 
 from textual.app import ComposeResult
-from textual.binding import BindingType
+from textual.binding import Binding, BindingType
 from textual.containers import Horizontal
 from textual.content import Content
 from textual.widgets import Static
@@ -16,7 +16,7 @@ from tidegate_admin.observe.state.model import DeviceView, EdgeView, Health, Sna
 from tidegate_tui.context import MonitorContext
 from tidegate_tui.export import device_command, edge_command
 from tidegate_tui.screens.base import DetailScreen
-from tidegate_tui.screens.changes import SEND_COMMAND, ask_to_command
+from tidegate_tui.screens.changes import SEND_COMMAND, SITE_KEYS, ask_to_command, ask_to_restart, open_log
 from tidegate_tui.symbols import Symbols, Tone, health_tone, tone_style
 from tidegate_tui.text import safe_text
 from tidegate_tui.widgets.panels import HistoryChart, facts
@@ -44,17 +44,22 @@ _FACT_WIDTH: Final = 36
 class EdgeDetailScreen(DetailScreen):
     """Shows the last status report of one edge."""
 
-    title_word: ClassVar[str] = "Edges"
+    title_word: ClassVar[str] = "Sites"
     sources: ClassVar[tuple[Source, ...]] = (Source.EDGES, Source.LOSSES)
     help_text: ClassVar[str] = (
-        "This screen shows one edge. Every event that it received before 'complete up to' is in the core, or was "
+        "This screen shows one site. Every event that its edge received before 'complete up to' is in the core, or was "
         "reported as lost. Duplicates are retransmissions from devices that the edge recognised and did not store "
         "again. SD card writes are projected to a whole day. An edge that has a write budget delays commits to stay "
         "within it. The device table lists the most recently active "
         "devices. Press Tab to move between the tables."
     )
     AUTO_FOCUS = "#devices-table"
-    BINDINGS: ClassVar[list[BindingType]] = [SEND_COMMAND]
+    BINDINGS: ClassVar[list[BindingType]] = [
+        SEND_COMMAND,
+        *SITE_KEYS,
+        Binding("space", "freeze", "Freeze", show=False, key_display="Space", tooltip="Pause or resume live updates"),
+        Binding("c", "copy", "Copy", show=False, tooltip="Copy the selection to the clipboard"),
+    ]
 
     def __init__(self, context: MonitorContext, edge: str) -> None:
         super().__init__(context)
@@ -77,7 +82,7 @@ class EdgeDetailScreen(DetailScreen):
         edge = next((edge for edge in snapshot.edges if edge.name == self._edge), None)
         title = self.query_one("#detail-title", Static)
         if edge is None:
-            title.update(Content(f"Edge {safe_text(self._edge, 60)} is no longer known."))
+            title.update(Content(f"Site {safe_text(self._edge, 60)} is no longer known."))
             return
         title.update(self._title(edge, snapshot.now_ms))
         complete_ms = snapshot.complete_up_to_ms.get(edge.name)
@@ -127,7 +132,7 @@ class EdgeDetailScreen(DetailScreen):
             Content.styled(
                 f"{units.count(edge.devices_connected)} of {units.count(edge.devices_known)} connected"
                 if not edge.offline
-                else f"{units.count(edge.devices_known)} known; their state is unknown while the edge is offline",
+                else f"{units.count(edge.devices_known)} known; their state is unknown while the site is offline",
                 "$foreground-muted",
             ),
         )
@@ -141,11 +146,19 @@ class EdgeDetailScreen(DetailScreen):
         row = self.query_one("#devices", TablePane).table.selected
         ask_to_command(self, self._edge, "" if row is None else row.key)
 
+    def action_log(self) -> None:
+        """Show the edge's log."""
+        open_log(self, self._edge)
+
+    def action_restart(self) -> None:
+        """Restart the edge."""
+        ask_to_restart(self, self._edge)
+
     def _title(self, edge: EdgeView, now_ms: int) -> Content:
         health = edge.health
         words = f"offline {units.age(edge.offline_since_ms, now_ms)}" if edge.offline else edge.state
         return Content.assemble(
-            (f" Edge {safe_text(edge.name, 60)} ", "bold"),
+            (f" Site {safe_text(edge.name, 60)} ", "bold"),
             (f" {self.context.symbols.healths[health]} {words}", tone_style(health_tone(health))),
             (f"  last report {units.age(edge.reported_at_ms, now_ms)} ago", "$foreground-muted"),
             *[(f"\n {safe_text(trouble.text)}", tone_style(health_tone(trouble.health))) for trouble in edge.troubles],

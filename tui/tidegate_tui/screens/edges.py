@@ -1,10 +1,11 @@
-"""Shows the Edges screen: the state, backlog and rates of every edge, the worst first."""
+"""Shows the Sites screen: the state, backlog and rates of every site, the worst first."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from typing import ClassVar, Final, NamedTuple
 
+from textual.binding import Binding, BindingType
 from textual.content import Content
 
 from tidegate_admin import units
@@ -13,6 +14,7 @@ from tidegate_admin.observe.state.upgrades import upgrade_progress
 from tidegate_runtime.causes import is_disk_nearly_full
 from tidegate_tui.export import edge_command
 from tidegate_tui.screens.base import TableScreen
+from tidegate_tui.screens.changes import SITE_KEYS, ask_to_restart, open_log
 from tidegate_tui.screens.edge_detail import EdgeDetailScreen
 from tidegate_tui.symbols import Symbols, Tone, health_tone, tone_style
 from tidegate_tui.text import safe_text
@@ -22,7 +24,7 @@ from tidegate_wire.uplink.card_life import WEAR_KNOWN_AFTER_MS
 from tidegate_wire.uplink.event import EDGES_STREAM
 
 _COLUMNS: Final = (
-    Column(name="edge", title="Edge", width=12, grows=3),
+    Column(name="edge", title="Site", width=12, grows=3),
     Column(name="state", title="State", width=13, descending=True),
     Column(name="backlog_events", title="Backlog", width=9, right=True, descending=True),
     Column(name="complete_up_to_ms", title="Complete up to", width=16, right=True),
@@ -42,25 +44,30 @@ _COLUMNS: Final = (
 
 
 class EdgesScreen(TableScreen):
-    """Lists one row for each edge. Enter opens the edge's details."""
+    """Lists one row for each site. Enter opens the site's details."""
 
-    title_word: ClassVar[str] = "Edges"
+    title_word: ClassVar[str] = "Sites"
     sources: ClassVar[tuple[Source, ...]] = (Source.EDGES, Source.LOSSES)
     needs: ClassVar[tuple[str, ...]] = (EDGES_STREAM,)
     table_sources: ClassVar[Mapping[str, Source]] = {"rows": Source.EDGES}
     help_text: ClassVar[str] = (
-        "Each row shows an edge's last status report, the worst edges first. Only the edges on the screen are asked "
-        "for a report every 5 s. State shows the edge's worst problem, and 'silent' means that a report is overdue. "
+        "A site is a place, and its edge is the Tidegate program that runs there. Each row shows the last status "
+        "report of a site's edge, the worst sites first. Only the sites on the screen are asked "
+        "for a report every 5 s. State shows the site's worst problem, and 'silent' means that a report is overdue. "
         "Backlog is the number of events that are on the edge's disk and not yet in the core; ~ marks an estimate. "
         "Every event that the edge received before 'Complete up to' (UTC) is in the core, or was reported as lost. "
         "Oldest is the age of the oldest event in the backlog. 'Drains in' is the time until the backlog is empty at "
         "the current rates. Lost counts the events that the edge had to drop. The filter searches the name and the "
         "state."
     )
-    noun: ClassVar[str] = "edges"
+    noun: ClassVar[str] = "sites"
     columns: ClassVar[tuple[Column, ...]] = _COLUMNS
     sort: ClassVar[str] = "-state"
-    empty: ClassVar[str] = "No edge has reported yet."
+    empty: ClassVar[str] = "No site has reported yet."
+    BINDINGS: ClassVar[list[BindingType]] = [
+        *SITE_KEYS,
+        Binding("c", "copy", "Copy", show=False, tooltip="Copy the selection to the clipboard"),
+    ]
 
     def rows(self, snapshot: Snapshot) -> list[Row]:
         """A row per edge."""
@@ -95,6 +102,18 @@ class EdgesScreen(TableScreen):
     def on_live_table_opened(self, message: LiveTable.Opened) -> None:
         """Open the details of one edge."""
         self.app.push_screen(EdgeDetailScreen(self.context, message.row.key))
+
+    def action_log(self) -> None:
+        """Show the log of the selected site's edge."""
+        open_log(self, self._selected_site())
+
+    def action_restart(self) -> None:
+        """Restart the selected site's edge."""
+        ask_to_restart(self, self._selected_site())
+
+    def _selected_site(self) -> str | None:
+        row = self.table.selected
+        return None if row is None else row.key
 
     def selection_command(self) -> str | None:
         """The edge's last report."""

@@ -75,7 +75,7 @@ def verdict(
     if not rows:
         return IntegritySummary(
             health=Health.UNKNOWN,
-            text="Nothing to compare yet: no edge has reported what it acknowledged",
+            text="Nothing to compare yet: no site has reported what its edge acknowledged",
             details=("Edges send status reports through a bridge to the stream tidegate.edges.",),
         )
     health, text = _what_is_wrong(rows) or _what_is_known(rows, losses, stale=stale)
@@ -151,7 +151,7 @@ def _events(number: int) -> str:
 
 COLUMNS: Final = (
     Column(name="health", title="Health", width=9, descending=True),
-    Column(name="edge", title="Edge", width=9, grows=2),
+    Column(name="edge", title="Site", width=9, grows=2),
     Column(name="stream", title="Stream", width=6, grows=1),
     Column(name="acknowledged", title="Acked", width=7, right=True, descending=True),
     Column(name="committed", title="Committed", width=9, right=True, rank=3, descending=True),
@@ -164,7 +164,7 @@ COLUMNS: Final = (
 )
 LOSS_COLUMNS: Final = (
     Column(name="at_ms", title="When (UTC)", width=16, descending=True),
-    Column(name="edge", title="Edge", width=10, grows=1),
+    Column(name="edge", title="Site", width=10, grows=1),
     Column(name="stream", title="Stream", width=8, rank=2),
     Column(name="count", title="Events", width=7, right=True, descending=True),
     Column(name="first_sequence", title="From", width=10, right=True, rank=1),
@@ -209,7 +209,7 @@ class IntegrityScreen(MonitorScreen):
         symbols = self.context.symbols
         yield Static(id="verdict")
         yield TablePane(
-            "edge streams", COLUMNS, symbols, sort="-health", empty="No edge has reported yet.", id="integrity"
+            "site streams", COLUMNS, symbols, sort="-health", empty="No site has reported yet.", id="integrity"
         )
         yield Static(id="integrity-row")
         yield TablePane(

@@ -1,4 +1,4 @@
-"""Shows the Overview screen: the pipeline, the worst edges, backlogs and alerts."""
+"""Shows the Overview screen: the pipeline, the worst sites, backlogs and alerts."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tidegate_tui.loading import unread_of_present
 from tidegate_tui.screens.base import MonitorScreen
 from tidegate_tui.symbols import Tone, health_tone, tone_style
 from tidegate_tui.text import safe_text
-from tidegate_tui.widgets.alarm_line import AlarmLine
+from tidegate_tui.widgets.alarm_line import ALERT_OR_ALARM, AlarmLine
 from tidegate_tui.widgets.panels import HistoryChart, WaitingPanel, WorstEdgesPanel
 from tidegate_tui.widgets.pipeline import HopBox, PipelineDiagram
 from tidegate_tui.widgets.rows import Cell, Column, Row
@@ -56,10 +56,11 @@ class OverviewScreen(MonitorScreen):
     title_word: ClassVar[str] = "Overview"
     sources: ClassVar[tuple[Source, ...]] = (Source.CLUSTER, Source.EDGES, Source.BRIDGES, Source.GROUPS)
     help_text: ClassVar[str] = (
-        "Events flow from left to right. Devices publish to an edge, which keeps each event on its disk until the "
-        "core has it. A bridge produces the events to the core, and consumer groups read them. Each box shows its "
-        "rate and the last two minutes. Below are the ten edges that need attention most, and all alerts. Press Enter "
-        "on a box or an alert to open its screen."
+        "Events flow from left to right. Devices publish to the edge, the Tidegate program at their site, which keeps "
+        "each event on its disk until the core has it. A bridge produces the events to the core, and consumer groups "
+        "read them. Each box shows its rate and the last two minutes. Below are the ten sites that need attention "
+        "most, and all alerts. Press Enter on a box or an alert to open its screen.\n\n"
+        f"{ALERT_OR_ALARM}"
     )
     AUTO_FOCUS = "#alerts-table"
 
@@ -75,7 +76,7 @@ class OverviewScreen(MonitorScreen):
                 yield HistoryChart("Events per second into the core", symbols, value_s=1.0)
                 yield WaitingPanel(symbols)
         yield TablePane(
-            "alerts",
+            "gateway alerts",
             _COLUMNS,
             symbols,
             sort="-health",
@@ -94,7 +95,7 @@ class OverviewScreen(MonitorScreen):
         self.query_one(WaitingPanel).show(snapshot)
         self.query_one(WorstEdgesPanel).show(snapshot)
         pane = self.query_one("#alerts", TablePane)
-        pane.table.empty = _all_is_well(snapshot, self.query_one(WorstEdgesPanel).edges)
+        pane.table.empty = _without_alerts(snapshot, self.query_one(WorstEdgesPanel).edges)
         pane.set_unread(unread_of_present(snapshot, *NEEDED))
         pane.set_rows([self._row(alert, snapshot.now_ms) for alert in snapshot.alerts], self._summary(snapshot))
         self._show_whole_alert()
@@ -186,19 +187,24 @@ class OverviewScreen(MonitorScreen):
         return table_export("alerts", self.query_one("#alerts", TablePane).table)
 
 
-def _all_is_well(snapshot: Snapshot, listed: Sequence[EdgeView]) -> str:
+def _without_alerts(snapshot: Snapshot, listed: Sequence[EdgeView]) -> str:
+    """Return what an empty list of alerts means. All is well only if the alarms are known too, and none is open."""
     if snapshot.link.state is LinkState.CONNECTING:
         return f"Connecting to {safe_text(snapshot.link.core, 60)} ..."
     if snapshot.link.state is LinkState.LOST:
         return "There were no alerts when the core last answered."
     if EDGES_STREAM in snapshot.link.missing_streams:
-        return "This cluster has no tidegate.* streams, so no edges are shown."
+        return "This cluster has no tidegate.* streams, so no sites are shown."
     if not snapshot.edges:
-        return "No edge has reported yet."
+        return "No site has reported yet."
     unread = (
         snapshot.freshness.get(source) for source in NEEDED if NEEDED[source] not in snapshot.link.missing_streams
     )
     if any(edge.quiet for edge in listed) or any(one and one.is_stale(snapshot.now_ms) for one in unread):
         return "No alerts so far. Waiting for fresh status reports."
-    scope = " with the gateway" if snapshot.alarms.beyond_alerts else ""
-    return f"All is well{scope}: every edge is online, and there are no alerts."
+    alarms = snapshot.alarms
+    if alarms.unknown_because:
+        return "The gateway has no alerts. Whether an alarm is open is unknown (key a)."
+    if alarms.open:
+        return f"The gateway has no alerts. See the {units.number_of(len(alarms.open), 'open alarms')} (key a)."
+    return "All is well: every site is online, with no alert and no open alarm."

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import ClassVar, Final
 
 from textual import work
@@ -17,10 +17,9 @@ from tidegate_admin import units
 from tidegate_admin.observe.state.model import Snapshot, Source
 from tidegate_tui.context import MonitorContext
 from tidegate_tui.dialogs import ChoiceDialog
-from tidegate_tui.events.fields import value_text
-from tidegate_tui.events.plot import LINE_ROLES, plot_lines
+from tidegate_tui.events.plot import LINE_ROLES, plot_lines, summary
 from tidegate_tui.events.sensors import Sensor
-from tidegate_tui.events.series import Point, RangeSeries
+from tidegate_tui.events.series import Point, RangeSeries, Track
 from tidegate_tui.export import Export
 from tidegate_tui.screens.base import MonitorScreen
 from tidegate_tui.screens.reading import read_in_turns
@@ -32,6 +31,9 @@ from tidegate_wire.errors import TidegateError
 RANGES_S: Final = (60, 300, 900, 3_600, 6 * 3_600, 86_400, 7 * 86_400, 30 * 86_400)
 FIRST_RANGE_S: Final = 300
 REDRAW_S: Final = 1.0
+_EXPORTED: Final = (
+    "edge", "device", "topic", "field", "time_ms", "lowest", "highest", "last", "unit", "increase", "state", "until_ms"
+)  # fmt: skip
 _CAUGHT_UP_MS: Final = 10_000
 """While the last event that was read is older than this, the title shows how far reading has come."""
 
@@ -42,9 +44,12 @@ class SensorPlotScreen(MonitorScreen):
     title_word: ClassVar[str] = "Sensors"
     sources: ClassVar[tuple[Source, ...]] = (Source.STREAMS,)
     help_text: ClassVar[str] = (
-        "Each sensor is one line, which ends in the sensor's number. The time axis shows when the edge received each "
-        "value. A line has a gap where the sensor sent nothing. The monitor reads the whole range from the core, which "
-        "takes a while on a busy stream. It can't show readings that retention has deleted."
+        "Each value is drawn at its own time, as in SQL: the time in the payload, or else the time at which the edge "
+        "received it. A measurement is a line, which ends in the sensor's number and has a gap where the sensor sent "
+        "nothing. If a mapping declares a field a counter, the line is its increase since the start of the range, "
+        "through rollovers and resets. A declared state has one band for each of its words. The monitor reads the "
+        "whole range from the core, which takes a while on a busy stream. It can't show readings that retention has "
+        "deleted."
     )
     DEFAULT_CSS = """
     SensorPlotScreen {
@@ -64,9 +69,10 @@ class SensorPlotScreen(MonitorScreen):
         self._sensors = sensors
         self._own_scales = False
         self._error = ""
-        self._range = RangeSeries([sensor.key for sensor in sensors], 1000 * FIRST_RANGE_S)
+        self._range = self._new_range(FIRST_RANGE_S)
         self._end_ms = context.now_ms()
         self._points: list[list[Point]] = [[] for _ in sensors]
+        self._tracks = [Track() for _ in sensors]
 
     def compose_body(self) -> ComposeResult:
         """Yield the title and the plot."""
@@ -103,19 +109,29 @@ class SensorPlotScreen(MonitorScreen):
         self._own_scales = not self._own_scales
         self._draw_plot()
 
+    def edges_on_screen(self) -> Collection[str]:
+        """Return the sites of the states. A state is known to hold as far as its site's data is complete."""
+        return {sensor.key.edge for sensor in self._sensors if sensor.kind == "state"}
+
     def export(self) -> Export:
-        """Return the plotted points, one row for each slot of time and sensor."""
-        rows = [
-            (*sensor.shown_key[:4], point.time_ms, point.lowest, point.highest, point.last, sensor.unit)
-            for sensor, points in zip(self._sensors, self._points, strict=True)
-            for point in points
-        ]
-        columns = ("edge", "device", "topic", "field", "time_ms", "lowest", "highest", "last", "unit")
-        return Export(name="plot", columns=columns, rows=rows)
+        """Return what is plotted: a row for each sensor and slot of time, and for each period of a state."""
+        rows: list[tuple[str | float | None, ...]] = []
+        for sensor, points, track in zip(self._sensors, self._points, self._tracks, strict=True):
+            name, unit = sensor.shown_key[:4], sensor.unit
+            increases = {point.time_ms: point.last for point in track.points if track.kind == "counter"}
+            rows += [
+                (*name, one.time_ms, one.lowest, one.highest, one.last, unit, increases.get(one.time_ms), None, None)
+                for one in points
+            ]
+            rows += [(*name, one.from_ms, None, None, None, unit, None, one.word, one.to_ms) for one in track.periods]
+        return Export(name="plot", columns=_EXPORTED, rows=rows)
+
+    def _new_range(self, range_s: int) -> RangeSeries:
+        return RangeSeries([one.key for one in self._sensors], 1000 * range_s, [one.kind for one in self._sensors])
 
     def _read_range(self, range_s: int) -> None:
         self.workers.cancel_group(self, "plot")
-        self._range = RangeSeries([sensor.key for sensor in self._sensors], 1000 * range_s)
+        self._range = self._new_range(range_s)
         self._error = ""
         for stream in {sensor.stream for sensor in self._sensors}:
             self.run_worker(self._read(stream, self._range), name=f"plot of {stream}", group="plot")
@@ -134,6 +150,8 @@ class SensorPlotScreen(MonitorScreen):
         if not self.frozen:
             self._end_ms = self.context.now_ms()
             self._points = self._range.points(self._end_ms)
+            begin_ms, complete_ms = self._end_ms - self._range.range_ms, self.shown.complete_up_to_ms
+            self._tracks = [one.track(begin_ms, complete_ms.get(one.key.edge) or 0) for one in self._range.series]
             if self.is_current:
                 self._draw_plot()
 
@@ -141,7 +159,7 @@ class SensorPlotScreen(MonitorScreen):
         view = self.query_one(LinesView)
         width, height = view.size
         plot = plot_lines(
-            self._points,
+            self._tracks,
             width,
             height - len(self._sensors),
             ascii_only=self.context.symbols.ascii_only,
@@ -155,14 +173,10 @@ class SensorPlotScreen(MonitorScreen):
         self.query_one("#plot-title", Static).update(self._title(), layout=False)
 
     def _legend(self, line: int) -> Line:
-        sensor, points = self._sensors[line], self._points[line]
-        read_to_ms = self._range.read_to_ms
+        sensor, read_to_ms = self._sensors[line], self._range.read_to_ms
         is_due = sensor.time_ms > self._end_ms - self._range.range_ms and (read_to_ms or 0) < sensor.time_ms
-        figures = "values unknown" if self._error else "loading ..." if is_due else "no values in this range"
-        if points:
-            low, high = min(point.lowest for point in points), max(point.highest for point in points)
-            last = f"{value_text(points[-1].last)} {safe_text(sensor.unit)}".rstrip()
-            figures = f"last {last}, min {value_text(low)}, max {value_text(high)}"
+        missing = "values unknown" if self._error else "loading ..." if is_due else "no values in this range"
+        figures = summary(self._tracks[line], sensor.unit) or missing
         return Piece(f"{line + 1} {safe_text(sensor.shown_key.label, 80)}", LINE_ROLES[line]), Piece(
             f"  {figures}", TextRole.MUTED
         )
@@ -174,6 +188,8 @@ class SensorPlotScreen(MonitorScreen):
             notes.append(f"read up to {units.clock(read_to_ms, self._end_ms)} UTC")
         if self._range.from_the_future:
             notes.append(f"{units.number_of(self._range.from_the_future, 'values')} dated in the future left out")
+        if self._range.from_before:
+            notes.append(f"{units.number_of(self._range.from_before, 'values')} dated before this range left out")
         return Content.assemble(
             (f"Last {units.rough_span(self._range.range_ms / 1000)}  ", "bold"),
             (safe_text(self._error), tone_style(Tone.WARNING)),

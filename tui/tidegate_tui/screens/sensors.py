@@ -61,7 +61,7 @@ class SensorsScreen(TableScreen):
         f"last 100,000 events of each of the {STREAMS_MAX} busiest streams, so a sensor that has been silent for "
         "longer is missing. Timestamps, sequence numbers and ids are left out. The filter searches site, device, topic "
         "and field. The field (withheld) stands for numbers that are ambiguous, or don't fit their mapping. On such a "
-        "row, c copies the command that says why."
+        "row, C copies the command that says why."
     )
     noun: ClassVar[str] = "sensors"
     columns: ClassVar[tuple[Column, ...]] = _COLUMNS
@@ -193,11 +193,11 @@ class SensorsScreen(TableScreen):
         row = self.table.selected
         return None if row is None else self._listed[row.key]
 
-    def _selected_with_numbers(self) -> Sensor | None:
+    def _selected_for_a_plot(self) -> Sensor | None:
         sensor = self._selected()
-        if sensor is not None and sensor.history:
+        if sensor is not None and sensor.can_be_plotted:
             return sensor
-        self.refuse("Select a sensor that has numeric values.")
+        self.refuse("Select a sensor that has numeric values, or whose mapping declares it a state.")
         return None
 
     def action_doubts(self) -> None:
@@ -208,7 +208,7 @@ class SensorsScreen(TableScreen):
 
     def action_mark(self) -> None:
         """Mark or unmark the selected sensor."""
-        sensor = self._selected_with_numbers()
+        sensor = self._selected_for_a_plot()
         if sensor is None:
             return
         if self._marked.pop(sensor.key, None) is None:
@@ -226,7 +226,7 @@ class SensorsScreen(TableScreen):
     def action_plot(self) -> None:
         """Plot the marked sensors, or else the selected one."""
         sensors = list(self._marked.values())
-        if not sensors and (selected := self._selected_with_numbers()) is not None:
+        if not sensors and (selected := self._selected_for_a_plot()) is not None:
             sensors = [selected]
         if sensors:
             self.app.push_screen(SensorPlotScreen(self.context, sensors))

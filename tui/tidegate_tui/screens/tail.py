@@ -366,7 +366,7 @@ class TailScreen(MonitorScreen):
         row = self.query_one(EventList).selected
         found = None if row is None else read_payload(row.event)
         fields = {} if found is None else measurements_first(labelled(found))
-        paths = [path for path, value in fields.items() if value.number is not None]
+        paths = [path for path, value in fields.items() if value.number is not None or value.kind == "state"]
         if row is None or found is None or not paths:
             self.refuse("The selected event has no numeric field to plot.")
             return
@@ -374,8 +374,8 @@ class TailScreen(MonitorScreen):
         hint = "To plot several sensors over a time range, use Sensors (key 0)."
         index = await self.app.push_screen_wait(ChoiceDialog("Field to plot", options, hint))
         if index is not None:
-            key = SensorKey.of(row.event, found, fields[paths[index]])
-            self._plot(SensorSeries(key))
+            value = fields[paths[index]]
+            self._plot(SensorSeries(SensorKey.of(row.event, found, value), kind=value.kind))
 
     def _plot(self, series: SensorSeries | None) -> None:
         self.state.plot(series)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from textual.content import Content
 from textual.widgets import Static
 
@@ -11,6 +13,14 @@ from tidegate_admin.observe.state.model import Health, Snapshot
 from tidegate_admin.units import number_of
 from tidegate_tui.symbols import Symbols, Tone, tone_style
 from tidegate_tui.text import safe_text
+
+ALERT_OR_ALARM: Final = (
+    "An alert is a finding about the gateway's own health, such as an offline site or a full disk. The overview and "
+    "`tidegate status` list the alerts. An alarm is raised by the alarm service from your rules, such as for a freezer "
+    "that is too warm, and is sent to somebody. That service also turns a lasting alert into an alarm of the rule "
+    "'status'."
+)
+"""For the help of the screens that show either."""
 
 
 def _brief(alarm: Alarm) -> str:

@@ -40,7 +40,7 @@ _NAME_WIDTH: Final = 18
 _BAR_WIDTH_MIN: Final = 3
 _EDGES_LISTED_MAX: Final = 20
 _EDGE_COLUMNS: Final = (
-    Column(name="edge", title="Edge", width=11, grows=1),
+    Column(name="edge", title="Site", width=11, grows=1),
     Column(name="state", title="State", width=12),
     Column(name="backlog_events", title="Backlog", width=9, right=True),
     Column(name="complete_up_to_ms", title="Complete up to", width=16, right=True, rank=1),
@@ -186,7 +186,7 @@ def _backlogs(snapshot: Snapshot) -> list[Waiting]:
     fullest = heapq.nlargest(_EDGES_LISTED_MAX, holding, key=attrgetter("held_events"))
     backlogs = [
         Waiting(
-            f"edge {safe_text(edge.name, 40)}",
+            f"site {safe_text(edge.name, 40)}",
             edge.held_events,
             units.age(edge.held_since_ms, snapshot.now_ms) if edge.held_since_ms is not None else "",
             edge.offline or edge.held_events > _FULL_BAR_EVENTS_MIN,
@@ -195,7 +195,7 @@ def _backlogs(snapshot: Snapshot) -> list[Waiting]:
     ]
     if others := len(holding) - len(fullest):
         events = sum(edge.held_events for edge in holding) - sum(backlog.events for backlog in backlogs)
-        backlogs.append(Waiting(units.number_of(others, "other edges"), events, "", False))
+        backlogs.append(Waiting(units.number_of(others, "other sites"), events, "", False))
     backlogs += [
         Waiting(
             f"group {safe_text(group.name, 40)}",
@@ -219,7 +219,7 @@ class WorstEdgesPanel(Static):
         self._drawn = Content("")
         self.edges: list[EdgeView] = []
         """The worst edges, the worst first."""
-        self.border_title = "Edges, worst first"
+        self.border_title = "Sites, worst first"
 
     def show(self, snapshot: Snapshot) -> None:
         """Draw the worst edges of this snapshot."""

@@ -26,7 +26,7 @@ from tidegate_tui.events.difference import difference, difference_lines
 from tidegate_tui.events.event_text import Column, columns_for, event_lines, header_line, row_line
 from tidegate_tui.events.filter import EXAMPLES, FILTER_CHARS_MAX, EventFilter, FilterError
 from tidegate_tui.events.payload import payload_text
-from tidegate_tui.events.plot import plot_lines
+from tidegate_tui.events.plot import plot_lines, summary
 from tidegate_tui.events.series import SensorSeries
 from tidegate_tui.events.tail_state import EventBuffer, Row
 from tidegate_tui.symbols import Symbols, Tone, tone_style
@@ -446,12 +446,14 @@ class PlotView(Vertical):
         if now == self._drawn or self.size.height < 2:
             return
         self._drawn = now
-        points = series.points()
-        lines = plot_lines([points], self.size.width - 2, self.size.height - 1, ascii_only=self._symbols.ascii_only)
+        track = series.track()
+        lines = plot_lines([track], self.size.width - 2, self.size.height - 1, ascii_only=self._symbols.ascii_only)
         self.query_one(LinesView).show(lines, keep_scroll=True)
         facts = [f"{series.values:,} values"]
-        if points:
-            facts.insert(0, f"last {points[-1].last:,.6g}")
+        if track.kind != "measurement" and (figures := summary(track)):
+            facts.insert(0, figures)
+        elif track.points:
+            facts.insert(0, f"last {track.points[-1].last:,.6g}")
         if series.too_old:
             facts.append(f"{series.too_old:,} older values left out")
         title = Content.assemble(
