@@ -25,7 +25,7 @@ RESTORE_HELP = """\b
 Examples:
   # Needs a backup from `tidegate cluster backup`:
   {sudo}tidegate cluster restore /mnt/backup/monday --check
-  # Needs that backup, and a stopped node with its data in ./core:
+  # Needs that backup, and no data in ./core:
   tidegate cluster restore /mnt/backup/monday --node-id 1 --data-dir ./core
 
 Restore this machine's core node, and report what a cluster restored from FOLDER would be missing. Stop the bridges and

@@ -80,7 +80,7 @@ def _explainer(component: Component) -> Callable[..., None]:
     from tidegate_cli.commands import component_command  # noqa: PLC0415 # pydantic and the component: `--help` needs neither
 
     words = (
-        f"\b\nExamples:\n  # Needs the file {component.name}.toml, as from `tidegate init {component.name}`:\n"
+        f"\b\nExamples:\n  # Needs the file {component.name}.toml, with all required settings:\n"
         f"  tidegate config explain {component.name} --config {component.name}.toml\n"
         f"  tidegate config explain {component.name} --config {component.name}.toml --json\n\n"
         f"Print each setting of `tidegate {' '.join(component.words)}`: its value, where"

@@ -53,7 +53,7 @@ may keep running, and you may interrupt and repeat the command. Values whose raw
 
 ERASE_HELP: Final = """\b
 Examples:
-  # Needs an installed PostgreSQL sink:
+  # Needs an installed PostgreSQL sink that has stored values of those sites:
   {sudo}tidegate sink postgres erase --config {etc}/sink-postgres.toml --site plant-7 --from 2h --to now
   {sudo}tidegate sink postgres erase --config {etc}/sink-postgres.toml --site lab --device probe --all-time
 
