@@ -4,7 +4,8 @@
 copy_libraries() {
   libraries=$(find /image -name '*.so' -exec ldd "$@" {} + | grep -oE '\s/(usr/)?lib\S+' | sort -u)
   cp -Lu --parents $libraries /image
-  copy_package_records $(for library in $libraries; do echo "*$library"; done | xargs dpkg-query --search | cut -d: -f1 | sort -u)
+  copy_package_records $(for library in $libraries; do echo "*$library"; done | xargs dpkg-query --search |
+    grep -v '^diversion by ' | cut -d: -f1 | sort -u)
 }
 
 # Copies licences and package versions to where vulnerability scanners look in an image without a package manager.

@@ -32,7 +32,7 @@ stored=$(cat "$PGDATA/PG_VERSION")
 installed=$(ls /usr/lib/postgresql)
 [ "$stored" = "$installed" ] ||
   fail "$PGDATA holds data of PostgreSQL $stored, which PostgreSQL $installed in this image can't open" \
-    "start the image that wrote the data, make a backup, and restore the backup with this image on a new volume"
+    "start the image that wrote the data, and follow \`tidegate manual operate/upgrade-postgres\`"
 
 rm -f "$PGDATA/postmaster.pid" /var/run/postgresql/.s.PGSQL.*.lock
 # Kubernetes makes a volume writable for the pod's group, and PostgreSQL refuses such a folder.

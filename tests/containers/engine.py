@@ -17,7 +17,7 @@ from pathlib import Path
 
 import psutil
 
-from tests.containers.images import ROOT, TARGETS, has_current_source
+from tests.containers.images import ROOT, TARGETS, built_image, has_current_source
 from tests.support.netns import set_namespace
 from tests.support.peers import require_peer
 from tests.support.waiting import wait_until
@@ -28,7 +28,7 @@ NAMES = ("gw.example.com", "gw2.example.com")
 """They resolve to `ADDRESS` in containers and in `Engine.run`."""
 DEADLINE_S = 180
 
-_PACKAGES = "/opt/tidegate/lib/python3.11/site-packages"
+_PACKAGES = "/opt/tidegate/lib/python3.*/site-packages"
 CGROUPS = Path("/sys/fs/cgroup")
 
 # Podman's default limits are above those of many machines, and crun refuses a mix of cgroups v1 and v2.
@@ -52,7 +52,7 @@ driver = "overlay"
 graphroot = "{folder}/store"
 runroot = "/run/containers/storage"
 [storage.options]
-additionalimagestores = ["{images}/store"]
+additionalimagestores = {stores}
 """
 _START = f"""
 mount --bind hosts /etc/hosts
@@ -77,9 +77,9 @@ class Engine:
     READ_ONLY = ("--read-only", "--read-only-tmpfs=false")
     """The options of `docker run` with which a container can write only to its mounts."""
 
-    def __init__(self, images):
-        """`images` is a folder that `build_once` has filled."""
-        self._images = images
+    def __init__(self, images, **others):
+        """`images` is a folder that `build_once` has filled. `others` has such folders by Debian release."""
+        self._images = {"bookworm": images, **others}
 
     def __enter__(self):
         for program in ("podman", "runc", "catatonit", "iptables", "ip"):
@@ -94,8 +94,7 @@ class Engine:
             stack.enter_context(daemon)
             assert daemon.stdout.readline() == b"ready\n", "the engine did not start"
             self._pid = psutil.Process(daemon.pid).children()[0].pid
-            for target in TARGETS:
-                self._derive(f"built-{target}", f"tidegate-{target}", has_source=target != "postgres")
+            self.make_images("bookworm")
             self._stack = stack.pop_all()
         return self
 
@@ -150,6 +149,16 @@ class Engine:
             finally:
                 set_namespace(home.fileno())
 
+    def make_images(self, debian, targets=TARGETS):
+        """Give a release's images the names that `make images` gives. Kept ones also get the changed modules."""
+        project = tomllib.loads((ROOT / "pyproject.toml").read_text())
+        folders = [str(ROOT / one) for one in project["tool"]["hatch"]["build"]["targets"]["wheel"]["packages"]]
+        program = shlex.join([sys.executable, str(Path(__file__).with_name("update_source.py"))])
+        for target in targets:
+            is_current = target == "postgres" or has_current_source(self._images[debian])
+            script = "true" if is_current else f"{program} .{_PACKAGES} {shlex.join(folders)}"
+            self.change_image(built_image(target, debian), f"tidegate-{target}", script)
+
     def newer_image(self, image, version, tag=None):
         """Make an image that differs only in Tidegate's version number. Without `tag`, it replaces `image`."""
         self.change_image(
@@ -167,16 +176,6 @@ class Engine:
             buildah commit --quiet --rm "$container" {tag}
         """)
 
-    def _derive(self, built, tag, *, has_source):
-        """Give an image its name. A kept image also gets the modules that have changed since it was built."""
-        if has_source and not has_current_source(self._images):
-            project = tomllib.loads((ROOT / "pyproject.toml").read_text())
-            folders = [str(ROOT / one) for one in project["tool"]["hatch"]["build"]["targets"]["wheel"]["packages"]]
-            update = [sys.executable, str(Path(__file__).with_name("update_source.py")), f".{_PACKAGES}", *folders]
-            self.change_image(built, tag, shlex.join(update))
-        else:
-            self.change_image(built, tag, "true")
-
     def _prepare_daemon(self, stack):
         """Return a command that prints `ready` when the engine answers, and stops it when its input closes."""
         stack.enter_context(_cgroups_removed())
@@ -193,7 +192,8 @@ class Engine:
     def _configure(self):
         folder = self._folder
         (folder / "containers.conf").write_text(_CONTAINERS_CONF.format(folder=folder))
-        (folder / "storage.conf").write_text(_STORAGE_CONF.format(folder=folder, images=self._images))
+        stores = json.dumps([f"{one}/store" for one in self._images.values()])
+        (folder / "storage.conf").write_text(_STORAGE_CONF.format(folder=folder, stores=stores))
         (folder / "hosts").write_text(f"127.0.0.1 localhost\n{ADDRESS} {' '.join(NAMES)}\n")
         (folder / "resolv.conf").write_text(f"nameserver {ADDRESS}\n")
         (folder / "config.json").write_text("{}")

@@ -2,127 +2,21 @@
 
 import json
 import re
-import shutil
-import socket
-import threading
-from collections import Counter
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from dataclasses import replace
-from http.server import BaseHTTPRequestHandler, HTTPServer
-from itertools import count
 from pathlib import Path
 
 import pytest
 
 from tests.containers.engine import ADDRESS, DEADLINE_S
-from tests.containers.images import ROOT
-from tests.support.markdown import manual, programs_of
+from tests.containers.user import OUTER_PORTS, User, commands, start
 from tests.support.peers import require_peer
 from tests.support.waiting import wait_until
 from tidegate_admin.recovery.backup.last import LastBackup
 
 pytestmark = pytest.mark.timeout(1800)
 
-PAGE = "install/containers"
-OUTER_PORTS = {"TIDEGATE_SITE_PORT": "443", "TIDEGATE_READER_PORT": "19097", "TIDEGATE_OPERATOR_PORT": "19092"}
 BRIDGE_PORTS = ("18885", "18886")
-
-
-def commands(heading):
-    text = "".join(programs_of(manual(PAGE, heading), "console")).replace("\\\n", "")
-    return re.findall(r"(?m)^[\w-]+\$ (.*)", text)
-
-
-class Recipient(BaseHTTPRequestHandler):
-    def do_POST(self):
-        self.server.titles.append(json.loads(self.rfile.read(int(self.headers["Content-Length"])))["title"])
-        self.send_response(200)
-        self.end_headers()
-
-    def log_message(self, *_):
-        pass
-
-
-class User:
-    """Types the manual's commands, with this test's values in the place of its examples."""
-
-    def __init__(self, engine, folder, stack):
-        self.engine, self.folder = engine, shutil.copytree(ROOT / "deploy/compose", folder / "compose")
-        with engine.inside():
-            self.recipient = stack.enter_context(HTTPServer((ADDRESS, 0), Recipient))
-        self.recipient.titles = []
-        threading.Thread(target=self.recipient.serve_forever).start()
-        stack.callback(self.recipient.shutdown)
-        self.values = {
-            "ntfys://ntfy.example.com/plant": f"json://{ADDRESS}:{self.recipient.server_port}",
-            "/mnt/backup": str(folder / "backup"),
-            "sudo ": "",
-        }
-        self.acknowledged = []
-        self._connection = threading.Lock()  # a second connection of the device would take over its first
-
-    def type(self, *lines, check=True):
-        script = "\n".join(lines)
-        for example, value in self.values.items():
-            script = script.replace(example, value)
-        done = self.engine.shell(script, cwd=self.folder, env=OUTER_PORTS, check=check, input="")
-        return done.stdout + done.stderr
-
-    def admin(self, command, **options):
-        return self.type(f"docker compose exec admin {command}", **options)
-
-    def publish(self, topic, celsius, login=True):
-        words = ["-h", ADDRESS, "-q", "1", "-t", topic, "-m", json.dumps({"celsius": celsius})]
-        words += ["-u", "pump", "-P", self.values["PASSWORD"]] if login else []
-        with self._connection:
-            return not self.engine.run("timeout", "30", require_peer("mosquitto_pub"), *words, check=False).returncode
-
-    @contextmanager
-    def publishing(self):
-        def publish():
-            for number in count():
-                self.acknowledged += [number] if self.publish("counter", number) else []
-                if stop.wait(0.5):
-                    return
-
-        stop, thread = threading.Event(), threading.Thread(target=publish)
-        thread.start()
-        try:
-            yield
-        finally:
-            stop.set()
-            thread.join()
-
-    def check_readings(self):
-        """Every reading so far, and one that is published from now on, is in SQL once."""
-        before = len(self.acknowledged)
-        wait_until(lambda: len(self.acknowledged) > before, DEADLINE_S, "the edge acknowledges a reading")
-        wanted = set(self.acknowledged)
-        wait_until(lambda: wanted <= self._rows().keys(), DEADLINE_S, "SQL has every acknowledged reading")
-        assert set(self._rows().values()) == {1}
-
-    def _rows(self):
-        query = "SELECT json->>'celsius' FROM readings, pg_sleep(1) WHERE topic = 'counter'"
-        return Counter(map(int, self.sql(query).split()))
-
-    def sql(self, query):
-        return self.engine.docker("exec", f"{self.project}-postgres-1", "psql", "sensors", "-tAc", query)
-
-    @property
-    def project(self):
-        return re.search("COMPOSE_PROJECT_NAME=(.*)", (self.folder / ".env").read_text())[1]
-
-    def open_ports(self, address, ports=()):
-        def is_open(port):
-            with self.engine.inside(), socket.socket() as client:
-                return client.connect_ex((address, int(port))) == 0
-
-        return set(filter(is_open, ports or OUTER_PORTS.values()))
-
-    def check_alarm(self, topic):
-        assert self.publish(topic, -3)
-        wanted = f"ALARM: freezer too warm at plant-1, {topic}"
-        wait_until(lambda: any(wanted in one for one in self.recipient.titles), DEADLINE_S, wanted)
 
 
 @pytest.fixture
@@ -130,23 +24,6 @@ def user(engine, tmp_path):
     with ExitStack() as stack:
         yield (one := User(engine, tmp_path, stack))
         print(one.type("docker compose logs --tail 40 || true", "docker logs --tail 20 edge", check=False))  # noqa: T201
-
-
-def start(user):
-    *on_server, at_site = commands("Start the gateway")
-    assert len(on_server + commands("Add alarm rules")) <= 5
-    said = user.type(*on_server)
-    user.values["eyJraW5k..."] = re.search(r"(?m)^tidegate edge join (\S+)", said)[1]
-    user.values["PASSWORD"] = re.search(r"password of pump: (\S+)", said)[1]
-    user.type(at_site)
-    (user.folder / "alarms.toml").write_text(*programs_of(manual(PAGE), "toml"))
-    user.type(*commands("Add alarm rules"))
-    user.engine.wait_until_healthy("edge")
-    assert not user.publish("counter", -1, login=False)
-    wait_until(lambda: user.publish("hello", 0), DEADLINE_S, "the site has its account")
-    publish, query = commands("See a reading in SQL")
-    user.type(publish)
-    wait_until(lambda: "plant-1 | freezers/1 | -18.5" in user.type(query), DEADLINE_S, "the reading is in SQL")
 
 
 def check_confinement(user):
