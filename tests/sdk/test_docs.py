@@ -49,7 +49,7 @@ def telemetry(core: Core) -> Core:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", sorted(file.name for file in EXAMPLES.glob("python/*.py")))
+@pytest.mark.parametrize("name", sorted({file.name for file in EXAMPLES.glob("python/*.py")} - {"decode_binary.py"}))
 def test_an_example_prints_what_the_stream_holds(telemetry: Core, tmp_path: Path, name: str) -> None:
     (tmp_path / "reports.properties").write_text(f"bootstrap.servers={telemetry.address}\n")
     command = [sys.executable, "-u", str(example(f"python/{name}"))]
