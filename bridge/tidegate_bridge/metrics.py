@@ -21,7 +21,7 @@ from tidegate_wire.uplink.commands import Status
 from tidegate_wire.uplink.status_report import StatusReport
 
 EDGES_SHOWN_MAX: Final = 1_000
-"""The most edges that get their own time series, 16 each.
+"""The most edges that get their own time series, about 20 each.
 
 The limit exists because edges choose their names. The edges that joined first are shown, so that a series does not come
 and go. As many again are shown while they have a problem.
@@ -162,6 +162,22 @@ EDGE_FIGURES: Final[tuple[tuple[Metric, Callable[[StatusReport], float | None]],
             "edge",
         ),
         lambda edge: _seconds(edge.oldest_event_time_ms),
+    ),
+    (
+        gauge(
+            "tidegate_bridge_edge_backlog_oldest_age_seconds",
+            "Age of the oldest event in the edge's backlog at its last status report; 0 if the backlog was empty.",
+            "edge",
+        ),
+        lambda edge: max(0, edge.time_ms - (edge.oldest_event_time_ms or edge.time_ms)) / 1000,
+    ),
+    (
+        gauge(
+            "tidegate_bridge_edge_devices_connected",
+            "Devices that were connected to the edge at its last status report.",
+            "edge",
+        ),
+        lambda edge: edge.devices_connected,
     ),
     (
         gauge(

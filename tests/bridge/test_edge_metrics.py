@@ -1,6 +1,6 @@
 """Tests a bridge's metrics about its edges, on which alert rules rest."""
 
-from tidegate_bridge.metrics import EDGE_LAST_ONLINE, EDGE_UPGRADE_FAILED, EDGES_SHOWN_MAX, _of_edges
+from tidegate_bridge.metrics import EDGE_FIGURES, EDGE_LAST_ONLINE, EDGE_UPGRADE_FAILED, EDGES_SHOWN_MAX, _of_edges
 from tidegate_bridge.status.edge_roster import EdgeRoster
 from tidegate_wire.uplink.status_report import StatusReport
 from tidegate_wire.uplink.upgrade import UpgradeReport
@@ -20,3 +20,11 @@ def test_every_edge_of_a_large_fleet_has_the_time_when_it_was_last_online():
     for name in names:
         roster.note(StatusReport(edge=name, online=True, time_ms=1), 7)
     assert EDGE_LAST_ONLINE.by(dict.fromkeys(names, 7)) in _of_edges(roster)
+
+
+def test_the_age_of_a_backlog_is_that_at_the_report_however_old_the_report_is():
+    roster = EdgeRoster()
+    for name, oldest_ms in {"waiting": 10_000, "empty": None, "clock set back": 200_000}.items():
+        roster.note(StatusReport(edge=name, online=True, time_ms=100_000, oldest_event_time_ms=oldest_ms), 0)
+    (age,) = (metric for metric, _ in EDGE_FIGURES if metric.name.endswith("oldest_age_seconds"))
+    assert age.by({"waiting": 90, "empty": 0, "clock set back": 0}) in _of_edges(roster)

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import islice
 
 import pytest
 
@@ -12,7 +12,7 @@ from tests.observability.scrape import scrape, value_of
 from tests.support.gateway import Gateway
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
-from tidegate import Consumer
+from tidegate import BlockingConsumer
 
 EVENTS_AT_LEAST = 50
 
@@ -39,7 +39,7 @@ def observed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ObservedGatew
         with gateway.start_fleet(devices=5, rate_hz=20, seconds=2) as fleet:
             assert fleet.wait(60) == 0, fleet.output()
         gateway.settled()
-        asyncio.run(_read_in_a_group(gateway.address("core"), gateway.acknowledged()))
+        read_in_a_group(gateway.address("core"), gateway.acknowledged())
         wait_until(
             lambda: value_of(scrape(addresses["bridge"]), "tidegate_bridge_stored_events_total") >= EVENTS_AT_LEAST,
             30,
@@ -48,10 +48,7 @@ def observed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ObservedGatew
         yield ObservedGateway(gateway=gateway, metrics=addresses)
 
 
-async def _read_in_a_group(core: str, count: int) -> None:
-    async with Consumer("events", core=core, group="readers") as consumer:
-        async for _event in consumer:
-            count -= 1
-            if count == 0:
-                break
-        await consumer.commit()
+def read_in_a_group(core: str, count: int) -> None:
+    with BlockingConsumer("events", core=core, group="readers") as consumer:
+        assert len(list(islice(consumer, count))) == count
+        consumer.commit()

@@ -4,7 +4,6 @@ serve.
 
 from __future__ import annotations
 
-import json
 import re
 from pathlib import Path
 from typing import Any
@@ -16,12 +15,12 @@ import tidegate_core.metrics
 import tidegate_edge.metrics
 import tidegate_sinks.metrics
 from tests.observability.conftest import ObservedGateway
+from tests.observability.prometheus import DASHBOARDS, dashboard
 from tests.observability.scrape import ScrapedMetric, metrics_in
 from tidegate_devtools.alert_rules import TEMPLATE
 from tidegate_runtime.observability.metric import Metric
 
 DOCS = Path(__file__).parents[2] / "docs"
-DASHBOARD = DOCS / "grafana" / "tidegate.json"
 RULES = DOCS / "prometheus" / "alerts.yml"
 
 DESCRIBED: dict[str, tuple[Metric, ...]] = {
@@ -106,8 +105,7 @@ def all_metrics(observed: ObservedGateway) -> set[str]:
 
 
 def panels() -> list[dict[str, Any]]:
-    board: dict[str, Any] = json.loads(DASHBOARD.read_text(encoding="utf-8"))
-    return [panel for panel in board["panels"] if panel["type"] != "row"]
+    return [panel for name in DASHBOARDS for panel in dashboard(name)["panels"] if panel["type"] != "row"]
 
 
 def test_every_panel_asks_for_metrics_that_are_there(observed: ObservedGateway) -> None:
@@ -121,8 +119,9 @@ def test_every_panel_asks_for_metrics_that_are_there(observed: ObservedGateway) 
             assert names <= known, panel["title"]
 
 
-def test_panels_lie_beside_each_other_and_have_numbers_of_their_own() -> None:
-    board = json.loads(DASHBOARD.read_text(encoding="utf-8"))
+@pytest.mark.parametrize("name", DASHBOARDS)
+def test_panels_lie_beside_each_other_and_have_numbers_of_their_own(name: str) -> None:
+    board = dashboard(name)
     cells: set[tuple[int, int]] = set()
     for panel in board["panels"]:
         box = panel["gridPos"]

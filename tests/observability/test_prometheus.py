@@ -2,64 +2,24 @@
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
-from urllib.parse import quote
 
 import pytest
 
 from tests.observability.conftest import ObservedGateway
-from tests.observability.scrape import get
-from tests.support.peers import require_peer
-from tests.support.ports import free_port
-from tests.support.processes import Process, accepts_connections
+from tests.observability.prometheus import DOCS, Prometheus, dashboard, scraping
 from tests.support.waiting import wait_until
-
-DOCS = Path(__file__).parents[2] / "docs"
 
 pytestmark = pytest.mark.peer("prometheus")
 
 
-class Prometheus:
-    def __init__(self, port: int) -> None:
-        self._port = port
-        self._address = f"127.0.0.1:{port}"
-
-    def is_ready(self) -> bool:
-        return accepts_connections(self._port) and get(self._address, "/-/ready").status == 200
-
-    def get(self, path: str) -> Any:
-        answer = json.loads(get(self._address, path).body)
-        assert answer["status"] == "success", (path, answer)
-        return answer["data"]
-
-    def query(self, expression: str) -> list[dict[str, Any]]:
-        found: list[dict[str, Any]] = self.get(f"/api/v1/query?query={quote(expression)}")["result"]
-        return found
-
-
 @pytest.fixture(scope="module")
 def prometheus(observed: ObservedGateway, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Prometheus]:
-    """It has scraped each part at least once."""
-    program = require_peer("prometheus")
-    directory = tmp_path_factory.mktemp("prometheus")
-    text = (DOCS / "prometheus" / "prometheus.yml").read_text(encoding="utf-8").replace("15s", "1s")
-    for part, address in observed.metrics.items():
-        text, count = re.subn(rf"(job_name: tidegate-{part}\n.*\n.*targets: )\[.*\]", rf'\1["{address}"]', text)
-        assert count == 1, part
-    (directory / "prometheus.yml").write_text(text)
-    (directory / "alerts.yml").write_bytes((DOCS / "prometheus" / "alerts.yml").read_bytes())
-    port = free_port()
-    command = [program, f"--config.file={directory / 'prometheus.yml'}", f"--storage.tsdb.path={directory / 'data'}"]
-    with Process([*command, f"--web.listen-address=127.0.0.1:{port}"], directory / "prometheus.log") as process:
-        server = Prometheus(port)
-        wait_until(server.is_ready, 60, "Prometheus is ready")
-        wait_until(lambda: len(server.query('up{job=~"tidegate-.*"} == 1')) == 3, 60, "it has scraped all parts")
+    targets = {part: [address] for part, address in observed.metrics.items()}
+    with scraping(targets, tmp_path_factory.mktemp("prometheus")) as server:
         yield server
-        assert process.running(), process.output()
 
 
 def test_no_sample_of_a_scrape_is_turned_away(prometheus: Prometheus) -> None:
@@ -86,11 +46,12 @@ def test_it_evaluates_every_rule(prometheus: Prometheus) -> None:
     assert [rule["name"] for rule in rules() if rule["type"] == "alerting" and rule["state"] == "firing"] == []
 
 
-def test_every_panel_of_the_dashboard_can_be_drawn(prometheus: Prometheus) -> None:
-    board = json.loads((DOCS / "grafana" / "tidegate.json").read_text(encoding="utf-8"))
-    for panel in board["panels"]:
-        for target in panel.get("targets", ()):
-            prometheus.query(target["expr"].replace("$__rate_interval", "5s"))
+def test_every_panel_for_scraped_edges_has_data(prometheus: Prometheus) -> None:
+    def empty() -> list[str]:
+        panels = [one for one in dashboard("edges")["panels"] if one["type"] != "row"]
+        return [one["title"] for one in panels if not any(map(prometheus.draw, one["targets"]))]
+
+    wait_until(empty, 60, "every panel has data", every_s=1, holds=lambda titles: not titles)
 
 
 def test_the_lag_of_a_group_is_as_the_documentation_asks_for_it(prometheus: Prometheus) -> None:

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.observability.conftest import ObservedGateway
+from tests.observability.prometheus import DASHBOARDS, dashboard
 from tests.observability.promtool import PROMETHEUS, promtool
 from tests.observability.scrape import get
 
@@ -42,8 +43,8 @@ def test_the_example_configuration_is_one() -> None:
 
 
 def test_what_the_dashboard_asks_is_promql(tmp_path: Path) -> None:
-    board = json.loads((PROMETHEUS.parent / "grafana" / "tidegate.json").read_text(encoding="utf-8"))
-    queries = [target["expr"] for panel in board["panels"] for target in panel.get("targets", ())]
+    panels = [panel for name in DASHBOARDS for panel in dashboard(name)["panels"]]
+    queries = [target["expr"] for panel in panels for target in panel.get("targets", ())]
     rules = [
         {"record": f"panel:{number}", "expr": query.replace("$__rate_interval", "5m")}
         for number, query in enumerate(queries)

@@ -473,7 +473,7 @@ def copy_monitoring(directory: Path, *, force: bool) -> list[Path]:
         ConfigError: one of the files exists, and `force` is not set.
     """
     sources = [shipped("prometheus") / "alerts.yml", shipped("prometheus") / "prometheus.yml"]
-    sources += [shipped("grafana") / "tidegate.json", shipped("grafana") / "readings.json"]
+    sources += [shipped("grafana") / f"{name}.json" for name in ("tidegate", "edges", "readings")]
     for source in sources:
         if (directory / source.name).exists() and not force:
             raise ConfigError(f"{directory / source.name} already exists", hint="overwrite it with --force")

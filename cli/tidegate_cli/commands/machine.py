@@ -89,8 +89,9 @@ MONITORING_HELP = """\b
 Examples:
   tidegate monitoring ./monitoring
 
-Write the alert rules and a scrape configuration for Prometheus, and two dashboards for Grafana: tidegate.json shows
-the metrics, and readings.json the values and gaps in the PostgreSQL sink's tables.
+Write the alert rules and a scrape configuration for Prometheus, and three dashboards for Grafana: tidegate.json shows
+the servers and all sites, edges.json the edges that Prometheus scrapes, and readings.json the values and gaps in the
+PostgreSQL sink's tables.
 
 These are copies that you may edit. Prometheus and Grafana can also load the rules and dashboards that each upgrade
 renews: they are in /usr/share/tidegate, or with pip in the environment's share/tidegate.

@@ -68,7 +68,7 @@ def test_a_setting_of_several_lines_is_replaced_whole(tmp_path):
 
 
 def test_rules_and_dashboard_are_written_but_not_over_ones_own(tmp_path):
-    assert len(tidegate("monitoring", str(tmp_path)).stdout.splitlines()) == 4
+    assert len(tidegate("monitoring", str(tmp_path)).stdout.splitlines()) == 5
     assert "TidegateEdgeOffline" in (tmp_path / "alerts.yml").read_text()
     assert tidegate("monitoring", str(tmp_path)).returncode == 2
 
