@@ -216,7 +216,10 @@ def _report_differences(topic: str, requested: Mapping[str, str], stored: Mappin
 
 def _remedy(topic: str, problem: Problem) -> str:
     if not problem.setting:
-        return "allow this bridge DescribeConfigs on its topics and on the cluster (`tidegate manual install/kafka-rights`)"
+        return (
+            "allow this bridge DescribeConfigs on its topics and on the cluster "
+            "(`tidegate manual install/kafka-rights`)"
+        )
     if problem.setting == REPLICATION:
         return "when the cluster has three nodes, run `tidegate stream fix`"
     command = f"tidegate stream fix {topic}" if problem.setting == RETENTION else "tidegate stream fix"

@@ -60,7 +60,7 @@ Send a command and print its outcome. The exit code is 0 if it was delivered or 
 4 if it expired or was refused.
 
 By default, a site refuses a command to a device on a --topic. The refusal prints the rule that allows it, which you add
-to the edge's settings at that site. See `tidegate manual sites/command-channels`.
+to the edge's settings at that site. See `tidegate manual sites/commands#send-a-setpoint`.
 """
 
 LIST_HELP = """\b

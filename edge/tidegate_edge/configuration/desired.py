@@ -107,7 +107,7 @@ def mistake_in(name: str, value: Any) -> str:
     """Return why this desired setting is invalid for any edge, or an empty string if it is valid."""
     if name in SITE_ONLY:
         how = "can only be set at the site: move it into /etc/tidegate/edge.toml there, and restart the edge"
-        return f"{how} (see `tidegate manual sites/command-channels`)" if name == "commands" else how
+        return f"{how} (see `tidegate manual sites/commands#send-a-setpoint`)" if name == "commands" else how
     if name not in TODAYS_NAMES:
         near = difflib.get_close_matches(name.replace("-", "_").lower(), EdgeSettings.model_fields, 1)
         return "is not an edge setting" + (f"; did you mean {near[0]}?" if near else "")
