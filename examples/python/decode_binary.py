@@ -8,7 +8,7 @@ import struct
 import sys
 from pathlib import Path
 
-from confluent_kafka import KafkaException, Producer
+from confluent_kafka import KafkaError, KafkaException, Producer
 
 from tidegate import BlockingConsumer, Login
 
@@ -27,10 +27,8 @@ def decode(payload: bytes) -> dict[str, float]:
 # The file has librdkafka's settings, and hides Java's in comments that contain a carriage return.
 lines = PROPERTIES.read_bytes().decode().split("\n")
 settings = dict(line.split("=", 1) for line in lines if "=" in line and not line.startswith("#"))
-failures = []
-producer = Producer(
-    settings | {"enable.idempotence": True, "on_delivery": lambda error, _: error and failures.append(error)}
-)
+results: list[KafkaError | None] = []
+producer = Producer(settings | {"enable.idempotence": True, "on_delivery": lambda error, _: results.append(error)})
 
 login = Login.from_properties(PROPERTIES)
 consumer = BlockingConsumer("events", core=login.core, login=login, group="decoder")
@@ -44,9 +42,12 @@ for events in consumer.batches(1000, wait_s=1):
             print(f"skipped {event.payload[:32].hex()} from {event.edge} {event.topic!r}: {error}", file=sys.stderr)
             continue
         # With these headers, the key and the time, the record keeps the event's site, device, topic and identity.
-        headers = [(name, text) for name, text in event.headers if name not in ("content-type", "key-format")]
+        headers: list[tuple[str, str | bytes | None]] = [
+            (name, text) for name, text in event.headers if name not in ("content-type", "key-format")
+        ]
         producer.produce("decoded", json.dumps(values), event.device, timestamp=event.event_time_ms, headers=headers)
     producer.flush()
-    if failures:
-        raise KafkaException(failures[0])
+    while results:
+        if failure := results.pop():
+            raise KafkaException(failure)
     consumer.commit()  # only now, so that a crash skips no event

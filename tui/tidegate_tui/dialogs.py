@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import io
 import json
+from abc import abstractmethod
 from collections.abc import Iterable, Mapping, Sequence, Set
 from pathlib import PurePath
 from typing import ClassVar, TypeVar
@@ -211,9 +212,9 @@ class FormDialog(ModalScreen[Answer | None]):
         super().__init__()
         self._form_title, self._fields, self._hint, self._optional = title, fields, hint, optional
 
+    @abstractmethod
     def parse(self, texts: Sequence[str]) -> Answer:
         """Return the result for the texts of the fields. A `ValueError` is shown in the dialog."""
-        raise NotImplementedError
 
     def compose(self) -> ComposeResult:
         """A line for each field."""
