@@ -18,7 +18,7 @@ import tomllib
 from pathlib import Path
 
 from tests.compatibility.public_tests import public_tests
-from tests.support.commits import CHECKOUT, RELEASES, V0_3_0, packages, unpack
+from tests.support.commits import CHECKOUT, RELEASES, V0_3_0, checkout_path, packages, unpack
 
 _FOLDER = Path(__file__).resolve().parent
 
@@ -28,7 +28,7 @@ def run_on_new_code(tree, arguments):
     for package in packages(tree):
         shutil.rmtree(package)
     (tree / "new_code_plugin.py").symlink_to(_FOLDER / "new_code_plugin.py")
-    path = os.pathsep.join(str(package.parent) for package in packages(CHECKOUT))
+    path = checkout_path()
     command = [sys.executable, "-m", "pytest", "-p", "new_code_plugin", *arguments]
     return subprocess.run(command, cwd=tree, env=os.environ | {"PYTHONPATH": path}, check=False).returncode
 

@@ -25,7 +25,7 @@ from tests.alarms.receivers import answering_proxy, trusted_tls
 from tests.compatibility.installation import HOSTS, PATIENCE_S, SERVICES, SITES, Installation
 from tests.interop.default_clients import install_clients
 from tests.support.apache_kafka import KafkaTools
-from tests.support.commits import CHECKOUT, RELEASES, packages
+from tests.support.commits import RELEASES, checkout_path
 from tests.support.peers import require_peer
 from tests.support.postgres import Postgres, query, row_count
 from tests.support.processes import Process
@@ -205,11 +205,10 @@ def observe(installation, commands, unsent):
 def test_everybody_gets_the_same_from_both_versions(tmp_path, monkeypatch):
     commands = install_clients(tmp_path)
     tls = trusted_tls(tmp_path / "ca", monkeypatch, sorted(HOSTS.values()))
-    today = ":".join(str(package.parent) for package in packages(CHECKOUT))
     seen = {}
     with ExitStack() as stack:
         postgres, installations = stack.enter_context(Postgres()), {}
-        for name, source in (("released", RELEASE.python_path()), ("today", today)):
+        for name, source in (("released", RELEASE.python_path()), ("today", checkout_path())):
             (tmp_path / name).mkdir()
             with monkeypatch.context() as only_here:  # only the alarm services go through the proxies
                 proxy = stack.enter_context(answering_proxy(tls, only_here))

@@ -99,6 +99,11 @@ def unpack(commit: str, directory: Path) -> str:
     return path
 
 
+def checkout_path() -> str:
+    """Return the PYTHONPATH of today's source."""
+    return _python_path(CHECKOUT)
+
+
 def _python_path(tree: Path) -> str:
     return os.pathsep.join(str(package.parent) for package in packages(tree))
 
