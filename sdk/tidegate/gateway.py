@@ -128,6 +128,17 @@ class Sent:
     def _take(self, outcome: Outcome) -> None:
         if outcome.edge not in self._open or (outcome.edge, outcome.device) in self._ended:
             return
+        if self._device not in (ALL, outcome.device):  # a bridge ignores this command, because its id was taken
+            reason = f"an earlier command to {outcome.device or 'the edge itself'} has this id"
+            outcome = Outcome(
+                edge=outcome.edge,
+                id=self.id,
+                device=self._device,
+                status=Status.REFUSED,
+                final=True,
+                time_ms=time.time_ns() // 1_000_000,
+                reason=reason,
+            )
         is_whole = self._device != ALL or outcome.device == ALL
         if is_whole:
             self.last[outcome.edge] = outcome
@@ -282,8 +293,8 @@ class Gateway:
             topic: The topic to use instead of the device's command topic. A rule of the edge must allow it.
             retain: The edge publishes it on `topic` as a retained message, so devices that subscribe later get it too.
                 `device` must be `"*"` or None. An empty payload removes the retained message.
-            id: An idempotency key. Sending the same id to an edge again does not repeat the command. The default is
-                random.
+            id: An idempotency key. Sending the same id to an edge again does not repeat the command. If the id was
+                used for another device there, the outcome is `refused`. The default is random.
 
         Raises:
             UnreachableError: the command may or may not be stored. The hint has the id with which to resend it.

@@ -4,6 +4,7 @@ import os
 import re
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -20,8 +21,12 @@ pytestmark = [pytest.mark.slow, pytest.mark.peer("systemd-analyze"), pytest.mark
 PAGE = manual("sites/scheduled-commands")
 SCRIPT = programs_of(PAGE, "sh")[0]
 PATH = SCRIPT.splitlines()[1].removeprefix("# ")
-YESTERDAY, TODAY, TOMORROW = "AAA+24", "AAA+0", "AAA-24"
-"""Time zones in which `date` prints these days."""
+
+
+def zone_where_it_is(hour):
+    """Return a time zone in which it is now this many hours after the midnight with which the day began in UTC."""
+    behind_min = int(time.time() % 86_400 / 60 - 60 * hour)
+    return "AAA{}{}:{:02}".format("-" if behind_min < 0 else "+", *divmod(abs(behind_min), 60))
 
 
 def save(file, text):
@@ -66,30 +71,30 @@ def test_a_site_that_was_offline_gets_only_todays_command_and_gets_it_once(tmp_p
 
         wait_until(printed, PATIENCE_S, str(quoted), every_s=1, holds=lambda text: is_quoted(quoted, text))
 
+    yesterday, today, tomorrow = map(zone_where_it_is, (-0.5, 12, 24.5))  # no midnight passes during the test
     by_hand, listed = (next(steps_of(block)).quoted for block in programs_of(PAGE, "console"))
     with Machine(tmp_path / "server") as server, Machine(tmp_path / "plant-7") as plant:
         server.must(*server.server_install())
         plant.must(*plant.edge_join(server.token("plant-7", "--host", "127.0.0.1")), "--set=allow_anonymous=true")
         systemctl(plant, "stop", "tidegate-edge")
 
-        stale = finish(start(YESTERDAY, SCRIPT.replace("2h", "1s")))
+        stale = finish(start(yesterday, SCRIPT.replace("2h", "1s")))
         wait_for_list([f"...{stale} ... expired..."])
         systemctl(server, "stop", "tidegate-core")
-        waiting = start(TODAY)
+        waiting = start(today)
         systemctl(server, "start", "tidegate-core")
         fresh = finish(waiting)
         assert re.sub(r"\d", "0", fresh) == re.sub(r"\d", "0", *by_hand)
-        finish(start(TODAY))
+        finish(start(today))
 
         systemctl(plant, "start", "tidegate-edge")
         topic, port = "tidegate/commands/valve-3/", str(plant.ports["devices"])
         valve = [require_peer("mosquitto_sub"), "-h", "127.0.0.1", "-p", port, "-i", "valve-3", "-q", "1", "-v"]
         with Process([*valve, "-t", f"{topic}+"], tmp_path / "valve.log") as device:
             device.wait_for_log(fresh, PATIENCE_S)
-            wait_for_list(
-                [line.replace("flush-2027-01-04", stale).replace("flush-2027-01-05", fresh) for line in listed]
-            )
-            finish(start(TODAY))
-            last = finish(start(TOMORROW))  # commands keep their order, so a duplicate would come before this one
+            rows = zip(listed, (stale, fresh), strict=True)
+            wait_for_list([re.sub(r"flush-\S+", name, line) for line, name in rows])
+            finish(start(today))
+            last = finish(start(tomorrow))  # commands keep their order, so a duplicate would come before this one
             device.wait_for_log(last, PATIENCE_S)
             assert device.output() == f"{topic}{fresh} flush\n{topic}{last} flush\n"
