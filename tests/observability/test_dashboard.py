@@ -65,6 +65,7 @@ def test_every_query_has_data_and_two_bridges_count_a_site_once(tmp_path, has_br
         mill.deliver(10)
         dam.deliver(10)
         read_in_a_group(gateway.address("core"), 20)
+        assert not any("Metadata" in name for name in shown("Errors"))
         mill.client("pump")
         mill.publish(3, "small", padding=lambda: os.urandom(4000))  # the core refuses these, so they are lost
         dam.publish(2, "forbidden")  # no bridge accepts these, so they wait
@@ -79,3 +80,11 @@ def test_every_query_has_data_and_two_bridges_count_a_site_once(tmp_path, has_br
         gateway.stop("dam")
         wait_for("Sites online", {"": 1})
         wait_for("Uplink up", {"mill": 1, "dam": 0})
+
+        for name in BRIDGES:  # a new bridge exports nothing about a site that is offline
+            gateway.stop(name)
+        wait_until(lambda: not prometheus.query("tidegate_bridge_edge_online"), PATIENCE_S, "the series are stale")
+        gateway.start(*BRIDGES)
+        wait_for("Uplink up", {"mill": 1, "dam": 0})
+        wait_for("Backlog", {"mill": 0, "dam": 2})
+        wait_for("Events lost, 1 h", {"mill": 3, "dam": 0})
