@@ -104,8 +104,15 @@ def small_manual(tmp_path, monkeypatch):
         file.write_text(PAGES[name])
     files["examples/level.py"] = tmp_path / "level.py"
     files["examples/level.py"].write_text("# Drain it\nprint(gauge)\n")
+    files["README"] = tmp_path / "README.md"
+    files["README"].write_text("# Contents\n\n- [Tanks](tanks.md): store rainwater.\n")
     monkeypatch.setattr(manual, "pages", lambda: files)
     return files
+
+
+@pytest.mark.usefixtures("small_manual")
+def test_a_page_is_found_by_its_line_in_the_table_of_contents():
+    assert search(manual.sections(), "rainwater").matches[0].reference == "tanks"
 
 
 @pytest.mark.usefixtures("small_manual")

@@ -20,6 +20,7 @@ CONTENTS: Final = "README"
 _BESIDE_THE_MANUAL: Final = ("CHANGELOG", "SECURITY")
 _EXAMPLE_SUFFIXES: Final = (".py", ".sh", ".sql", ".toml")
 _BLOCK_OR_HEADING: Final = re.compile(r"^```(?s:.*?)^```$|^(#+) +(.+)$", re.MULTILINE)
+_CONTENTS_LINE: Final = re.compile(r"^- \[[^\]]*\]\((\S+?)\.md\).*", re.MULTILINE)
 _LINK: Final = re.compile(r"!?\[([^\]]*)\]\([^)\s]*\)")
 
 
@@ -35,6 +36,8 @@ class Section(NamedTuple):
     """The Markdown from the heading to the end of its subsections."""
     body: str
     """The text between this heading and the next one, without the targets of its links."""
+    summary: str = ""
+    """For a page's first section, the page's line in the table of contents."""
 
     @property
     def reference(self) -> str:
@@ -87,6 +90,8 @@ def find_section(page: str, heading: str) -> Section:
         return elsewhere[0]
     hint = f"it has {', '.join(own) or 'no headings'}. {search_hint(heading)}"
     if elsewhere:
+        folder = name.partition("/")[0]
+        elsewhere.sort(key=lambda one: (not one.page.startswith(f"{folder}/"), one.page.startswith("development/")))
         hint = f"did you mean {' or '.join(section.reference for section in elsewhere)}?"
     raise ConfigError(f"the page {page} has no heading {heading!r}", hint=hint)
 
@@ -94,7 +99,13 @@ def find_section(page: str, heading: str) -> Section:
 def sections() -> list[Section]:
     """Return the sections of all pages, and the examples."""
     names = {file: name for name, file in reversed(pages().items())}  # the list of examples has two names
-    return [section for file, name in reversed(names.items()) for section in _sections_in(name, file)]
+    contents = pages()[CONTENTS].read_text(encoding="utf-8")
+    summaries = {line[1]: _LINK.sub(r"\1", line[0]) for line in _CONTENTS_LINE.finditer(contents)}
+    return [
+        section if number else section._replace(summary=summaries.get(name, ""))
+        for file, name in reversed(names.items())
+        for number, section in enumerate(_sections_in(name, file))
+    ]
 
 
 def split_page(page: str, markdown: str) -> Iterator[Section]:

@@ -3,6 +3,7 @@
 SQLite's full-text search does the work, in an index that lives in memory for one search. Its stemmer lets "restoring"
 find "restore". Its ranking, BM25, gives rare words more weight, so the "how" and "the" of a question hardly count.
 A section scores once for its text and once for its heading, and again for words that stand together as in the question.
+The line in the table of contents stands for a page's title, because it says in more words what the page is for.
 """
 
 from __future__ import annotations
@@ -75,9 +76,9 @@ def _any_of(phrases: Sequence[str]) -> str:
 def _fill(index: sqlite3.Connection, sections: Sequence[Section]) -> None:
     index.executescript(_TABLES)
     for number, section in enumerate(sections):
-        heading = section.headings[-1] if section.headings else ""
+        heading = section.summary or (section.headings[-1] if section.headings else "")
         lines = [" ".join(line.split()) for line in section.body.splitlines() if not line.startswith("```")]
-        place = _place(section)
+        place = f"{_place(section)} {section.summary}"
         index.execute("INSERT INTO texts (rowid, place, body) VALUES (?, ?, ?)", (number, place, section.body))
         index.execute("INSERT INTO headings (rowid, heading) VALUES (?, ?)", (number, heading))
         index.executemany("INSERT INTO lines VALUES (?, ?)", [(line, number) for line in lines if line])
