@@ -36,6 +36,10 @@ class Control:
         self.table, self.zone, self.is_running = stored.table, zone, is_running
         self._cluster, self._stored = cluster, stored
 
+    def mute_end(self, until: str) -> str:
+        """Return when a mute that is made now would end, in the service's time zone. Raises `ConfigError`."""
+        return local_time(parse_end_ms(until, wall_ms(), self.zone), self.zone)
+
     async def mute(self, site: str, sensor: str | None, until: str, reason: str = "", *, force: bool = False) -> str:
         """Mute a sensor or a whole site, and return what was done. `force` accepts one that is not known yet."""
         target, now_ms = _target(site, sensor, reason), wall_ms()

@@ -1,5 +1,6 @@
 """Tests the Alarms screen, and the overview's line of open alarms."""
 
+from datetime import UTC
 from types import SimpleNamespace
 
 import pytest
@@ -7,6 +8,8 @@ import pytest
 from tests.support.waiting import until
 from tests.tui.driving import ROOMY, SMALL, feed_of, monitor, screen_text
 from tests.tui.pictures import alarm, healthy_picture, outage_picture, with_alarms
+from tidegate_alarms.mute_end import parse_end_ms
+from tidegate_alarms.wording import local_time
 
 pytestmark = pytest.mark.slow
 
@@ -87,13 +90,20 @@ async def test_a_mute_is_for_the_alarms_sensor_or_else_its_site_and_needs_the_si
         asked.append(arguments)
         return "Muted."
 
-    asked, offline = [], ALARMS[-1]
-    app = monitor(
-        with_alarms(healthy_picture(), [ALARMS[0], offline]), write=True, operations=SimpleNamespace(mute=mute)
-    )
+    async def mute_end(until):
+        return local_time(parse_end_ms(until, 0, UTC), UTC)
+
+    asked, offline, operations = [], ALARMS[-1], SimpleNamespace(mute=mute, mute_end=mute_end)
+    app = monitor(with_alarms(healthy_picture(), [ALARMS[0], offline]), write=True, operations=operations)
     async with app.run_test(size=ROOMY) as pilot:
-        await pilot.press("a", "m", *"2h", "enter", "escape")
-        await pilot.press("m", *"1d", "tab", *"ice", "enter", *ALARMS[0].site, "enter")
+        await pilot.press("a", "m", *"2h", "enter")
+        await shows(app, "Nobody will be notified")
+        await pilot.press("escape")
+        await pilot.press("m", *"soon", "tab", *"ice", "enter")
+        await shows(app, "'soon' is not a time.")
+        await pilot.press(*"1d", "enter")
+        await shows(app, "Until: 1970-01-02 00:00")
+        await pilot.press(*ALARMS[0].site, "enter")
         await pilot.press("down", "m", *"3h", "enter")
         await shows(app, f"any alarm of the whole site {offline.site}")
         await pilot.press(*offline.site, "enter")

@@ -123,6 +123,20 @@ def test_a_copy_of_a_latest_value_outranks_the_backlog_until_that_has_caught_up(
     assert listed(copy, numbered(6)) == listed(numbered(6), copy) == {"north boiler c": 6}
 
 
+def test_the_last_value_is_the_newest_by_its_own_time_unless_that_is_in_the_future():
+    def at(age_s, level):
+        return {"ts": NOW_MS // 1000 - age_s, "level": level}
+
+    def level(*payloads):
+        events = [replace(one, event_time_ms=one.receive_time_ms) for one in map(reading, payloads)]
+        return listed(*events)["north boiler level"]
+
+    assert level(at(5, 80), at(86_400, 30)) == 80
+    assert level([at(600 * (300 - number), number) for number in range(300)]) == 299
+    assert level(at(-3_600, 1), at(5, 2)) == 2
+    assert level(at(5, 1), {"level": 2}) == 2
+
+
 def test_the_index_keeps_the_most_recently_updated_sensors_and_a_short_history():
     index = SensorIndex(sensors_max=2)
     index.add(reading(value, device=device) for value in range(100) for device in "ab")

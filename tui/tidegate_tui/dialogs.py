@@ -250,9 +250,10 @@ class FormDialog(ModalScreen[Answer | None]):
 class MuteDialog(FormDialog[tuple[str, str]]):
     """Asks for the end of a mute, and its reason. It does not store the mute."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, reason: str = "", mistake: str = "") -> None:
         hint = "Until: a duration such as 2h, a time such as 18:00, or a date. The reason is optional."
-        super().__init__(f"Mute {safe_text(name, 60)}", {"Until": "", "Reason": ""}, hint, {"Reason"})
+        hint = f"{safe_text(mistake)}.\n{hint}" if mistake else hint
+        super().__init__(f"Mute {safe_text(name, 60)}", {"Until": "", "Reason": reason}, hint, {"Reason"})
 
     def parse(self, texts: Sequence[str]) -> tuple[str, str]:
         """Return both texts. Only the alarm service knows the time zone in which to read the first."""

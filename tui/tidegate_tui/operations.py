@@ -13,6 +13,9 @@ from tidegate_runtime.writes import Write
 class Operations(Protocol):
     """Acts with the monitor's login. A change returns what was done, in words. A failure raises `TidegateError`."""
 
+    async def mute_end(self, until: str) -> str:
+        """Return the time that `until` means to the alarm service. Text that is no time raises `ConfigError`."""
+
     async def mute(self, site: str, sensor: str | None, until: str, reason: str) -> str:
         """Do what `tidegate alarms mute` does. Without a sensor, that is for the whole site."""
 

@@ -29,6 +29,11 @@ class CommandOperations:
     core: str
     login: LoginOptions
 
+    async def mute_end(self, until: str) -> str:
+        """Return when a mute would end."""
+        async with self._control() as control:
+            return control.mute_end(until)
+
     async def mute(self, site: str, sensor: str | None, until: str, reason: str) -> str:
         """Mute a sensor or a whole site."""
         async with self._control() as control:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from itertools import islice
 from typing import Any, Final, TypeAlias
 
 from tidegate.event import Event
@@ -74,12 +75,12 @@ def number(value: Any) -> float | None:
     return None
 
 
-def read_history(event: Event, values_max: int = VALUES_MAX) -> PayloadValues:
+def read_history(event: Event) -> PayloadValues:
     """Return all values in an event, also the earlier samples of a batch. Plots get their values here."""
     is_sparkplug = event.sparkplug_context is not None
     if len(event.payload) > (sparkplug.DECODED_BYTES_MAX if is_sparkplug else PARSED_BYTES_MAX):
         return PayloadValues([])
-    return read_values(event, values_max=METRICS_MAX if is_sparkplug else values_max)
+    return read_values(event, values_max=METRICS_MAX if is_sparkplug else VALUES_MAX)
 
 
 def read_payload(event: Event) -> PayloadValues:
@@ -87,14 +88,14 @@ def read_payload(event: Event) -> PayloadValues:
 
     The sensor list and Tail's rows get their values here.
     """
-    is_sparkplug, found = event.sparkplug_context is not None, read_history(event, PATHS_MAX)
+    is_sparkplug, found = event.sparkplug_context is not None, read_history(event)
     newest: dict[tuple[str, str | None, str | None], Value] = {}
     for value in found.values:
         key = value.name, value.unit, value.device if found.is_mapped else None
         is_reading = not is_sparkplug or sparkplug.is_reading(value)
         if is_reading and value.time_ms >= newest.get(key, value).time_ms:
             newest[key] = value
-    found.values = list(newest.values())
+    found.values = list(islice(newest.values(), None if is_sparkplug else PATHS_MAX))
     return found
 
 

@@ -25,6 +25,8 @@ HISTORY_VALUES: Final = 24
 """The values that a sparkline shows."""
 NAME_CHARS_MAX: Final = 1_024
 """The limit on all names in a sensor's key together. It keeps the memory of a sensor bounded."""
+FUTURE_MS_MAX: Final = 60_000
+"""A reading that is dated further ahead comes from a wrong clock. It must not outrank or push out other readings."""
 WITHHELD_FIELD: Final = "(withheld)"
 """The field of the row that stands for a topic's missing numbers."""
 
@@ -86,6 +88,8 @@ class Sensor(NamedTuple):
     """The sender of the last value, and the period of its name."""
     kind: Kind = "measurement"
     """What a mapping declares the last value to be."""
+    measured_ms: int | None = None
+    """The last value's time in its payload, if it has one that is not in the future."""
 
     @property
     def can_be_plotted(self) -> bool:
@@ -155,7 +159,11 @@ class SensorIndex:
                 self._units[key] = value.unit
             if unit := value.unit or (value.number is None and self._units.get(key)):  # a failure states no unit
                 key = key._replace(unit=unit)
-            self._put(key, event, shown(value), value.number, arrival, sensor=sensor, kind=value.kind)
+            is_dated = value.time_ms != event.receive_time_ms and value.time_ms <= arrival.time_ms + FUTURE_MS_MAX
+            measured_ms = value.time_ms if is_dated else None
+            self._put(
+                key, event, shown(value), value.number, arrival, sensor=sensor, kind=value.kind, measured_ms=measured_ms
+            )
         while len(self._sensors) > self._sensors_max:
             self._sensors.popitem(last=False)
             self.is_incomplete = True
@@ -180,6 +188,7 @@ class SensorIndex:
         *,
         sensor: sdk.Sensor | None = None,
         kind: Kind = "measurement",
+        measured_ms: int | None = None,
     ) -> None:
         if sum(map(len, key)) > NAME_CHARS_MAX:
             self.is_incomplete = True
@@ -187,6 +196,8 @@ class SensorIndex:
         before = self._sensors.get(key)
         if before is not None and before.arrival is not None and not arrival.replaces(before.arrival):
             return
+        if before is not None and measured_ms is not None and measured_ms < (before.measured_ms or 0):
+            return  # a logger uploads its buffer after a newer reading
         self._sensors.pop(key, None)
         history = () if before is None else before.history
         if number is not None:
@@ -194,6 +205,5 @@ class SensorIndex:
         kept = value[:TEXT_CHARS_MAX] if isinstance(value, str) else value
         publisher = event.device[:NAME_CHARS_MAX]
         sender, since_ms = (sensor.sender, sensor.since_ms) if sensor else (None, 0)
-        self._sensors[key] = Sensor(
-            key, event.stream, kept, key.unit, arrival.time_ms, history, arrival, publisher, sender, since_ms, kind
-        )
+        last = (key, event.stream, kept, key.unit, arrival.time_ms, history, arrival, publisher, sender, since_ms)
+        self._sensors[key] = Sensor(*last, kind, measured_ms)

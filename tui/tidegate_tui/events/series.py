@@ -18,7 +18,7 @@ from tidegate.values import Value
 from tidegate_tui.events import sparkplug
 from tidegate_tui.events.counter_steps import CounterSteps
 from tidegate_tui.events.fields import read_history
-from tidegate_tui.events.sensors import SensorKey
+from tidegate_tui.events.sensors import FUTURE_MS_MAX, SensorKey
 
 SLOTS_MAX: Final = 600
 """Slots of time that are kept; a wide terminal draws about 400."""
@@ -241,10 +241,6 @@ class SensorSeries:
         self._slots = merged
         del self._widths_ms[0]
         self._oldest, self._newest = min(merged), max(merged)
-
-
-FUTURE_MS_MAX: Final = 60_000
-"""A reading that is dated further ahead comes from a wrong clock. It would push all other readings out of the plot."""
 
 
 class RangeSeries:

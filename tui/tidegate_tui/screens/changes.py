@@ -18,7 +18,7 @@ from tidegate_tui.operations import Operations
 from tidegate_tui.screens.base import MonitorScreen
 from tidegate_tui.screens.site_log import SiteLogScreen
 from tidegate_tui.text import safe_text
-from tidegate_wire.errors import TidegateError, UnreachableError
+from tidegate_wire.errors import ConfigError, TidegateError, UnreachableError
 from tidegate_wire.uplink.commands import ALL
 
 SEND_COMMAND: Final = Binding("m", "command", "Send", tooltip="Send a command to a device (needs --write)")
@@ -164,13 +164,21 @@ async def _move_leader(screen: MonitorScreen, partition: PartitionView, others: 
 
 
 async def _mute(screen: MonitorScreen, operations: Operations, alarm: Alarm) -> None:
-    name = _target_name(alarm.site, alarm.sensor)
-    if (answer := await screen.app.push_screen_wait(MuteDialog(name))) is None:
-        return
-    until, reason = answer
+    name, until, reason, mistake, end = _target_name(alarm.site, alarm.sensor), "", "", "", ""
+    while not end:
+        if (answer := await screen.app.push_screen_wait(MuteDialog(name, reason, mistake))) is None:
+            return
+        until, reason = answer
+        try:
+            end = await operations.mute_end(until)
+        except ConfigError as error:
+            mistake = str(error).removeprefix("--until: ")
+        except TidegateError as error:
+            _show_error(screen, error)
+            return
     what = (
-        f"Nobody will be notified of any alarm of {safe_text(name)}.\nUntil: {safe_text(until)}\n"
-        "Alarms are still recorded, and those that are open at the end are sent then."
+        f"Nobody will be notified of any alarm of {safe_text(name)}.\nUntil: {safe_text(end)}\n"
+        "Alarms are still recorded, and those that are open and unsent at the end are sent then."
     )
     if await screen.app.push_screen_wait(ConfirmDialog("Mute alarms", what, alarm.site)):
         await _report(screen, operations.mute(alarm.site, alarm.sensor or None, until, reason))
