@@ -28,6 +28,7 @@ run_freezers() {
   read -r || true
 }
 
+# The gateway's messages pass through cat. On a terminal, its status line would erase this script's message.
 export TIDEGATE_SINK_POSTGRES_CONFIG=$example/sink-postgres.toml
 exec tidegate dev --data-dir "$1" --postgres --edge "$example/edge.toml" --alarms "$example/alarms.toml" \
-  --kafka-ports 29092,29093,29094 --uplink-port 21884 --json > >(run_freezers)
+  --kafka-ports 29092,29093,29094 --uplink-port 21884 --json > >(run_freezers) 2> >(trap '' INT; cat >&2)

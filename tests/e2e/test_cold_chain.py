@@ -74,7 +74,7 @@ def shell():
 
 def shape_of(output):
     """Return the words of an output, without what depends on the time and on chance."""
-    output = re.sub(r"up to .*|nothing is confirmed yet|CES?T|days?", "", output)
+    output = re.sub(r"up to .*|nothing is confirmed yet|CES?T|days?|peak", "", output)
     return re.findall(r"[a-zA-Z_]+(?:[/-]\d)?|(?<=s: )\d$", output, re.MULTILINE)
 
 

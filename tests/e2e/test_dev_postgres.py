@@ -57,7 +57,8 @@ def test_a_database_under_a_long_path_survives_kills_ignores_the_users_variables
         # After a container's restart, another process has the pid of the killed server.
         (dev.data_dir / "postgres/postmaster.pid").write_text(f"{os.getpid()}\n/\n0\n5432\n\n\n\nready\n")
 
-        dev.start_and_wait("--postgres", *edges)
+        dev.start_and_wait("--postgres", *edges[:-2])
+        assert "an earlier run stay offline, until --reset deletes all data: edge-c\n" in dev.output()
         assert count(dev) > stored
         assert count(dev, "count(*) - count(DISTINCT id) FROM readings") == 0
         with psycopg.connect(dev.status()["postgres"], autocommit=True):  # an open session does not delay the stop
@@ -77,6 +78,7 @@ def test_a_database_under_a_long_path_survives_kills_ignores_the_users_variables
         ("--mappings file", '[[mapping]]\ntopic = "a/#/b"', "file, mapping 1"),
         ("--edge file", 'id = "a/b"', "is not an edge id"),
         ("--edge file", 'id = "a"\nlisten = "127.0.0.1:0"', "listen has the port 0"),
+        ("--edge file", "", "file: edge: id is missing"),
         ("--edge file --edge file", 'id = "a"', "both have the id a"),
         ("--edge file --mqtt-port 1", 'id = "a"', "set `listen` there"),
         ("--alarms data/alarms.toml", "", "--reset would delete data/alarms.toml"),
@@ -98,3 +100,12 @@ def test_a_mistake_is_reported_before_anything_is_deleted_or_started(tmp_path, m
         result = in_process("dev", "--data-dir", "data", "--reset", "--yes", *words.split())
     assert (result.exit_code, error in result.stderr) == (2, True), result.stderr
     assert sorted(file.name for file in data.iterdir()) == ["alarms.toml", "core.toml"]
+
+
+def test_a_taken_port_is_reported_before_the_reset(tmp_path):
+    (kept := tmp_path / "core.toml").touch()
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        port = str(other.getsockname()[1])
+        result = in_process("dev", "--data-dir", str(tmp_path), "--reset", "--yes", "--mqtt-port", port)
+    assert f"port {port} of 127.0.0.1 is taken" in result.stderr
+    assert kept.exists()

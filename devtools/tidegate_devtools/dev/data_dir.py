@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import shlex
 import shutil
 import sqlite3
 from collections.abc import Iterable
@@ -32,6 +33,8 @@ EDGE: Final = "dev-edge"
 `cut-uplink` interrupts this edge's uplink.
 """
 SECOND_EDGE: Final = "dev-edge-2"
+
+_EVENT_LOG: Final = "event-log.db"
 
 SEGMENT_BYTES: Final = 16 * 1024 * 1024
 RETENTION_BYTES: Final = 64 * 1024 * 1024
@@ -94,7 +97,7 @@ class DataDir:
 
     def event_log(self, process: str) -> Path:
         """Return the SQLite file in which an edge keeps its events."""
-        return self.path / process / "event-log.db"
+        return self.path / process / _EVENT_LOG
 
     def flash(self, devices: int) -> Path:
         """Return the flash directory for this many simulated devices. Each fleet size has its own."""
@@ -163,14 +166,20 @@ class DataDir:
         """Release the lock."""
         os.close(self._lock_fd)
 
-    def clear(self) -> None:
-        """Delete everything except the lock, which this process must hold."""
+    def edges(self) -> set[str]:
+        """Return the processes that have an event log here."""
+        return {log.parent.name for log in self.path.glob(f"*/{_EVENT_LOG}")}
+
+    def clear(self) -> bool:
+        """Delete everything except the lock, which this process must hold. Return whether there was anything."""
         assert self._lock_fd >= 0, "only what is ours is deleted"
-        for entry in self.path.iterdir():
+        entries = [entry for entry in self.path.iterdir() if entry.name != "lock"]
+        for entry in entries:
             if entry.is_dir() and not entry.is_symlink():
                 shutil.rmtree(entry)
-            elif entry.name != "lock":
+            else:
                 entry.unlink()
+        return bool(entries)
 
     def prepare(self) -> None:
         """Create the files and folders that the components expect."""
@@ -183,10 +192,11 @@ class DataDir:
         where = ""
         if state is not None and state.supervisor is not None:
             core = external.addresses if (external := self.external_core()) else state.ports.core
-            where = f" (process {state.supervisor.pid}): Kafka at {core}, MQTT at 127.0.0.1:{state.ports.mqtt}"
+            where = f" (process {state.supervisor.pid}): Kafka at {core}"
+        stop = f"tidegate dev stop --data-dir {shlex.quote(str(self.path))}"
         return AlreadyRunningError(
             f"tidegate dev is already running on {self.path}{where}",
-            hint="stop it with `tidegate dev stop`, or start a second one with another --data-dir",
+            hint=f"stop it with `{stop}`, or start a second one with another --data-dir",
         )
 
 

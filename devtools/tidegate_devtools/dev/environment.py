@@ -214,6 +214,8 @@ class _Environment:
         joined = await self._check_core(external)
         before = self._take_over()
         ports = self._choose_ports(None if before is None else before.ports, has_nodes=joined is None)
+        if options.reset and data_dir.clear():
+            narrator.say(f"deleted the data in {data_dir.path}")
         data_dir.prepare()
         placement = Placement.own(ports) if joined is None else self._settle_in(joined)
         rules = self._own_rules
@@ -229,6 +231,8 @@ class _Environment:
             mappings=self._mappings,
             postgres=self._postgres,
         )
+        if others := ", ".join(sorted(data_dir.edges() - {site.process for site in plan.sites})):
+            narrator.say(f"these edges of an earlier run stay offline, until --reset deletes all data: {others}")
         resumed_events = total(plan.edge_logs()).last_sequence
         narrator.say(f"starting {self._components(plan)}")
         if self._postgres:
@@ -299,16 +303,11 @@ class _Environment:
         return Placement.external(core)
 
     def _take_over(self) -> DevState | None:
-        """Take over from an earlier run: reuse its ports, keep its data unless it is to be reset, and stop its leftover
-        processes.
-        """
+        """Stop the processes that an earlier run has left behind, and return its state."""
         before = self._data_dir.state()
         if before is not None and (left := end_all(before.parts.values())):
             pids = ", ".join(str(process.pid) for process in left)
             self._narrator.say(f"stopped the processes that the last run left behind ({pids})")
-        if self._options.reset:
-            self._data_dir.clear()
-            self._narrator.say(f"deleted the data in {self._data_dir.path}")
         return before
 
     def _welcome(self, plan: Plan, resumed_events: int) -> None:

@@ -47,7 +47,13 @@ def read_sites(files: Sequence[Path]) -> list[Site]:
     sites: list[Site] = []
     for file in files:
         # These stand for the uplink and the directory that the edge will get, which are not chosen yet.
-        settings = checked_settings(ComponentName.EDGE, file, uplink="mqtt://127.0.0.1:1", data_dir="edge")
+        flags = {"uplink": "mqtt://127.0.0.1:1", "data_dir": "edge"}
+        try:
+            settings = checked_settings(ComponentName.EDGE, file, **flags)
+        except ConfigError as error:
+            if str(error).startswith(f"{file}:"):
+                raise
+            raise ConfigError(f"{file}: {error}", hint=error.hint or "correct that file") from error
         process = settings.id if settings.id in (EDGE, SECOND_EDGE) else f"edge-{settings.id}"
         site = Site(name=settings.id, process=process, listen=Address.parse(settings.listen), file=file)
         if not site.listen.port:

@@ -54,9 +54,9 @@ def test_one_at_a_time_has_the_directory(tmp_path: Path) -> None:
     first, second = DataDir(tmp_path / "data"), DataDir(tmp_path / "data")
     first.lock()
     first.save(DevState(ports=USUAL, supervisor=ProcessIdentity(pid=4711, started="1@boot")))
-    with pytest.raises(AlreadyRunningError, match=r"process 4711.*127\.0\.0\.1:19092.*11883") as error:
+    with pytest.raises(AlreadyRunningError, match=r"process 4711.*127\.0\.0\.1:19092") as error:
         second.lock()
-    assert error.value.exit_code == 4
+    assert (error.value.exit_code, f"dev stop --data-dir {tmp_path}/data`" in error.value.hint) == (4, True)
     first.release()
     second.lock()
     second.release()
