@@ -69,6 +69,7 @@ def test_the_pump_station_leads_to_values_an_alarm_a_setpoint_a_report_and_plots
     terminals.wait_for(current, values, without_totals)
     terminals.wait_for(alarms, alarm, without_times)
     gateway.wait_for_log("ALARM: pump runs dry", 60)
+    assert "Your rules have 1 open alarm." in terminals.run("tidegate status")
     assert terminals.run(setpoint) == delivered
     station.wait_for_log(re.findall("`(The setpoint.*?)`", page)[0], 60)
     running = values.replace(" 0.00", " 30.00").replace("STOP", "RUN")

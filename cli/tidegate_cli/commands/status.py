@@ -56,7 +56,7 @@ def status(
     from tidegate_admin.cluster.stream_catalog import read_returned
     from tidegate_admin.cluster.weakened_promises import read_tenancy
     from tidegate_admin.install.containers.failure import setup_alerts
-    from tidegate_admin.observe.state.failed_probes import failed_probe_notes
+    from tidegate_admin.observe.state.alarm_notes import alarm_notes
     from tidegate_admin.observe.state.once import take_snapshot
     from tidegate_admin.recovery.backup.report import backup_report
     from tidegate_admin.recovery.lost_data import cluster_alerts, diagnose
@@ -70,7 +70,7 @@ def status(
     async def read(admin: KafkaAdmin) -> tuple[Snapshot, ReturnedStreams, list[str], Tenancy]:
         snapshot = await take_snapshot(admin, core=core, login=login.resolve(), ca_dir=ca_dir)
         returned = await read_returned(admin, snapshot.now_ms)
-        return snapshot, returned, [*returned.notes, *await failed_probe_notes(admin)], await read_tenancy(admin)
+        return snapshot, returned, [*returned.notes, *await alarm_notes(admin)], await read_tenancy(admin)
 
     try:
         with paced_collections(young_objects_min=_OBJECTS_PER_SITE * SITES_MAX):
