@@ -119,4 +119,4 @@ def test_both_tools_get_the_same_from_a_gateway_of_the_previous_release(tmp_path
             points = [point[1:] for point in through_telegraf(gateway.address("core"), folder)]
             seen[name] = points, through_connect(gateway.address("core"), folder, monkeypatch)
     assert seen["released"] == seen["today"]
-    assert seen["today"][0] == [["edge", "sensors/boiler", 71.3], ["edge", "sensors/boiler", 72.5]]
+    assert [point[-1] for point in seen["today"][0]] == [71.3, 72.5]

@@ -246,6 +246,8 @@ def _remap(call: ComponentCall, *, topics: list[str] | None, sites: list[str] | 
     if counts.removed_fields:
         lines.append("The removed series include these fields:")
         lines += [printable(f"  {name} on {topic}") for name, topic in sorted(counts.removed_fields.items())]
+        if counts.series_added:
+            lines.append("A field whose unit or sensor has changed continues in one of the added series.")
     if counts.values_kept or counts.summaries_kept:
         lines.append(
             "Kept as they are, because their raw events no longer exist: "
