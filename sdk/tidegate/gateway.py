@@ -128,7 +128,8 @@ class Sent:
     def _take(self, outcome: Outcome) -> None:
         if outcome.edge not in self._open or (outcome.edge, outcome.device) in self._ended:
             return
-        if self._device not in (ALL, outcome.device):  # a bridge ignores this command, because its id was taken
+        is_member = self._device == ALL and outcome.status is not Status.SENT  # a bridge sends only whole commands
+        if outcome.device != self._device and not is_member:  # a bridge ignores this command, because its id was taken
             reason = f"an earlier command to {outcome.device or 'the edge itself'} has this id"
             outcome = Outcome(
                 edge=outcome.edge,

@@ -90,9 +90,10 @@ async def test_commands_wait_in_the_core_and_on_the_disk_and_arrive_once_and_in_
         async with site.edge() as edge, device(edge, "valve") as valve:
             assert {(await end_of(sent)).status for sent in sents} == {"delivered"}
             assert (await gateway.command(EDGE, "valve", 1, id=sents[1].id)).ok
-            reused = await gateway.command(EDGE, "pump", 1, id=sents[1].id)
-            assert (reused.device, reused.status) == ("pump", "refused")
-            assert reused.reason == "an earlier command to valve has this id"
+            for other in ("pump", "*"):
+                reused = await gateway.command(EDGE, other, 1, id=sents[1].id)
+                assert (reused.device, reused.status) == (other, "refused")
+                assert reused.reason == "an earlier command to valve has this id"
             await gateway.command(EDGE, "valve", 150)
             assert valve.got == [b"%d" % n for n in range(151)]
         steps = [[outcome.status for outcome in outcomes] for _, outcomes in await gateway.history()]
