@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from tidegate_admin.install import installation
+
 _CHECKOUT = Path(__file__).resolve().parents[2]
 _PACKAGES = {file.parent.name: file.parent for file in _CHECKOUT.glob("*/tidegate*/__init__.py")}
 _LOCATE = "import sys, importlib.util\nfor name in sys.argv[1:]: print(importlib.util.find_spec(name).origin)"
@@ -15,6 +17,12 @@ _LOCATE = "import sys, importlib.util\nfor name in sys.argv[1:]: print(importlib
 def pytest_sessionstart():
     """Start each process anew, because a release's fork server imports the packages beside it, which are deleted."""
     os.environ.pop("FORK_SERVER", None)
+
+
+def pytest_collection():
+    """Give the tests the release's own dashboards, because users have imported those into Grafana."""
+    shipped = installation.shipped
+    installation.shipped = lambda name: Path("docs/grafana").resolve() if name == "grafana" else shipped(name)
 
 
 @pytest.fixture(scope="session", autouse=True)
