@@ -12,16 +12,17 @@ from itertools import count
 
 from tests.containers.engine import ADDRESS, DEADLINE_S
 from tests.containers.images import ROOT
-from tests.support.markdown import manual, programs_of
+from tests.support.markdown import manual, programs_of, section_of
 from tests.support.peers import require_peer
 from tests.support.waiting import wait_until
 
 PAGE = "install/containers"
+PAGES = "\n".join(map(manual, (PAGE, "operate/container-backup", "reference/compose")))
 OUTER_PORTS = {"TIDEGATE_SITE_PORT": "443", "TIDEGATE_READER_PORT": "19097", "TIDEGATE_OPERATOR_PORT": "19092"}
 
 
 def commands(heading):
-    text = "".join(programs_of(manual(PAGE, heading), "console")).replace("\\\n", "")
+    text = "".join(programs_of(section_of(PAGES, heading), "console")).replace("\\\n", "")
     return re.findall(r"(?m)^[\w-]+\$ (.*)", text)
 
 

@@ -123,7 +123,7 @@ class Containers:
         raise RefusedError(
             f"no container has started {files.name}",
             hint=f"if its container is stopped, start it; otherwise run one with the command `service {name}` on this "
-            "volume (`tidegate manual install/containers`)",
+            "volume (`tidegate manual reference/compose`)",
         )
 
     def stop(self, unit: str) -> None:

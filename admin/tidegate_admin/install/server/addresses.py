@@ -72,7 +72,7 @@ def about_former_port(before: ServerRecord, record: ServerRecord) -> list[Notice
     if not (before.outer_ports and record.outer_ports) or before.outer_ports.sites == record.outer_ports.sites:
         return []
     text = f"sites that have joined still connect to port {before.outer_ports.sites}, so keep publishing that one too"
-    return [Notice("warning", f"{text}; see `tidegate manual install/containers`")]
+    return [Notice("warning", f"{text}; see `tidegate manual reference/compose`")]
 
 
 def _with_known_ports(layout: ServerLayout, given: Settings) -> Settings:
