@@ -8,7 +8,7 @@ fail() { echo "error: $1" >&2; exit 2; }
 command -v tidegate >/dev/null || fail "tidegate is not in PATH. In a checkout, run: . .venv/bin/activate"
 example=$(dirname "$(realpath "$0")")
 
-# A folder from Tidegate 0.5.0 keeps its database and its edge. The file core.toml lets `tidegate dev` use the folder.
+# A folder from an earlier version of this script keeps its database and its edge. The file core.toml lets `tidegate dev` use the folder.
 if [ -e "$1/edge/event-log.db" ] && [ -d "$1/core" ] && [ ! -e "$1/core.toml" ]; then
   flock --nonblock "$1/lock" mv "$1/edge" "$1/edge-shop-7" || fail "the cold chain is already running in $1"
   touch "$1/core.toml"
