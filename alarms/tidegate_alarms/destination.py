@@ -9,12 +9,10 @@ from collections.abc import Callable
 from datetime import UTC, tzinfo
 from functools import partial
 from typing import Any, Final
-from uuid import UUID, uuid4
 
 from apprise import Apprise, NotifyBase, NotifyFormat, NotifyType
 from apprise.plugins.custom_json import NotifyJSON
 from apprise.plugins.email import NotifyEmail
-from apprise.plugins.matrix import NotifyMatrix
 
 from tidegate_alarms.cluster import wall_ms
 from tidegate_alarms.delivery import alertmanager
@@ -84,9 +82,6 @@ class Destination:
     @staticmethod
     def _notify(service: NotifyBase, message: Message) -> bool:
         """Only `Apprise.notify` prepares a text for every service. A service's own `notify` expects it prepared."""
-        if isinstance(service, NotifyMatrix) and isinstance(getattr(service, "transaction_id", None), UUID):
-            # With an access token, Apprise 2.4 keeps one id, and the server drops later messages as retransmissions.
-            service.transaction_id = uuid4()  # type: ignore[assignment]
         kind = NotifyType.FAILURE if message.has_raise else NotifyType.SUCCESS
         with Apprise(service, asset=service.asset).notify(
             body=message.body, title=message.title, notify_type=kind, body_format=NotifyFormat.TEXT

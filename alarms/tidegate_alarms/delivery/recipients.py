@@ -146,7 +146,7 @@ def _addresses(given: str | list[str]) -> list[str]:
     """Return the mail addresses, and also the words between them, which Apprise skips without a warning."""
     found = []
     for text in [given] if isinstance(given, str) else given:
-        addresses, rest = parse_emails(text), text  # type: ignore[no-untyped-call]
+        addresses, rest = parse_emails(text), text
         for address in addresses:
             rest = rest.replace(address, ",", 1)
         found += addresses + [one.strip() for one in re.split("[,;]", rest) if re.search(r"\w", one)]
