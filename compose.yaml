@@ -21,7 +21,7 @@ x-built-in: &built-in ["", core, postgres, parquet, mqtt, alarms]
 
 x-kafka: &kafka
   profiles: [kafka]
-  image: docker.io/apache/kafka:4.1.0
+  image: docker.io/apache/kafka:4.4.0
   restart: unless-stopped
   stop_grace_period: 60s
   healthcheck:

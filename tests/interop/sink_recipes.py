@@ -82,7 +82,7 @@ def fetch_connect(home):
 
 def through_connect(core, tmp_path, monkeypatch):
     """Return the two lines that Kafka Connect writes from a core into a file. It must set one payload aside."""
-    (tmp_path / "libs").symlink_to(installed("kafka-connect-4.1.0", fetch_connect))
+    (tmp_path / "libs").symlink_to(installed("kafka-connect-4.4.0", fetch_connect))
     addresses = {"127.0.0.1:9092": core, "127.0.0.1:8083": f"127.0.0.1:{free_port()}"}
     text = page("data/kafka-connect", addresses)
     files = ("worker.properties", "sink.properties")

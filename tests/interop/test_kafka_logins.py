@@ -59,6 +59,7 @@ def hosted(tmp_path_factory):
         "sasl.enabled.mechanisms": ",".join(MECHANISMS),
         "sasl.oauthbearer.jwks.endpoint.url": keys.as_uri(),
         "sasl.oauthbearer.expected.audience": "kafka",
+        "sasl.oauthbearer.expected.issuer": "tests",
         "sasl.oauthbearer.jwt.validator.class": f"{SECURITY}.oauthbearer.BrokerJwtValidator",
         "ssl.keystore.type": "PEM",
         "ssl.keystore.location": directory / "kafka.pem",

@@ -45,7 +45,8 @@ class TokenServer(ThreadingHTTPServer):
     def token(self, scope):
         self.given += 1
         now = int(time.time())
-        claims = {"sub": self.client_id, "aud": scope, "iat": now, "exp": now + 1 + self.life_s, "jti": str(self.given)}
+        claims = {"iss": "tests", "sub": self.client_id, "aud": scope, "jti": str(self.given)}
+        claims |= {"iat": now, "exp": now + 1 + self.life_s}
         signed = f"{_text({'alg': 'RS256', 'kid': '1'})}.{_text(claims)}"
         signature = self._key.sign(signed.encode(), padding.PKCS1v15(), hashes.SHA256())
         return {"access_token": f"{signed}.{_text(signature)}", "token_type": "Bearer", "expires_in": self.life_s}
