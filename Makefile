@@ -90,10 +90,10 @@ test-previous: $(VENV)/installed
 test-long: $(VENV)/installed
 	$(PYTEST) --dist worksteal -m long --ignore tests/machines $(SELECT)
 
-# The newest Python repeats the tests of the code that depends most on asyncio, ssl and sqlite3. .ci/setup installs both Pythons.
+# The newest Python repeats the short tests and the demo, and Debian 13's repeats the demo. .ci/setup installs both.
 on_python = PYTHON="$(CURDIR)/build/python-$(1)/bin/python" VENV=build/venv-$(1)
 test-pythons:
-	$(MAKE) $(call on_python,3.15) test demo SELECT="tests/runtime tests/edge tests/sdk"
+	$(MAKE) $(call on_python,3.15) test demo
 	$(MAKE) $(call on_python,3.13) demo
 
 # Each planted bug must fail its test.
@@ -182,7 +182,7 @@ test-machines: $(VENV)/installed
 
 # The peer that also syncs before each PUBACK. Debian's version can't. Without Go, the benchmarks leave it out.
 build/nats/nats-server:
-	-GOBIN=$(CURDIR)/build/nats go install github.com/nats-io/nats-server/v2@v2.15.0
+	-GOBIN=$(CURDIR)/build/nats go install github.com/nats-io/nats-server/v2@v2.15.3
 
 # With BESIDE=COMMIT that commit's components, sink and SDK are measured too, and the ratios shown.
 # ONLY chooses benchmarks, such as ONLY='sink sdk'.
