@@ -22,6 +22,7 @@ keep_old_paths(
         "install.doctor": "observe.doctor",
         "install.server.lost_data": "recovery.lost_data",
         "cluster.backup": "recovery.node_backup",
+        "observe.state.failed_probes": "observe.state.alarm_notes",
         "fleet.sites.enrolment": "trust.enrolment",
         **{name: f"observe.{name}" for name in ("state", "card_wear")},
         **{name: f"trust.{name}" for name in ("ca", "readers", "contexts")},

@@ -21,7 +21,10 @@ REPLACED = {
 }
 """Undocumented modules whose work `tidegate.sensors` has taken over."""
 
-RENAMED = {"admin/tidegate_admin/cluster/backup.py": "node_backup.py"}
+RENAMED = {
+    "admin/tidegate_admin/cluster/backup.py": "node_backup.py",
+    "admin/tidegate_admin/state/failed_probes.py": "alarm_notes.py",
+}
 
 FIRST_RELEASES = {
     **dict.fromkeys(["sdk/tidegate", "sinks/tidegate_sinks/postgres", "edge/tidegate_edge/event_log"], V0_4_0),
@@ -59,6 +62,7 @@ import tidegate.next_offsets
 from tidegate import sigterm
 from tidegate_admin.machine import backup
 from tidegate_admin.sites import enrolment
+from tidegate_admin.state.failed_probes import failed_probe_notes
 from tidegate.batching import BatchLimits
 from tidegate.reading import batching, next_offsets
 assert tidegate.next_offsets is next_offsets and BatchLimits is batching.BatchLimits

@@ -19,6 +19,19 @@ _RULE: Final = f'"{STATUS_RULE}"'.encode()
 
 async def alarm_notes(admin: KafkaAdmin) -> list[str]:
     """Return a note on each, if there are any. They are no alerts, because the gateway itself works."""
+    of_rules, decoded = await _read(admin)
+    notes = [f"Your rules have {number_of(of_rules, 'open alarms')}. See `tidegate alarms list`."] if of_rules else []
+    return notes + _failed_probes(decoded)
+
+
+async def failed_probe_notes(admin: KafkaAdmin) -> list[str]:
+    """Return only the note on the sensors, as version 0.5.0 did."""
+    _, decoded = await _read(admin)
+    return _failed_probes(decoded)
+
+
+async def _read(admin: KafkaAdmin) -> tuple[int, Iterable[Alarm]]:
+    """Return how many alarms of users' rules are open, and the open alarms that were decoded."""
     tracker, is_open_undecoded = AlarmTracker(), dict[str, bool]()
     with suppress(TidegateError):  # the service is optional, and so is the right to read its alarms
         async for record in StreamTail(admin, OPEN_ALARMS_STREAM).read_on():
@@ -28,9 +41,7 @@ async def alarm_notes(admin: KafkaAdmin) -> list[str]:
             is_open_undecoded[key] = bool(payload) and not is_decoded
         tracker.has_caught_up = True
     decoded = tracker.view("").open
-    of_rules = sum(is_open_undecoded.values()) + sum(one.rule != STATUS_RULE for one in decoded)
-    notes = [f"Your rules have {number_of(of_rules, 'open alarms')}. See `tidegate alarms list`."] if of_rules else []
-    return notes + _failed_probes(decoded)
+    return sum(is_open_undecoded.values()) + sum(one.rule != STATUS_RULE for one in decoded), decoded
 
 
 def _failed_probes(alarms: Iterable[Alarm]) -> list[str]:
