@@ -91,9 +91,11 @@ test-long: $(VENV)/installed
 	$(PYTEST) --dist worksteal -m long --ignore tests/machines $(SELECT)
 
 # The newest Python repeats the short tests and the demo, and Debian 13's repeats the demo. .ci/setup installs both.
+# conda-forge builds Python without RWF_NOWAIT, which one test needs.
 on_python = PYTHON="$(CURDIR)/build/python-$(1)/bin/python" VENV=build/venv-$(1)
 test-pythons:
-	$(MAKE) $(call on_python,3.15) test demo
+	$(MAKE) $(call on_python,3.15) test demo \
+	  SELECT=--deselect=tests/core/test_scrubber.py::test_what_was_not_cached_is_not_cached_after_it_was_read
 	$(MAKE) $(call on_python,3.13) demo
 
 # Each planted bug must fail its test.
