@@ -58,7 +58,7 @@ class _QueueState:
         self.key = key
         self.lane = lane
         self.search: asyncio.Task[None] | None = None
-        """The task that looks for a connection to the leader, and for a batch that the leader may have already."""
+        """The task that finds the leader, looks for a batch that the leader may have already, or confirms the topic."""
         self.checked: tuple[QueuedBatch, Finding] | None = None
         """The batch that the task has looked for, until it is sent."""
         self.timer: asyncio.TimerHandle | None = None
@@ -93,6 +93,8 @@ class Dispatcher:
         self._chance = chance
         self._loop = asyncio.get_running_loop()
         self._ways: dict[LaneKey, _QueueState] = {}
+        self._unconfirmed: dict[str, list[_QueueState]] = {}
+        """The queues that wait for the check of a stream's topic id. They share one task."""
         self._closed = False
 
     def submit(self, batch: CheckedBatch, settled: Settled) -> None:
@@ -130,9 +132,14 @@ class Dispatcher:
                 continue
             connection = self._client.ready_leader(stream, partition, channel)
             finding = way.checked[1] if way.checked is not None and way.checked[0] is entry else None
-            is_verified = self._fence.batches.is_verified(stream, partition) and self._ownership.is_confirmed(stream)
+            is_verified = self._fence.batches.is_verified(stream, partition)
             if connection is None or not is_verified or (finding is None and self._duplicates.needs_check(entry.batch)):
                 way.search = spawn(self._prepare(way, entry))
+                return
+            if not self._ownership.is_confirmed(stream):
+                waiting = self._unconfirmed.setdefault(stream, [])
+                way.search = waiting[0].search if waiting else spawn(self._confirm(stream))
+                waiting.append(way)
                 return
             way.checked = None
             way.lane.take(now_ms)
@@ -186,13 +193,31 @@ class Dispatcher:
             is_checked = way.checked is not None and way.checked[0] is entry
             if not is_checked and not self._fence.refuses(entry.batch) and self._duplicates.needs_check(entry.batch):
                 way.checked = entry, await self._duplicates.check(entry.batch)
+        except (TidegateError, MessageError) as error:
+            self._resume(way, error)
+        else:
+            self._resume(way, None)
+
+    async def _confirm(self, stream: str) -> None:
+        """Check a topic's id for all queues that wait for it.
+
+        Under load, most batches arrive after the last check has expired. A task for each would slow the bridge down.
+        """
+        failure = None
+        try:
             await self._ownership.confirm(stream)
         except (TidegateError, MessageError) as error:
+            failure = error
+        for way in self._unconfirmed.pop(stream):
+            self._resume(way, failure)
+
+    def _resume(self, way: _QueueState, error: TidegateError | MessageError | None) -> None:
+        """Continue with a queue whose task has ended."""
+        if error is not None:
             code = error.code.name if isinstance(error, CoreRefused) else ErrorCode.network_exception.name
             refusal = AckError(code=code, reason=str(error), retriable=True)
             way.lane.unreachable(Answer(verdict=BatchAction.RETRY, error=refusal), self._now_ms())
-        finally:
-            way.search = None
+        way.search = None
         self._pump(way)
 
     def _answered(
