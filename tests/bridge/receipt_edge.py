@@ -7,7 +7,7 @@ from typing import Any
 from tests.bridge.batches import cut
 from tests.bridge.fake_edge import FakeEdge
 from tidegate_wire.uplink.messages import Ack, Feature, Welcome
-from tidegate_wire.uplink.receipts import Receipt, Sample, StreamReceipts
+from tidegate_wire.uplink.receipts import CHECK_AGAIN, Receipt, Sample, StreamReceipts
 from tidegate_wire.uplink.resumption import OPEN_END, Epoch, StreamLog
 
 LOG = StreamLog(0, False, (Epoch("epoch", 1, OPEN_END),))
@@ -41,6 +41,14 @@ class ReceiptEdge(FakeEdge):
     async def write(self, batches: int) -> None:
         for _ in range(batches):
             assert (await self.try_write()).error is None
+
+    async def write_until_settled(self) -> str | None:
+        """Send a batch until it is stored or needs a check of the receipts, and return the last error's code."""
+        for _ in range(100):
+            error = (await self.try_write()).error
+            if error is None or error.code == CHECK_AGAIN:
+                break
+        return error and error.code
 
     def receipt(self, samples: slice = slice(-1, None)) -> Receipt:
         return Receipt(0, self.producer_id, self.records, self.samples[samples])

@@ -237,6 +237,21 @@ async def test_invented_receipts_hold_no_other_edge(gateway):
     assert edge.check_requests == 0
 
 
+async def test_a_batch_that_brings_a_deleted_stream_back_waits_for_the_check_of_the_receipts(stage, monkeypatch):
+    """If it were stored first, the edge would count it among the deleted events, and a resend would duplicate it."""
+    monkeypatch.setattr(rollback_fence, "POLL_S", 3600)
+    async with AsyncExitStack() as stack:
+        gateway = RollbackRig(stage, stack)
+        await gateway.start_core()
+        await gateway.start_bridge()
+        edge = await gateway.edge()
+        await gateway.delete("events")
+        assert await edge.write_until_settled() == CHECK_AGAIN
+        assert await stage.read(gateway.core, "events") == []
+        await edge.start()
+        await edge.write(1)
+
+
 async def test_a_deleted_stream_is_noticed_for_idle_edges_and_told_from_a_restore(stage, monkeypatch):
     monkeypatch.setattr(rollback_fence, "POLL_S", 0.05)
     async with AsyncExitStack() as stack:

@@ -14,6 +14,7 @@ from paho.mqtt import publish
 
 from tests.bridge.batches import cut
 from tests.bridge.fake_edge import FakeEdge
+from tests.bridge.receipt_edge import ReceiptEdge
 from tests.cli.commands.stream_checks import DAY_MS, Operator
 from tests.cli.commands.tidegate import in_process, tidegate
 from tests.interop.kafka_retention_checks import deliver_old_events, held
@@ -31,6 +32,7 @@ from tidegate_bridge.kafka.ownership import StreamOwnership
 from tidegate_bridge.uplink.batch_checks import StreamPolicy
 from tidegate_bridge.uplink.stream_finder import StreamFinder
 from tidegate_runtime.enrolment.site_list import SiteList
+from tidegate_wire.uplink.receipts import CHECK_AGAIN
 from tidegate_wire.uplink.status_report import StreamStatus
 
 pytestmark = [pytest.mark.peer("java"), pytest.mark.timeout(900)]
@@ -126,6 +128,27 @@ async def send_across_a_replacement(gateway, kafka):
         await asyncio.to_thread(kafka.delete, "orders")
         await asyncio.to_thread(kafka.create, "orders")
         assert (await edge.send_and_wait(cut(producer_id, 1, [b"2"], edge="shop"), stream="orders")).error
+
+
+@pytest.mark.parametrize("creator", BRIDGES)
+def test_a_site_learns_of_a_deletion_before_it_writes_to_the_topic_that_came_back(kafka, operator, tmp_path, creator):
+    """Otherwise the site would count its new batch among the deleted events, and a resend would duplicate it."""
+
+    async def write_across_a_deletion():
+        async with ReceiptEdge("shop", gateway.ports["bridge"]) as edge:
+            await edge.start()
+            await asyncio.to_thread(kafka.delete, "events")
+            if creator != "bridge":
+                async with ReceiptEdge("depot", gateway.ports[creator]) as other:
+                    await other.start()
+            assert await edge.write_until_settled() == CHECK_AGAIN
+            await edge.start()
+            await edge.write(1)
+
+    with Gateway(tmp_path, cluster=kafka.bootstrap) as gateway:
+        gateway.start(*BRIDGES)
+        asyncio.run(write_across_a_deletion())
+        assert held(operator, "events") == 2
 
 
 def test_state_that_a_retention_will_end_needs_attention_and_a_cap_does_not(kafka, operator, tmp_path):

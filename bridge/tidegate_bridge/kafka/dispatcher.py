@@ -205,7 +205,8 @@ class Dispatcher:
         """
         failure = None
         try:
-            await self._ownership.confirm(stream)
+            if topic_id := await self._ownership.confirm(stream):  # another bridge may have created the topic again
+                self._fence.note_topic_ids({stream: topic_id})
         except (TidegateError, MessageError) as error:
             failure = error
         for way in self._unconfirmed.pop(stream):

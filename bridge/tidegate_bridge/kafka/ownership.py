@@ -83,15 +83,18 @@ class StreamOwnership:
             return True
         return stream in self._writable and time.monotonic() < self._confirmed_until_s.get(stream, 0.0)
 
-    async def confirm(self, stream: str) -> None:
-        """Check a topic's id. Afterwards, `may_write` says whether it is still the gateway's topic."""
+    async def confirm(self, stream: str) -> str | None:
+        """Check a topic's id, and return it if a node has reported one.
+
+        Afterwards, `may_write` says whether it is still the gateway's topic.
+        """
         if self.is_confirmed(stream):
-            return
+            return None
         try:
             async with asyncio.timeout(CONFIRM_TIMEOUT_S):
                 topic = (await self._client.describe_ids([stream])).topics.get(stream)
         except (TimeoutError, CoreUnreachable):
-            pause_s = UNCONFIRMED_S
+            topic, pause_s = None, UNCONFIRMED_S
         else:
             if topic is None:
                 self._writable.pop(stream, None)  # so that the next batch has it created again
@@ -99,6 +102,7 @@ class StreamOwnership:
                 await self._judge({stream: topic})  # another bridge may have created it again
             pause_s = CONFIRMED_S
         self._confirmed_until_s[stream] = time.monotonic() + pause_s
+        return None if topic is None else topic.topic_id
 
     async def refusals(self, streams: Collection[str]) -> dict[str, str]:
         """Return the reason for each of a site's streams that exists, and that it may not write to."""

@@ -28,6 +28,7 @@ from tidegate_bridge.uplink.batch_checks import (
 )
 from tidegate_bridge.uplink.births import Births
 from tidegate_bridge.uplink.producers import Producers
+from tidegate_bridge.uplink.rollback_fence import RollbackFence
 from tidegate_bridge.uplink.stream_finder import StreamFinder
 from tidegate_runtime.backoff import Backoff
 from tidegate_runtime.tasks import cancel_and_wait, spawn_for_client
@@ -53,6 +54,7 @@ class BatchAuthorizer:
         streams: StreamFinder,
         submit: Submit,
         *,
+        fence: RollbackFence,
         births: Births,
         retry_ms: int,
         chance: Chance,
@@ -62,6 +64,7 @@ class BatchAuthorizer:
         self._streams = streams
         self._policy = streams.policy
         self._submit = submit
+        self._fence = fence
         self._births = births
         self._retry_ms = retry_ms
         self._chance = chance
@@ -162,4 +165,8 @@ class BatchAuthorizer:
         found = (await self._streams.find(batch.edge, [batch.stream]))[batch.stream]
         if isinstance(found, CoreRefused):
             raise found
-        return refuse(STREAM_NOT_ALLOWED, found) if isinstance(found, str) else None
+        if isinstance(found, str):
+            return refuse(STREAM_NOT_ALLOWED, found)
+        # The stream may just have been created again. The edge would count this batch among the deleted ones.
+        await self._fence.compare_topic_ids([batch.stream])
+        return None

@@ -110,6 +110,21 @@ class RollbackFence:
         for stream in self.batches.note_topic_ids(topic_ids):
             self._hold(stream, "the stream was deleted, or the cluster was restored without it", is_rolled_back=False)
 
+    async def compare_topic_ids(self, streams: Iterable[str]) -> None:
+        """Ask for the streams' topic ids, and hold the edges of each stream that was deleted or replaced.
+
+        Raises:
+            CoreUnreachable: no node answers.
+        """
+        names = list(streams)
+        cluster = await self._client.describe_ids(names)
+        gone = [name for name in names if cluster.error_of(name) is ErrorCode.unknown_topic_or_partition]
+        found = {name: cluster.topics[name] for name in names if name in cluster.topics}
+        self.batches.note_missing(gone)
+        self.note_topic_ids({name: topic.topic_id for name, topic in found.items()} | dict.fromkeys(gone))
+        if lost := self.batches.note_partition_counts({name: len(topic.partitions) for name, topic in found.items()}):
+            self._hold(lost.stream, f"partition {lost.partition} no longer exists", is_rolled_back=True)
+
     # --- what waits for it
 
     def arrived(self, batch: CheckedBatch) -> None:
@@ -191,7 +206,7 @@ class RollbackFence:
 
     async def _poll(self) -> None:
         if streams := self.batches.topic_ids.keys() | {stream for stream, _ in self.batches.newest}:
-            await self._compare_topic_ids(streams)
+            await self.compare_topic_ids(streams)
             await self._client.refresh(streams)
         if keys := self.batches.postponed(is_urgent=False):
             await self._verify(keys)
@@ -208,22 +223,12 @@ class RollbackFence:
             await self._verify(keys)
         self._settled_at, self._unsettled_s = changes, None
 
-    async def _compare_topic_ids(self, streams: Iterable[str]) -> None:
-        names = list(streams)
-        cluster = await self._client.describe_ids(names)
-        gone = [name for name in names if cluster.error_of(name) is ErrorCode.unknown_topic_or_partition]
-        found = {name: cluster.topics[name] for name in names if name in cluster.topics}
-        self.batches.note_missing(gone)
-        self.note_topic_ids({name: topic.topic_id for name, topic in found.items()} | dict.fromkeys(gone))
-        if lost := self.batches.note_partition_counts({name: len(topic.partitions) for name, topic in found.items()}):
-            self._hold(lost.stream, f"partition {lost.partition} no longer exists", is_rolled_back=True)
-
     async def _verify(self, keys: list[Key]) -> None:
         lookup = self.batches.begin(keys)
         probes = lookup.probes()
         answers = dict(zip(probes, await self._lookup.find_all(probes), strict=True))
         if doubted := doubted_streams(answers):
-            await self._compare_topic_ids(doubted)
+            await self.compare_topic_ids(doubted)
         if lost := self.batches.note_answers(lookup, answers):
             reason = f"partition {lost.partition} has lost the batch at offset {lost.offset}"
             self._hold(lost.stream, reason, is_rolled_back=True)

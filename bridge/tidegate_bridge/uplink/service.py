@@ -156,6 +156,7 @@ class UplinkService:
             self._producers,
             streams,
             self._dispatcher.submit,
+            fence=self._fence,
             births=self._births,
             retry_ms=settings.retry_ms,
             chance=chance,
