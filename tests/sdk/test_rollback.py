@@ -327,6 +327,28 @@ async def test_a_checkpoint_survives_retention_and_reveals_a_recreated_stream(co
     assert "created again" in program.rewinds[0].reason
 
 
+async def test_a_stream_that_is_replaced_just_after_its_check_is_read_from_its_start(core, monkeypatch):
+    program = Program(core, stream := core.new_stream(1), stores="checkpoints")
+    produce(core, 1, 6, stream)
+    await program.run()
+    go_on = recovery.Recovery._continue
+
+    def replace_stream_first(*outcome):
+        monkeypatch.setattr(recovery.Recovery, "_continue", go_on)
+        core.delete(stream)
+        create_stream(core, stream)
+        produce(core, 1001, 1002, stream)
+        go_on(*outcome)
+
+    monkeypatch.setattr(recovery.Recovery, "_continue", replace_stream_first)
+    async with asyncio.TaskGroup() as tasks:
+        running = tasks.create_task(program.run(until_end=False))
+        await until(lambda: len(program.numbers) > 7, every_s=0.05, timeout_s=DEADLINE_S)
+        running.cancel()
+    assert program.numbers[6:] == [1001, 1002]
+    assert [(one.from_offset, one.to_offset) for one in program.rewinds] == [(6, 0)]
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("loss", ["wiped", "only leader epochs"])
 async def test_running_consumers_continue_on_a_cluster_that_their_clients_reject(tmp_path, loss):

@@ -56,6 +56,7 @@ class Recovery:
         self._due_rewinds: dict[StreamPartition, tuple[Rewind, float]] = {}  # until the group assigns them again
         self._plain: set[StreamPartition] = set()  # their start is a bare number from the program
         self._passed: dict[StreamPartition, int] = {}  # where the last check passed, until a Fetch succeeds
+        self._past_end: dict[StreamPartition, int] = {}  # where a check was begun because the partition ends earlier
         self._silent_s: dict[StreamPartition, float] = {}  # since when nothing was fetched after a check
 
     def work(self, timeout_s: float) -> float:
@@ -70,8 +71,12 @@ class Recovery:
 
     def fetched(self, partition: StreamPartition) -> None:
         """Record that a Fetch of a partition that is being delivered has succeeded."""
+        self._forget_checks(partition)
+
+    def _forget_checks(self, partition: StreamPartition) -> None:
         self._silent_s.pop(partition, None)
         self._passed.pop(partition, None)
+        self._past_end.pop(partition, None)
 
     def displace(self, partition: StreamPartition) -> None:
         """Handle an offset that librdkafka has rejected. Retention may be the cause, or a rollback."""
@@ -116,8 +121,7 @@ class Recovery:
 
     def start(self, partition: StreamPartition, claim: Claim) -> None:
         """Set a new position, which is checked before anything is delivered."""
-        self._silent_s.pop(partition, None)
-        self._passed.pop(partition, None)
+        self._forget_checks(partition)
         (self._plain.add if claim.is_plain else self._plain.discard)(partition)
         offset = self._assignment.positions[partition] = claim.checkpoint.offset
         if offset == OFFSET_STORED:
@@ -228,7 +232,8 @@ class Recovery:
             return
         if position >= 0:
             low, high = self._connection.offsets.watermarks(partition)
-            if position > high and self._passed.get(partition) != position:
+            if position > high and self._past_end.get(partition) != position:
+                self._past_end[partition] = position  # the stream may have been replaced since the last check passed
                 self.suspect([partition])
                 return
             if position > high and not any(
