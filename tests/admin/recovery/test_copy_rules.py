@@ -8,12 +8,13 @@ import pytest
 
 from tidegate_admin.recovery.move.comparison import Comparison
 from tidegate_admin.recovery.move.copy_rules import Side, identifies_gateway, kind_of
+from tidegate_runtime.enrolment.lasting_keys import lasting_key
 from tidegate_wire.internal_streams import Kind
 from tidegate_wire.records import Record
 from tidegate_wire.uplink.commands import Command
 
 COMMANDS, EDGES, MAPPINGS, LOSSES = (f"tidegate.{name}" for name in ("commands", "edges", "mappings", "losses"))
-ALARM_STATE = "tidegate.alarms.state"
+ALARM_STATE, SITES = "tidegate.alarms.state", "tidegate.sites"
 THEN_MS, NOW_MS = 1_800_000_000_000, 1_800_000_060_000
 WILL, HEADERS = {"time_ms": 0}, ((b"edge", b"plant-1"),)
 
@@ -58,6 +59,17 @@ def test_a_table_gets_changed_values_and_loses_removed_keys():
 )
 def test_a_key_that_only_the_new_cluster_has_is_deleted_only_where_keys_get_removed(name, is_deleted):
     assert missing(f"tidegate.{name}", [], [record("key", 1)]) == ([record("key", None, NOW_MS)] if is_deleted else [])
+
+
+def test_the_site_lists_records_get_keys_that_compaction_keeps_apart():
+    joined, revoked, version = old = [record("plant-1", "joined"), record("plant-1", "revoked"), record(None, 7)]
+    copies = missing(SITES, [*old, record("plant-1", None)])
+    assert copies == [
+        joined._replace(key=lasting_key(b"plant-1", joined.value)),
+        revoked._replace(key=lasting_key(b"plant-1", revoked.value)),
+        version._replace(key=lasting_key(b"", version.value)),
+    ]
+    assert missing(SITES, old, copies) == []
 
 
 def test_streams_are_compared_separately():
