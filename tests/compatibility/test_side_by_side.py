@@ -64,6 +64,8 @@ def messages():
 
 
 MESSAGES = [(*rest, one if isinstance(one, str) else json.dumps(one)) for *rest, one in messages()]
+SECOND_SOURCE = next(number for number, (*_, payload) in enumerate(MESSAGES) if '"id": 59' in payload)
+"""In SQL, a topic's first source has plain field names only if a sink has stored it before the second one arrives."""
 BINARY = (
     ("camera", "frames", bytes(range(256))),
     ("node", "spBv1.0/g/NBIRTH/n", encode([Metric("level", "Int16", 3, alias=1, unit="cm")])),
@@ -183,7 +185,10 @@ def observe(installation, commands, unsent):
     """Yield the name of each destination, sink and client, and the list of what it has got."""
     local = installation.sites["edge"].client("display").listen("freezers/#")
     for site in SITES:
-        publish(installation, site, MESSAGES)
+        publish(installation, site, MESSAGES[:SECOND_SOURCE])
+    wait_until(lambda: row_count(installation.dsn) == len(SITES) * SECOND_SOURCE, PATIENCE_S, "SQL has one source")
+    for site in SITES:
+        publish(installation, site, MESSAGES[SECOND_SOURCE:])
     yield "a subscriber at the site", [local.hear() for _ in range(4)]
     yield from alarms(installation, unsent)
     yield from text_clients(installation, commands)
