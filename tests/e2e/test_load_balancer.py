@@ -69,6 +69,7 @@ def test_sites_join_deliver_and_fail_over_through_haproxy(tmp_path):
         haproxy = stack.enter_context(Process(command, tmp_path / "haproxy.log"))
 
         haproxy.wait_for_log("uplink/bridge-2 is DOWN", PATIENCE_S)
+        haproxy.wait_for_log("join/bridge-2 is DOWN", PATIENCE_S)  # HAProxy logs UP only after DOWN
         add_bridge(first, second, tmp_path, f"127.0.0.1:{silent[1]}")
         haproxy.wait_for_log("uplink/bridge-2 is UP", PATIENCE_S)
         haproxy.wait_for_log("join/bridge-2 is UP", PATIENCE_S)
