@@ -8,9 +8,18 @@ import pytest
 
 from tests.sdk.streams import Core, numbers
 from tests.support.gateway import Gateway
+from tests.support.waiting import until
 from tidegate import Consumer
 from tidegate.errors import UnreachableError
 from tidegate.reading import reader_connection
+
+
+async def has_committed(consumer):
+    try:
+        await consumer.commit()
+    except UnreachableError:
+        return False
+    return True
 
 
 async def test_an_automatic_commit_does_not_keep_a_consumer_from_polling_while_the_core_is_dead(tmp_path, monkeypatch):
@@ -27,6 +36,8 @@ async def test_an_automatic_commit_does_not_keep_a_consumer_from_polling_while_t
             gateway.kill("core")
             assert await asyncio.wait_for(polling, 40) == []
             gateway.start("core")
+            # librdkafka may wait for longer than `timeout_s` before it reconnects.
+            await until(lambda: has_committed(consumer), "a commit")
 
 
 @pytest.fixture
