@@ -136,7 +136,7 @@ def test_the_pages_work_as_printed(operator):
     operator.check("tidegate device add plant-7/x --publish a/#/b", 2, "is not a topic filter")
     operator.check("tidegate device remove plant-7/pmup", 2, "did you mean pump?")
 
-    operator.type_page(manual("operate/monitor", "Check a site without logging in to it"))
+    operator.type_page(manual("operate/remote-edges", "Check a site without logging in to it"))
     operator.check("tidegate site logs plnt-7", 3, "did you mean plant-7?")
     carl = " ".join(tls_options(gateway.authority.identity("carl")))
     operator.check("tidegate acl add carl --role monitor", 0, "")
