@@ -167,7 +167,7 @@ def texts_of(commit):
 def test_every_page_and_heading_that_a_release_names_is_still_found(release):
     pattern = r"tidegate\s+manual\s+(?!tidegate|PAGE)(\w(?:\.?[\w/#-])*)"
     named = {name for text in texts_of(release.commit) for name in re.findall(pattern, text)}
-    assert "install/by-hand#close-an-open-cluster" in named
+    assert any("/" in name and "#" in name for name in named), "the pattern finds no heading"
     for name in named:
         assert read_page(name).strip()
 

@@ -39,11 +39,11 @@ RELEASE = RELEASES[-1]
 LOGGED_S = int(time.time()) // 3600 * 3600 - 6 * 3600
 """When a logger began to buffer. Its three hours are over, however long the test runs."""
 
-# What the changelog lists since 0.5.0. Empty these after the next release.
-UNSENT = {"Telegram", "Matrix"}
+# What the changelog lists since 0.6.0. Empty these after the next release.
+UNSENT = set()
 """The release sends these destinations nothing."""
-CORRECTED = {*UNSENT, "Parquet's column sensor", "a frame's column sensor"}
-ADDED = {"latest_ms", "latest_value", "not_judged", "recipients", "sites"}
+CORRECTED = {*UNSENT}
+ADDED = set()
 """The new keys of an alarm's record."""
 
 

@@ -90,7 +90,7 @@ def test_the_manuals_steps_leave_nothing_that_needs_attention(tmp_path, release)
             findings = json.loads(machine.must("doctor", *component, "--json").stdout)["findings"]
             problems = [one for one in findings if one["verdict"] not in ("ok", "skipped")]
             assert [one for one in problems if one["check"] != "clock"] == []  # the test's machine may have no NTP
-        assert bool(query(dsn, "SELECT relname FROM pg_class WHERE relkind = 'p'")) == (release >= V0_5_0)
+        assert bool(query(dsn, "SELECT relname FROM pg_class WHERE relkind = 'p'")) == (release == V0_5_0)
         if "alarms" in components:
             publish(5)
             wait_until(hook.records, PATIENCE_S, "a notification")

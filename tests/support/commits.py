@@ -65,6 +65,7 @@ RELEASES = (
     V0_3_0 := Release("2026-12-27", "0.3.0", "518f5a8", "0.3.0"),
     V0_4_0 := Release("2026-12-30", "0.4.0", "b1dce1e", "0.4.0"),
     V0_5_0 := Release("2027-01-03", "0.5.0", "886c345", "0.5.0"),
+    V0_6_0 := Release("2027-01-08", "0.6.0", "a964656", "0.6.0"),
 )
 """Oldest first. After a release, add it here, and the upgrade tests start from it too."""
 

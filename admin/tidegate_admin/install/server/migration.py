@@ -36,6 +36,7 @@ _RELEASED_RULES: Final = {
     "625ed617e449770f6b4bf0c8b23d22033b948f21ff37de5c856ff06742cc3a20",
     "78cc0e12d270db371d5119c2abb07f7d0560bebb78ace5be0edc528ec6cdb3e5",
     "220d74b32fa1a78cfdb3b9a2ff4152411287c73db3c08ed24e3ca661a15a47aa",
+    "1e56f068c50ed318e3f0588ceacb2a330959e2774aaf75963e9ca07aea60f5ac",
 }
 """The SHA-256 of each release's alerts.yml."""
 _RULE_NAME: Final = re.compile(rb"alert: (Tidegate\w+)")
