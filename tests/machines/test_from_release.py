@@ -8,7 +8,7 @@ from tests.machines.manual import commands_of, follow
 from tests.machines.packages import Packages
 from tests.machines.readings import assert_table_is_complete
 from tests.machines.roots import run
-from tests.support.commits import CHECKOUT, V0_3_0, V0_4_0, every_release
+from tests.support.commits import CHECKOUT, V0_3_0, V0_4_0, V0_6_0, every_release
 from tests.support.waiting import wait_until
 
 PAGE = "operate/upgrade"
@@ -27,10 +27,11 @@ def test_no_reading_is_lost_and_nothing_needs_attention(tmp_path, release):
         packages.build("edge", "server", version=release.version, tree=tree)
         with three_machines(tmp_path, packages) as lab:
             server, plant = lab["server"], lab["plant-1"]
+            apt_page = "install/apt-repository" if release >= V0_6_0 else "install/software"
             for machine, role in ((server, "server"), (plant, "edge")):
                 machine.receive(packages.repository / "tidegate.asc")
                 heading, package = "Install from your apt repository", {"tidegate-edge": f"tidegate-{role}"}
-                follow(lab, "install/software", heading, on=machine.name, tree=tree, replacing=package)
+                follow(lab, apt_page, heading, on=machine.name, tree=tree, replacing=package)
             with secure_gateway(lab, tree=tree) as pump:
                 install_sink(lab, tree)
                 if release >= V0_4_0:
