@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.cli.commands.tidegate import in_process
-from tests.support.commits import CHECKOUT, V0_4_0, every_release
+from tests.support.commits import CHECKOUT, V0_4_0, V0_6_0, every_release
 from tests.support.markdown import anchors_of
 from tidegate_admin import manual
 from tidegate_admin.manual import pages, read_page, sections, split_page
@@ -167,7 +167,8 @@ def texts_of(commit):
 def test_every_page_and_heading_that_a_release_names_is_still_found(release):
     pattern = r"tidegate\s+manual\s+(?!tidegate|PAGE)(\w(?:\.?[\w/#-])*)"
     named = {name for text in texts_of(release.commit) for name in re.findall(pattern, text)}
-    assert any("/" in name and "#" in name for name in named), "the pattern finds no heading"
+    known = "sites/commands#send-a-setpoint" if release >= V0_6_0 else "install/by-hand#close-an-open-cluster"
+    assert known in named
     for name in named:
         assert read_page(name).strip()
 
