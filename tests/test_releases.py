@@ -2,10 +2,12 @@
 
 import re
 import subprocess
+import sys
 
 import pytest
 
 from tests.support.commits import CHECKOUT, RELEASES
+from tests.support.markdown import manual, programs_of
 
 
 @pytest.mark.peer("git")
@@ -17,6 +19,17 @@ def test_the_changelog_has_each_release_with_the_date_of_its_commit():
         assert f"{release.name} ({release.date})" in changelog
     _, *earlier = re.findall(r"(?m)^## (\S+)", changelog)  # a release can't list its own commit
     assert set(earlier) <= {release.name for release in RELEASES}
+
+
+@pytest.mark.peer("git")
+def test_the_manuals_command_checks_out_the_latest_release(tmp_path):
+    blocks = programs_of(manual("install/software", "Build the Debian packages"), "sh")
+    (command,) = [block for block in blocks if block.startswith("git ")]
+    subprocess.run(["git", "clone", "--quiet", "--shared", CHECKOUT, tmp_path], check=True)
+    latest = re.search(r"(?m)^## (\S+) \(\d{4}-", (tmp_path / "CHANGELOG.md").read_text("utf-8"))[1]
+    subprocess.run(["sh", "-c", command], cwd=tmp_path, check=True)
+    version = subprocess.check_output([sys.executable, tmp_path / "packaging/commit_version.py"], text=True)
+    assert version.strip() == latest
 
 
 def test_only_the_list_names_a_releases_commit():

@@ -197,6 +197,7 @@ def test_commands_that_are_not_run_here_install_what_there_is() -> None:
             "systemctl",
             "tidegate",
             "echo",
+            "git",
             "make",
             "gpg",
             "rm",
