@@ -2,11 +2,10 @@
 
 import re
 import subprocess
-import sys
 
 import pytest
 
-from tests.support.commits import CHECKOUT, RELEASES
+from tests.support.commits import CHECKOUT, RELEASES, V0_5_0
 from tests.support.markdown import manual, programs_of
 
 
@@ -22,14 +21,12 @@ def test_the_changelog_has_each_release_with_the_date_of_its_commit():
 
 
 @pytest.mark.peer("git")
-def test_the_manuals_command_checks_out_the_latest_release(tmp_path):
-    blocks = programs_of(manual("install/software", "Build the Debian packages"), "sh")
-    (command,) = [block for block in blocks if block.startswith("git ")]
+def test_the_manuals_commands_lead_from_an_earlier_release_to_the_latest(tmp_path):
+    commands = programs_of(manual("install/software", "Build the Debian packages"), "sh")[0]
     subprocess.run(["git", "clone", "--quiet", "--shared", CHECKOUT, tmp_path], check=True)
     latest = re.search(r"(?m)^## (\S+) \(\d{4}-", (tmp_path / "CHANGELOG.md").read_text("utf-8"))[1]
-    subprocess.run(["sh", "-c", command], cwd=tmp_path, check=True)
-    version = subprocess.check_output([sys.executable, tmp_path / "packaging/commit_version.py"], text=True)
-    assert version.strip() == latest
+    subprocess.run(["git", "switch", "--quiet", "--detach", V0_5_0.commit], cwd=tmp_path, check=True)
+    assert subprocess.check_output(["sh", "-ec", commands], cwd=tmp_path, text=True).strip() == latest
 
 
 def test_only_the_list_names_a_releases_commit():
