@@ -65,10 +65,10 @@ def test_every_query_has_data_and_two_bridges_count_a_site_once(tmp_path, has_br
         mill.deliver(10)
         dam.deliver(10)
         read_in_a_group(gateway.address("core"), 20)
-        # The panel leaves out only this error. A new topic may also have no leader for a moment, which it shows.
+        # The panel must leave out this error. The only other one is that a new topic has no leader for a moment.
         unknown = 'rate(tidegate_core_request_errors_total{api="Metadata", error="unknown_topic_or_partition"}[5m])'
         wait_until(lambda: prometheus.query(unknown), PATIENCE_S, "a client has asked for a topic that does not exist")
-        assert "Metadataunknown_topic_or_partition" not in shown("Errors")
+        assert {name for name in shown("Errors") if "Metadata" in name} <= {"Metadataleader_not_available"}
         mill.client("pump")
         mill.publish(3, "small", padding=lambda: os.urandom(4000))  # the core refuses these, so they are lost
         dam.publish(2, "forbidden")  # no bridge accepts these, so they wait
