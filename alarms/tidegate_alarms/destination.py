@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ssl
 import threading
 import time
 from collections.abc import Callable
@@ -17,7 +16,7 @@ from apprise.plugins.email import NotifyEmail
 from tidegate_alarms.cluster import wall_ms
 from tidegate_alarms.delivery import alertmanager
 from tidegate_alarms.delivery.answers import WAIT_S_MAX
-from tidegate_alarms.delivery.diagnosis import observed
+from tidegate_alarms.delivery.diagnosis import call_trusting, machine_trust_stores
 from tidegate_alarms.delivery.outbox import Batch
 from tidegate_alarms.delivery.pacing import Failure, Fault, Limits
 from tidegate_alarms.delivery.recipients import Recipient, is_pager
@@ -26,8 +25,6 @@ from tidegate_alarms.delivery.urgency import rings
 from tidegate_alarms.messages import Message
 
 _ANSWER_S_MAX: Final = 300.0
-_UNKNOWN_CA: Final = (2, 7, 18, 19, 20, 21)
-"""The codes of OpenSSL for a certificate that another trust store may accept."""
 
 
 class Destination:
@@ -36,6 +33,7 @@ class Destination:
     def __init__(self, recipient: Recipient, zone: tzinfo = UTC) -> None:
         self._service = service = recipient.service
         self._quiet = recipient.quiet or service
+        self._target = recipient.target
         self._zone, self._lock = zone, threading.Lock()
         self._failure: Failure | None = None
         self._paused_until_s = 0.0
@@ -52,9 +50,7 @@ class Destination:
             self.limits = self.limits._replace(records_max=100, messages_per_hour_max=3600, carries_records=True)
         self._trust_stores: list[Any] = [service.verify_certificate]
         if service.verify_certificate and not isinstance(service, NotifyEmail):
-            # Mail trusts the machine's CAs. The library requests has its own, and takes one store at a time.
-            paths = ssl.get_default_verify_paths()
-            self._trust_stores += filter(None, [paths.cafile, paths.capath])
+            self._trust_stores += machine_trust_stores()  # mail trusts only these, and requests has its own
 
     def send(self, batch: Batch) -> Failure | None:
         """Send one message, and return None if the recipient has confirmed it. It blocks.
@@ -89,16 +85,12 @@ class Destination:
             return bool(result)
 
     def _call(self, service: NotifyBase, send: Callable[[], bool]) -> Failure | None:
-        stores = self._trust_stores
-        for _ in range(len(stores)):
-            service.verify_certificate = stores[0]
-            with observed() as evidence:
-                if send() and not evidence.objection:
-                    return None
-            cause = evidence.cause
-            if not (isinstance(cause, ssl.SSLCertVerificationError) and cause.verify_code in _UNKNOWN_CA):
-                break
-            stores.append(stores.pop(0))
-        if isinstance(cause, TimeoutError) and service.socket_read_timeout < _ANSWER_S_MAX:
+        def send_trusting(store: Any) -> bool:
+            service.verify_certificate = store
+            return send()
+
+        if (evidence := call_trusting(self._trust_stores, send_trusting, self._target)) is None:
+            return None
+        if isinstance(evidence.cause, TimeoutError) and service.socket_read_timeout < _ANSWER_S_MAX:
             service.socket_read_timeout = min(2 * service.socket_read_timeout, _ANSWER_S_MAX)
         return evidence.failure([service.password])

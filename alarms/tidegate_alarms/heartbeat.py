@@ -3,27 +3,23 @@
 from __future__ import annotations
 
 import asyncio
-import ssl
-import time
 from base64 import b64encode
 from collections.abc import Callable
 from contextlib import suppress
-from http.client import HTTPException
 from typing import Final
-from urllib.error import URLError
 from urllib.parse import unquote, unquote_to_bytes, urlsplit
-from urllib.request import HTTPHandler, HTTPSHandler, OpenerDirector, ProxyHandler, Request, UnknownHandler
 
+import requests
 import structlog
 
 from tidegate.errors import UnreachableError
-from tidegate_alarms.delivery.answers import WAIT_S_MAX, about_wait, asked_wait_s, denial
-from tidegate_alarms.delivery.diagnosis import connection_failure
+from tidegate_alarms.delivery.answers import WAIT_S_MAX
+from tidegate_alarms.delivery.diagnosis import call_trusting, machine_trust_stores
+from tidegate_alarms.delivery.request_targets import target_of
 
 TIMEOUT_S: Final = 10.0
 RETRY_S: Final = 15.0
 """Healthchecks.io records five calls a minute, and Sentry six."""
-_BODY_BYTES_MAX: Final = 4096
 _POST: Final = "post+"
 _CHECK_S: Final = 0.5
 
@@ -71,23 +67,16 @@ class Heartbeat:
 
     def call(self) -> None:
         """Send one request. It blocks, and raises `UnreachableError` unless the monitor confirms it."""
-        opener = OpenerDirector()  # it follows no redirect, because a login page would count as success
-        https = HTTPSHandler(context=ssl.create_default_context())
-        for handler in (ProxyHandler(), HTTPHandler(), https, UnknownHandler()):
-            opener.add_handler(handler)
-        request, self._wait_s = Request(self._url, headers=self._headers, method=self._method), 0
-        try:
-            with opener.open(request, timeout=TIMEOUT_S) as response:
-                status, body = response.status, response.read(_BODY_BYTES_MAX)
-        except (OSError, HTTPException, ValueError) as error:
-            raise UnreachableError(_cause(error.reason if isinstance(error, URLError) else error)) from None
-        if status // 100 != 2:
-            wait_s = asked_wait_s(status, response.headers.get, body, time.time())
-            self._wait_s = min(wait_s, WAIT_S_MAX)
-            advice = " Use the URL that it redirects to." if status // 100 == 3 else about_wait(wait_s)
-            raise UnreachableError(f"It answered with HTTP status {status}.{advice}")
-        if words := denial(body):
-            raise UnreachableError(f"It answered with HTTP status {status}, but {words}.")
+        evidence = call_trusting(machine_trust_stores() or [True], self._request, target_of(self._url))
+        self._wait_s = min(evidence.wait_s, WAIT_S_MAX) if evidence else 0
+        if evidence:
+            raise UnreachableError(evidence.failure([]).reason)
+
+    def _request(self, store: str | bool) -> bool:
+        with requests.request(
+            self._method, self._url, headers=self._headers, timeout=TIMEOUT_S, verify=store, stream=True
+        ) as answer:
+            return answer.status_code // 100 == 2
 
 
 def _is_http(url: str) -> bool:
@@ -96,7 +85,3 @@ def _is_http(url: str) -> bool:
         has_address = bool((parts.hostname or "").encode("idna")) and parts.port != 0
         return parts.scheme in ("http", "https") and has_address and all("!" <= one <= "~" for one in url)
     return False
-
-
-def _cause(error: object) -> str:
-    return connection_failure(error).reason if isinstance(error, OSError) else "It gave no valid HTTP response."

@@ -50,7 +50,7 @@ def peer_server(directory, ready_url, program, *arguments):
 @contextmanager
 def webhook(tls=None):
     hook = SimpleNamespace(status=200, posts=[], paths=[], before_answer=lambda: None)
-    hook.headers, hook.body, hook.page_type = {}, b"", "text/html"
+    hook.headers, hook.body = {}, b""
     hook.records = lambda: [record for post in hook.posts for record in post["alarms"]]
 
     class Handler(BaseHTTPRequestHandler):
@@ -68,7 +68,7 @@ def webhook(tls=None):
 
         def do_GET(self):
             self.send_response(200)
-            self.send_header("Content-Type", hook.page_type)
+            self.send_header("Content-Type", "text/html")
             self.end_headers()
 
         def log_message(self, *_):

@@ -13,14 +13,14 @@ from tidegate.errors import UnreachableError
 from tidegate_alarms.heartbeat import Heartbeat
 
 
-def test_the_query_and_the_login_are_sent_and_a_redirect_is_no_success():
+def test_the_query_and_the_login_are_sent_and_a_redirect_to_a_login_is_no_success():
     path = "/api/push/s3cret?status=up&msg=O%20K&ping="
     with push_monitor() as monitor:
         heartbeat = Heartbeat(monitor.url.replace("//", "//me:p%40ss@") + path)
         heartbeat.call()
         assert (monitor.paths, monitor.login) == ([path], "Basic bWU6cEBzcw==")
         monitor.status = 302
-        with pytest.raises(UnreachableError, match="status 302"):
+        with pytest.raises(UnreachableError, match="redirected to a login"):
             heartbeat.call()
     with pytest.raises(UnreachableError, match=r"^The connection failed: Connection refused\.$"):
         heartbeat.call()

@@ -81,11 +81,11 @@ def test_device_text_stays_text():
         assert not [one for one in ("\nBcc", "\x1b", "<b>", "@everyone", "<!channel", "](", "://") if one in text]
 
 
-@pytest.mark.parametrize("status", [302, 401, 500])
-def test_only_a_confirmation_counts_as_sent(status):
+@pytest.mark.parametrize(("status", "words"), [(302, "a login"), (304, "304"), (401, "401"), (500, "500")])
+def test_only_a_confirmation_counts_as_sent(status, words):
     with webhook() as hook:
         hook.status = status
-        with pytest.raises(UnreachableError, match=str(status)) as caught:
+        with pytest.raises(UnreachableError, match=words) as caught:
             notifiers(f"{hook.url}/secret")[0].send_test()
     assert "secret" not in str(caught.value)
 
@@ -101,20 +101,6 @@ def test_a_body_that_reports_a_failure_is_no_confirmation():
     with webhook() as hook:
         hook.body = b'{"ok": false, "error": "secret"}'
         assert send(hook.url)[:2] == (Fault.UNCLEAR, 'It answered with HTTP status 200, but "ok": false.')
-
-
-@pytest.mark.parametrize("scheme", ["json", "ntfy", "gotify", "mmost"])
-@pytest.mark.parametrize(
-    ("status", "page_type", "is_lost"),
-    [(302, "text/html", True), (301, "application/json", True), (302, "application/json", False)],
-)
-def test_a_redirect_that_drops_the_message_is_no_confirmation(scheme, status, page_type, is_lost):
-    with webhook() as hook:
-        hook.status, hook.page_type = status, page_type
-        failure = send(f"{scheme}://{hook.at}/secret")
-    assert (failure and failure.reason) == (
-        "It redirected to a login or another address. Correct the URL." if is_lost else None
-    )
 
 
 DATE = "Mon, 04 Jan 2027 10:00:00 GMT"

@@ -9,5 +9,7 @@ rendering.py      fits a message to a service
 urgency.py        makes a clear quieter than its alarm
 alertmanager.py   speaks Alertmanager's API, which Apprise does not
 diagnosis.py      words the cause of a failure without secrets, and answers.py reads an HTTP answer for it
+redirects.py      whether a redirected request has arrived
+request_targets.py  keeps a URL's path and query as they were written
 notice_file.py    saves the notice that the service can't work, which the journal does not have
 """

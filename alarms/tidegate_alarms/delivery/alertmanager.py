@@ -54,7 +54,6 @@ class NotifyAlertmanager(NotifyJSON):  # type: ignore[no-untyped-call]
             auth=self.request_auth,
             verify=self.verify_certificate,
             timeout=self.request_timeout,
-            allow_redirects=False,
         )
         return HTTPStatus.OK <= response.status_code < HTTPStatus.MULTIPLE_CHOICES
 

@@ -2,7 +2,8 @@
 
 Apprise returns only whether it has succeeded, and its log lines quote URLs. But it logs while it handles the exception.
 So this module takes over that log and urllib3's, and passes none of their text on. Apprise has no hook for HTTP
-answers, so this module also wraps `requests.Session.send`. The wrapper does nothing outside of `observed`.
+answers, so this module also wraps `requests.Session.send`. It wraps urllib3's `putrequest` too, which comes after the
+last library that would rewrite a URL. The wrappers do nothing outside of `observed`.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ import ssl
 import sys
 import time
 import traceback
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -26,14 +27,20 @@ from typing import Any, Final
 
 import apprise
 import requests
+from urllib3.connection import HTTPConnection
 
 from tidegate_alarms.delivery.answers import about_wait, asked_wait_s, denial
 from tidegate_alarms.delivery.pacing import Failure, Fault
+from tidegate_alarms.delivery.redirects import Hop, doubt
+from tidegate_alarms.delivery.request_targets import restored
 
 _HTTP_FAULTS: Final = {
     **dict.fromkeys((400, 406, 413, 414, 415, 422, 431), Fault.REFUSED),
     **dict.fromkeys((301, 302, 303, 307, 308, 401, 404, 405, 407, 410, 429, 502, 503), Fault.DOWN),
 }
+_UNKNOWN_CA: Final = (2, 7, 18, 19, 20, 21)
+"""The codes of OpenSSL for a certificate that another trust store may accept."""
+_BODY_BYTES_MAX: Final = 4096
 _REPLY_CHARS_MAX: Final = 200
 _NO_RECIPIENT: Final = re.compile(r"\bnot? .*\b(to notify|recipients|targets)\b", re.IGNORECASE)
 _REPORT: Final = "To report this as a bug, see `tidegate manual SECURITY`."
@@ -47,6 +54,8 @@ class _PauseError(requests.RequestException):
 class Evidence:
     """What Apprise has met during one call."""
 
+    target: str = ""
+    """The path and query for the call's first request, as the operator wrote them. They may hold secrets."""
     warnings: list[str] = field(default_factory=list)
     """They may hold secrets."""
     error: BaseException | None = None
@@ -66,14 +75,11 @@ class Evidence:
         self.is_paused = self.wait_s > 0 and request.method != "GET"
         if not response.ok:
             return
+        hops = [Hop(one.request.method or "", one.url, one.status_code) for one in (*response.history, response)]
         if words := denial(body):
             self.objection = Failure(Fault.UNCLEAR, f"It answered with HTTP status {self.http_status}, but {words}.")
-        # A redirect to a GET drops the message. A receiver that has taken it may still redirect to a JSON result.
-        elif response.request.method != request.method and (
-            response.history[0].status_code == http.client.MOVED_PERMANENTLY
-            or "html" in response.headers.get("Content-Type", "")
-        ):
-            self.objection = Failure(Fault.DOWN, "It redirected to a login or another address. Correct the URL.")
+        elif words := doubt(hops, response.headers.get("Content-Type", ""), body):
+            self.objection = Failure(Fault.DOWN, f"{words} Correct the URL.")
 
     @property
     def cause(self) -> BaseException | None:
@@ -91,8 +97,10 @@ class Evidence:
             cause = smtplib.SMTPResponseException(*next(iter(cause.recipients.values())))
         if isinstance(cause, smtplib.SMTPResponseException):
             return _of_reply(cause, secrets)
+        if isinstance(cause, requests.TooManyRedirects):
+            return Failure(Fault.DOWN, "Its redirects do not end. Correct the URL.")
         if isinstance(cause, OSError) and not isinstance(cause, _PauseError):
-            return connection_failure(cause)
+            return _connection_failure(cause)
         if self.objection:
             return self.objection
         if status := self.http_status:
@@ -126,7 +134,7 @@ def _of_reply(error: smtplib.SMTPResponseException, secrets: Iterable[str | None
     return Failure(Fault.REFUSED if is_refused else Fault.DOWN, reason)
 
 
-def connection_failure(error: OSError) -> Failure:
+def _connection_failure(error: OSError) -> Failure:
     """Word an error of the network."""
     fault = Fault.DOWN
     match error:
@@ -148,13 +156,35 @@ def connection_failure(error: OSError) -> Failure:
     return Failure(fault, reason)
 
 
+def call_trusting(stores: list[Any], send: Callable[[Any], bool], target: str) -> Evidence | None:
+    """Make a call, and return None if it was confirmed. The library requests takes one trust store at a time.
+
+    The next of `stores` is tried if a certificate's CA is unknown, and the one that has worked comes first afterwards.
+    """
+    for _ in range(len(stores)):
+        with observed(target) as evidence:
+            if send(stores[0]) and not evidence.objection:
+                return None
+        cause = evidence.cause
+        if not (isinstance(cause, ssl.SSLCertVerificationError) and cause.verify_code in _UNKNOWN_CA):
+            break
+        stores.append(stores.pop(0))
+    return evidence
+
+
+def machine_trust_stores() -> list[str]:
+    """Return the file and the folder of the CAs that this machine trusts, if they exist."""
+    paths = ssl.get_default_verify_paths()
+    return list(filter(None, [paths.cafile, paths.capath]))
+
+
 _current: Final[ContextVar[Evidence | None]] = ContextVar("evidence", default=None)
 
 
 @contextmanager
-def observed() -> Iterator[Evidence]:
+def observed(target: str = "") -> Iterator[Evidence]:
     """Collect the evidence of this thread's calls. An exception becomes evidence, because it can quote the URL."""
-    token = _current.set(evidence := Evidence())
+    token = _current.set(evidence := Evidence(target))
     try:
         yield evidence
     except Exception as error:
@@ -177,12 +207,27 @@ def _observed_send(session: requests.Session, request: requests.PreparedRequest,
         return _send(session, request, **options)
     if not evidence.is_paused:
         response = _send(session, request, **options)
-        evidence.note(request, response, b"" if options.get("stream") else response.content)
+        evidence.note(request, response, _body(response, options))
     if evidence.is_paused:
         raise _PauseError
     return response
 
 
+def _body(response: requests.Response, options: dict[str, Any]) -> bytes:
+    """Of a streamed answer, only the start is read, and only by the outer call, which has followed the redirects."""
+    if not options.get("stream"):
+        return response.content
+    return next(response.iter_content(_BODY_BYTES_MAX), b"") if options.get("allow_redirects") else b""
+
+
+def _put_written_request(connection: HTTPConnection, method: str, url: str, *more: Any, **options: Any) -> None:
+    if (evidence := _current.get()) and evidence.target:
+        url, evidence.target = restored(url, evidence.target), ""
+    _put_request(connection, method, url, *more, **options)
+
+
+_put_request: Final = HTTPConnection.putrequest
+HTTPConnection.putrequest = _put_written_request  # type: ignore[method-assign,assignment]
 _send: Final = requests.Session.send
 requests.Session.send = _observed_send  # type: ignore[method-assign,assignment]
 for _logger in map(logging.getLogger, ("apprise", "urllib3")):

@@ -5,16 +5,19 @@ from __future__ import annotations
 import re
 from copy import deepcopy
 from typing import Any, Final, NamedTuple
-from urllib.parse import parse_qsl, urlsplit
+from urllib.parse import urlsplit
 
 from apprise import Apprise, AppriseAsset, NotificationManager, NotifyBase
 from apprise.plugins import url_to_dict
+from apprise.plugins.custom_form import NotifyForm
 from apprise.plugins.custom_json import NotifyJSON
+from apprise.plugins.custom_xml import NotifyXML
 from apprise.plugins.email import NotifyEmail
 from apprise.utils.parse import parse_emails
 
 from tidegate_alarms.delivery.alertmanager import NotifyAlertmanager, is_alertmanager
 from tidegate_alarms.delivery.diagnosis import Evidence, observed, unexpected
+from tidegate_alarms.delivery.request_targets import target_of
 from tidegate_alarms.delivery.urgency import quiet_options
 
 _ASSET: Final = AppriseAsset(
@@ -33,6 +36,9 @@ _PAGERS: Final = re.compile(
     "|SIGNL4|Spike|Splunk|Squadcast|TeamPager|XMatters)"
 )
 _DROPPED: Final = re.compile("invalid|drop|ignor", re.IGNORECASE)
+_IS_HTTP: Final = re.compile("https?://", re.IGNORECASE)
+_OTHER_OPTIONS: Final = ("+", "-", ":", "user", "pass", "password", "port")
+"""What Apprise reads from the query of any URL, besides the options that a service lists."""
 _IMPLICIT_TLS_PORT: Final = 465
 _CONNECT_S: Final = 15.0
 ANSWER_S: Final = 60.0
@@ -49,6 +55,8 @@ class Recipient(NamedTuple):
     """What release 0.4.0 appends to the URL to derive the key of this recipient's position."""
     quiet: NotifyBase | None = None
     """The service for messages that have only clears, if its options differ."""
+    target: str = ""
+    """The path and query of a webhook, as they were written."""
 
 
 def is_pager(service: NotifyBase) -> bool:
@@ -62,9 +70,9 @@ def recipients_of(url: str) -> list[Recipient]:
         if is_alertmanager(url) and (options := _options(re.sub("(?i)^alertmanager", "json", url))):
             return [Recipient(NotifyAlertmanager(**options, asset=_ASSET))]  # type: ignore[no-untyped-call]
         if (options := _options(url)) and (found := _split(options)):
-            return found
-        if url.startswith(("http://", "https://")) and (service := _webhook(url)):
-            return [Recipient(service)]
+            return [one._replace(target=_target(url, one.service)) for one in found]
+        if _IS_HTTP.match(url) and (service := _webhook(url)):
+            return [Recipient(service, target=target_of(url))]
     if error := _internal_error(evidence):
         raise ValueError(f"Tidegate could not check this URL. {unexpected(error)}")
     services, scheme = NotificationManager(), url.partition("://")[0].lower()  # type: ignore[no-untyped-call]
@@ -162,8 +170,16 @@ def _released_suffix(whole: NotifyBase, part: NotifyBase) -> str:
 def _webhook(url: str) -> NotifyBase | None:
     """Apprise calls a webhook json://, and would take its query for options."""
     parts = urlsplit(url)
-    # A redirect would turn the POST into a GET, whose success proves nothing.
-    service, _ = _instantiate(_options(f"{parts.scheme.replace('http', 'json')}://{parts.netloc}?redirect=no"))
+    service, _ = _instantiate(_options(f"{parts.scheme.replace('http', 'json')}://{parts.netloc}"))
     if isinstance(service, NotifyJSON):
-        service.fullpath, service.params = parts.path, dict(parse_qsl(parts.query, keep_blank_values=True))
+        service.fullpath = target_of(url)
     return service
+
+
+def _target(url: str, service: NotifyBase) -> str:
+    """Return the path and query to request, or the empty text for a URL that is only a notation of Apprise."""
+    if _IS_HTTP.match(url):
+        return target_of(url)
+    if isinstance(service, NotifyJSON | NotifyForm | NotifyXML):
+        return target_of(url, {*service.template_args, *_OTHER_OPTIONS})
+    return ""
