@@ -87,7 +87,7 @@ def test_a_browser_sees_numbers_move_and_walks_the_screens(tmp_path: Path) -> No
         command = [sys.executable, "-m", "tidegate", "tui", "--core", dev.status()["kafka"], "--web", address]
         with Process(command, tmp_path / "web.log", env=dev.environment) as server:
             server.wait_for_log(address, 60)
-            with _browser(f"http://{address}/") as (page, screen):
+            with _browser(re.search(r"http://\S+", (tmp_path / "web.log").read_text())[0]) as (page, screen):
                 screen.wait_for("connected", "the monitor is connected")
                 screen.wait_for(r"[3-5]\d/s", "events are seen to flow")
                 before = screen.picture()

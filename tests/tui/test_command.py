@@ -18,7 +18,6 @@ from textual.binding import Binding
 
 from tests.support.markdown import manual
 from tests.support.ports import free_port
-from tests.support.waiting import wait_until
 from tidegate_tui.navigation import SCREENS
 from tidegate_tui.screens.base import MonitorScreen
 from tidegate_tui.widgets.table import LiveTable
@@ -76,20 +75,12 @@ def test_the_web_server_ends_cleanly_on_a_signal(number: signal.Signals) -> None
     port = free_port()
     command = [sys.executable, "-m", "tidegate", "tui", "--core", "127.0.0.1:1", "--web", str(port)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as server:
-
-        def is_served():
-            try:
-                with urllib.request.urlopen(f"http://127.0.0.1:{port}/", timeout=5) as page:
-                    assert page.status == 200
-            except OSError:
-                return False
-            return True
-
-        wait_until(is_served, 40, "the page is served", every_s=0.1)
+        url = re.search(rf"the monitor is at (http://127.0.0.1:{port}/\S{{32}}/)", server.stderr.readline())[1]
+        with urllib.request.urlopen(url, timeout=40) as page:
+            assert page.status == 200
         os.kill(server.pid, number)
         _, stderr = server.communicate(timeout=30)
         assert server.returncode == 0
-        assert f"the monitor is at http://127.0.0.1:{port}/" in stderr
         assert "Traceback" not in stderr
 
 
@@ -101,10 +92,11 @@ async def test_when_the_web_server_ends_so_do_the_monitors_of_its_open_tabs() ->
     server = await asyncio.create_subprocess_exec(*command, stderr=asyncio.subprocess.PIPE)
     assert server.stderr is not None
     try:
-        await asyncio.wait_for(server.stderr.readline(), 40)
-        url = f"http://127.0.0.1:{port}"
+        url = re.search(r"http://\S+", (await asyncio.wait_for(server.stderr.readline(), 40)).decode())[0]
         async with aiohttp.ClientSession() as client:
-            tab = await client.ws_connect(f"{url}/ws?width=100&height=30", headers={"Origin": url})
+            tab = await client.ws_connect(
+                f"{url}ws?width=100&height=30", headers={"Origin": f"http://127.0.0.1:{port}"}
+            )
             drawn = b""
             while b"TIDEGATE" not in drawn:
                 drawn += await asyncio.wait_for(tab.receive_bytes(), 40)

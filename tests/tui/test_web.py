@@ -11,7 +11,7 @@ import shlex
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from urllib.parse import urlsplit
+from urllib.parse import urljoin, urlsplit
 
 import aiohttp
 import psutil
@@ -48,8 +48,19 @@ async def test_the_page_and_all_that_it_loads_come_from_this_host() -> None:
         assert not re.search(r"""(?:src|href)=["']https?:|url\(["']?https?:""", text)
         assert policy.startswith("default-src 'self'")
         for path in re.findall(r"""["'](/static/[^"']+)["']""", text):
-            async with client.get(url.rstrip("/") + path) as part:
+            async with client.get(urljoin(url, path)) as part:
                 assert part.status == 200, path
+
+
+async def test_another_user_of_the_machine_gets_neither_the_page_nor_a_monitor() -> None:
+    async with served() as url, served() as other, aiohttp.ClientSession() as client:
+        origin, secret = urljoin(url, "/")[:-1], urlsplit(url).path
+        for path in ("/", urlsplit(other).path, f"{secret[:-2]}/", "/None/", "/ü/"):
+            async with client.get(origin + path) as page:
+                assert (page.status, secret in await page.text()) == (403, False)
+            with pytest.raises(aiohttp.WSServerHandshakeError) as refused:
+                await client.ws_connect(f"{origin}{path}ws", headers={"Origin": origin})
+            assert refused.value.status == 403
 
 
 async def test_a_web_page_from_elsewhere_does_not_reach_the_monitor() -> None:
@@ -71,7 +82,7 @@ async def test_a_name_that_was_rebound_to_loopback_is_refused() -> None:
 async def test_the_servers_end_ends_open_tabs_and_their_processes() -> None:
     async with aiohttp.ClientSession() as client:
         async with served() as url:
-            tab = await client.ws_connect(url + "ws", headers={"Origin": url.rstrip("/")})
+            tab = await client.ws_connect(url + "ws", headers={"Origin": urljoin(url, "/")[:-1]})
             pid = int.from_bytes(await asyncio.wait_for(tab.receive_bytes(), 20))
             # The server hides the process, and the event loop must outlive its pipes.
             (transport,) = [
@@ -103,7 +114,7 @@ async def test_a_request_without_a_host_that_is_a_name_is_refused() -> None:
         reader, writer = await asyncio.open_connection(address.hostname, address.port)
         key = base64.b64encode(b"0" * 16).decode()
         writer.write(
-            f"GET /ws HTTP/1.1\r\nHost: [oops\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
+            f"GET {address.path}ws HTTP/1.1\r\nHost: [oops\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
             f"Sec-WebSocket-Key: {key}\r\nSec-WebSocket-Version: 13\r\n\r\n".encode()
         )
         await writer.drain()

@@ -76,7 +76,7 @@ def tui(
     ] = AuditFrom.LATEST,
     web: Annotated[
         str | None,
-        typer.Option(help="Serve the monitor to browsers. HOST defaults to 127.0.0.1.", metavar="[HOST:]PORT"),
+        typer.Option(help="Serve the monitor at a secret address. HOST defaults to 127.0.0.1.", metavar="[HOST:]PORT"),
     ] = None,
     screenshot: Annotated[
         Path | None, typer.Option(help="Write a screenshot after --seconds, and exit.", metavar="FILE.svg")
@@ -252,7 +252,5 @@ async def _serve(listen: Address, command: str) -> None:
 
     def ready(url: str) -> None:
         say(f"the monitor is at {url} (Ctrl-C stops it)")
-        if listen.host not in (_LOOPBACK, "localhost", "::1"):
-            say("warning: there is no password, so anyone who can reach this address can see the cluster")
 
     await serve(WebSettings(listen=listen, command=command, title="Tidegate"), ready)

@@ -1,14 +1,18 @@
 """Serves the monitor to browsers through textual-serve, with a page that loads nothing from other hosts.
 
-Each browser tab gets its own monitor process. Browsers let any web page open a WebSocket to 127.0.0.1, so the server
-requires the Origin header to name its own page. When it listens on loopback, it also requires a loopback Host header,
-which defeats DNS rebinding.
+Each browser tab gets its own monitor process, with the login of whoever started the server. Every user of a machine can
+reach its loopback address, so the page and its WebSocket are below a secret path. A cookie would not do, because a
+browser sends it to every port of a host. Only the static files, and downloads with their random keys, are outside.
+
+Browsers let any web page open a WebSocket to 127.0.0.1, so the server also requires the Origin header to name its own
+page. When it listens on loopback, it requires a loopback Host header, which defeats DNS rebinding.
 """
 
 from __future__ import annotations
 
 import asyncio
 import ipaddress
+import secrets
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -66,14 +70,14 @@ async def serve(settings: WebSettings, on_ready: Callable[[str], None]) -> None:
                 hint="choose another port, for example --web 127.0.0.1:8001, or 0 for any that is free",
             ) from error
         host, port = runner.addresses[0][:2]
-        on_ready(f"http://{Address(host, port)}/")
+        on_ready(f"http://{Address(host, port)}/{server.secret}/")
         await asyncio.get_running_loop().create_future()
     finally:
         await runner.cleanup()
 
 
 class _MonitorServer(Server):
-    """Extends textual-serve's server with our page, the origin checks and a limit on tabs."""
+    """Extends textual-serve's server with our page, the secret, the origin checks and a limit on tabs."""
 
     def __init__(self, settings: WebSettings) -> None:
         super().__init__(
@@ -83,12 +87,15 @@ class _MonitorServer(Server):
             title=settings.title,
             templates_path=Path(__file__).parent,
         )
+        self.secret = secrets.token_urlsafe(24)
         self._on_loopback = _is_loopback(settings.listen.host)
         self._open: set[asyncio.Task[Any]] = set()
 
     async def make_app(self) -> web.Application:
         """The aiohttp application."""
         app = await self._make_app()
+        app.router.add_get("/{secret}/", self.handle_index)
+        app.router.add_get("/{secret}/ws", self.handle_websocket)
         app.middlewares.append(self._guard)
         return app
 
@@ -106,6 +113,9 @@ class _MonitorServer(Server):
     async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         if self._on_loopback and not _is_loopback(_host_of(f"//{request.host}")):
             raise web.HTTPForbidden(text=f"{request.host} is not this machine's own name; use 127.0.0.1 or localhost\n")
+        is_public = request.match_info.route.name in ("static", "download")
+        if not (is_public or secrets.compare_digest(ascii(request.match_info.get("secret")), ascii(self.secret))):
+            raise web.HTTPForbidden(text="Open the whole address that `tidegate tui --web` has printed.\n")
         response = await handler(request)
         if not response.prepared:
             response.headers.update(_SECURITY_HEADERS)
