@@ -44,6 +44,7 @@ class Kind(Enum):
     BIRTHS = "Sparkplug births"
     LATEST = "latest values"
     MAPPINGS = "mappings"
+    ERASURES = "records of erased readings"
     DESIRED = "the desired state of sites"
     STREAMS = "recorded settings of streams"
     ALARMS = "raised and cleared alarms"
@@ -55,7 +56,9 @@ class Kind(Enum):
         return self not in (Kind.SITES, Kind.OUTCOMES, Kind.COMMANDS, Kind.LOSSES, Kind.ALARMS)
 
 
-Client = Literal["bridge", "monitor", "commander", "fleet", "alarms", "bridge-certificate", "values", "completeness"]
+Client = Literal[
+    "bridge", "monitor", "commander", "fleet", "alarms", "bridge-certificate", "values", "completeness", "erasures"
+]
 """A role of `tidegate acl`, a bridge's certificate at the built-in core, or what a reader or a sink uses."""
 
 
@@ -167,6 +170,14 @@ INTERNAL_STREAMS: Final[Mapping[str, InternalStream]] = {
         rules=[Rule("read", ["alarms", "values"])],
         restored=_is_any,
         at_stake="the gateway forgets its mappings",
+        bridge_may="",
+    ),
+    "tidegate.erasures": InternalStream(
+        Kind.ERASURES,
+        _COMPACTED,
+        rules=[Rule("read", ["erasures"]), _NOT_BY_BRIDGES],
+        restored=_is_any,
+        at_stake="a restored database gets erased readings back",
         bridge_may="",
     ),
     "tidegate.desired.accounts": InternalStream(

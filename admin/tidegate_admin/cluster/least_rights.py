@@ -81,7 +81,7 @@ def rules_of(component: str, tenant: Tenant) -> list[_Rule]:
         case "sink":
             return [
                 *_on_topics("read", *streams, *_copies(streams), STREAMS_STREAM),
-                *_from_table("values", "completeness"),
+                *_from_table("values", "completeness", "erasures"),
                 *(("read", "group", group) for group in ("tidegate-sink-*", *groups)),
                 _WITHOUT_GROUP,
             ]
