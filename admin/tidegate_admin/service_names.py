@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final, Self
 
 from tidegate_admin.components import COMPONENTS
-from tidegate_runtime.hints import as_root
+from tidegate_runtime.hints import as_root, settings_folder, where_tidegate_runs
 from tidegate_wire.errors import ConfigError
 
 INSTANCE: Final = re.compile(r"[a-z0-9][a-z0-9_]{0,23}")
@@ -57,6 +57,15 @@ class ServiceName:
         """The command that installs the service, or changes its settings."""
         option = f" --name {self.instance}" if self.instance else ""
         return as_root(f"tidegate {self.component.replace('-', ' ')} install{option}")
+
+    @property
+    def retention_advice(self) -> str:
+        """How to confirm a shorter retention of this PostgreSQL sink, wherever it was set, in whole sentences."""
+        command = as_root(f"tidegate sink postgres retention --config {settings_folder()}/{self}.toml")
+        return (
+            f"If that is a mistake, correct the setting. {where_tidegate_runs()}, `{command}` confirms it. "
+            "If you start the sink by hand, give that command the sink's options in place of --config."
+        )
 
     @property
     def unit_line(self) -> str:

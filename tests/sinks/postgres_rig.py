@@ -24,7 +24,7 @@ from tidegate_sinks.postgres import upkeep
 from tidegate_sinks.postgres.database import Database, transaction
 from tidegate_sinks.postgres.repair import rewind
 from tidegate_sinks.postgres.retention.confirmation import store_answers
-from tidegate_sinks.postgres.retention.guard import KINDS, wanted_days
+from tidegate_sinks.postgres.retention.guard import wanted_days
 from tidegate_sinks.postgres.rows import COLUMNS, COPY_HEADER, COPY_TRAILER, RowEncoder
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.schema import Schema
@@ -122,9 +122,9 @@ async def keep_up(dsn, mappings=(), *, confirms=True, **settings):
         return TopicMappings(mappings)
 
     all_settings = PostgresSettings(core=["127.0.0.1:1"], dsn=dsn, **settings)
-    if confirms and any(wanted_days(all_settings).values()):
+    if confirms and (retentions := {kind: days for kind, days in wanted_days(all_settings).items() if days}):
         with suppress(RefusedError):  # tables 2 take no confirmation
-            await store_answers(all_settings, list(KINDS), is_confirmed=True)
+            await store_answers(all_settings, retentions, is_confirmed=True)
     async with aclosing(upkeep.Upkeep(all_settings, read_mappings)) as work:
         return await work.run_once()
 

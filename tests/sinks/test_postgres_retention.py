@@ -10,8 +10,8 @@ from contextlib import aclosing
 
 import pytest
 
-from tests.cli.commands.tidegate import in_process
-from tests.sinks.postgres_rig import DAY_MS, add_trigger, keep_up, opened, reading, wait_for_rows
+from tests.cli.commands.tidegate import in_process, tidegate
+from tests.sinks.postgres_rig import DAY_MS, add_trigger, connected, keep_up, opened, reading, wait_for_rows
 from tests.sinks.rig import DEADLINE_S, batch_of, create_stream, sink
 from tests.support.postgres import PASSWORD, query, row_count
 from tests.support.waiting import wait_until
@@ -54,20 +54,46 @@ def counts(dsn):
     return [row_count(dsn, f"readings{suffix}") for suffix in ("", "_values", "_hourly")]
 
 
-def as_if_a_day_had_passed(dsn):
-    due = f'"due_s": {time.time() - 60}'
-    query(dsn, """UPDATE readings_repairs SET command = regexp_replace(command, '"due_s": [1-9][0-9.]*', %s)""", due)
+def confirm(dsn, *options):
+    done = tidegate("sink", "postgres", "retention", "--core=127.0.0.1:1", f"--dsn={dsn}", "--yes", *options)
+    assert done.returncode == 0, done.stderr
+    return done.stderr
 
 
-async def test_a_shorter_retention_waits_a_day_through_restarts(dsn):
+async def test_the_retention_in_force_applies_through_restarts_until_a_shorter_one_is_confirmed(dsn):
     await store(dsn, history(), values_retention_days=365)
     for _ in range(2):
         notices = await run_sink(dsn, **ALL_TEN)
-        assert counts(dsn) == [7, 7, 7]
+        assert counts(dsn) == [7, 6, 7]
     assert notices.keys() == {("retention_waits", kind) for kind in ("events", "values", "hourly")}
-    assert "deletes 5 of the stored hourly summaries. That begins in 2" in notices["retention_waits", "hourly"]
-    as_if_a_day_had_passed(dsn)
+    assert notices["retention_waits", "values"].endswith(
+        "deletes 4 of the stored values. Until that is confirmed, the sink keeps them for 365 days."
+    )
+    assert "hourly_retention_days = 10 deletes 5 of" in confirm(dsn), "the command lacks the sink's settings"
     assert (await run_sink(dsn, **ALL_TEN), counts(dsn)) == ({}, [2, 2, 2])
+
+
+async def test_a_shorter_retention_that_deletes_nothing_yet_needs_a_confirmation_too(dsn):
+    await store(dsn, history([2, 0]), values_retention_days=365)
+    assert "3 deletes 0 of" in (await run_sink(dsn, values_retention_days=3))["retention_waits", "values"]
+
+
+@pytest.mark.parametrize(("is_confirmed", "left"), [("false", 6), ("true", 3)])
+async def test_the_records_of_0_6_0_keep_their_meaning_but_a_wait_that_is_over_confirms_nothing(
+    dsn, is_confirmed, left
+):
+    await store(dsn, history())
+    query(dsn, "TRUNCATE readings_repairs")
+    for record in (
+        (
+            '"key": ["values", "/"], "days": 365.0, "waiting_days": 36.0, "due_s": 1700000000.5, "expired_rows": "4", '
+            '"spent_answer_s": null, "overdue_since_s": null, "problem": ""'
+        ),
+        f'"key": ["values", null], "days": 36.0, "is_confirmed": {is_confirmed}, "time_s": {time.time()}',
+    ):
+        query(dsn, "INSERT INTO readings_repairs VALUES (%s, '-infinity')", f"retention {{{record}}}")
+    await run_sink(dsn, values_retention_days=36)
+    assert counts(dsn) == [7, left, 7]
 
 
 async def test_a_slow_clock_does_not_pass_a_retention_off_as_harmless(dsn):
@@ -84,12 +110,22 @@ async def test_a_confirmation_does_not_cover_the_same_number_a_second_time(dsn):
     assert (bool(await run_sink(dsn, values_retention_days=150)), counts(dsn)) == (True, [7, 4, 7])
 
 
-async def test_sinks_with_different_retentions_do_not_restart_each_others_wait(dsn):
-    await store(dsn, history())
-    await run_sink(dsn, values_retention_days=36, service_name="short")
-    as_if_a_day_had_passed(dsn)
-    await run_sink(dsn)
-    assert (await run_sink(dsn, values_retention_days=36, service_name="short"), counts(dsn)) == ({}, [7, 3, 7])
+async def test_a_second_sink_needs_a_confirmation_only_for_a_shorter_retention_than_the_first(dsn):
+    await store(dsn, history([36.2, 5, 0]), values_retention_days=365)
+    assert await run_sink(dsn, values_retention_days=365, service_name="same") == {}
+    assert (bool(await run_sink(dsn, values_retention_days=36, service_name="short")), counts(dsn)) == (True, [3, 3, 3])
+    confirm(dsn, "--values-retention-days=365")
+    await run_sink(dsn, values_retention_days=365)
+    assert (await run_sink(dsn, values_retention_days=36, service_name="short"), counts(dsn)) == ({}, [3, 2, 3])
+
+
+async def test_a_run_without_the_option_does_not_take_a_running_sinks_retention_away(dsn):
+    async with opened(dsn, values_retention_days=36) as running, connected(dsn) as connection:
+        await running.write(batch_of(history()))
+        await run_sink(dsn)
+        await running.retention.review(connection, Schema("readings"))
+        assert (running.retention.days()["values"], running.notices()) == (36, [])
+    assert (await run_sink(dsn, values_retention_days=36), counts(dsn)) == ({}, [7, 3, 7])
 
 
 async def test_after_an_upgrade_a_retention_that_was_in_force_does_not_wait(dsn):
@@ -181,7 +217,7 @@ class TestCommands:
         asyncio.run(keep_up(dsn, confirms=False, values_retention_days=36))
         return row_count(dsn, "readings_values")
 
-    def test_without_a_terminal_the_setting_is_saved_and_the_printed_command_skips_the_wait(self, dsn, install):
+    def test_without_a_terminal_the_setting_is_saved_and_the_printed_command_confirms_it(self, dsn, install):
         done = install("--set=values_retention_days=36")
         assert (done.exit_code, "36 deletes 4 of the stored values" in done.stderr) == (0, True)
         assert self.left_after_a_round(dsn) == 7
@@ -189,6 +225,17 @@ class TestCommands:
         assert "deletes 4 of" in in_process(*command.split()).stderr
         assert self.left_after_a_round(dsn) == 3
         assert "deletes" not in install().stderr
+
+    def test_only_a_first_retention_that_deletes_nothing_needs_no_answer(self, dsn, install):
+        for days, is_waiting in ((900, False), (800, True)):
+            assert ("until you confirm" in install(f"--set=values_retention_days={days}").stderr) == is_waiting
+            assert bool(asyncio.run(run_sink(dsn, values_retention_days=days))) == is_waiting
+
+    def test_correcting_a_mistake_does_not_confirm_it(self, dsn, install):
+        install("--set=values_retention_days=36", "--set=events_retention_days=900")
+        assert self.left_after_a_round(dsn) == 7
+        assert "stored values" not in install("--set=values_retention_days=", "--yes").stderr
+        assert self.left_after_a_round(dsn) == 7
 
     def test_the_remedy_for_one_retention_does_not_confirm_another(self, dsn, install):
         install("--set=values_retention_days=36")
@@ -220,16 +267,18 @@ class TestCommands:
         monkeypatch.setattr(expired, "COUNT_TIMEOUT_MS", 1)
         assert "deletes about 40,000 of" in install("--set=values_retention_days=36").stderr
 
-    def test_status_counts_down_until_a_sink_that_was_started_by_hand_is_confirmed(self, core, dsn, tmp_path):
+    def test_status_names_the_command_that_confirms_a_sink_that_was_started_by_hand(self, core, dsn, tmp_path):
         asyncio.run(store(dsn, history()))
         create_stream(core, "guarded").produce("guarded", 1, partitions=1)
         options = ("--dsn", dsn, "--values-retention-days=36")
         with sink("postgres", core, "guarded", tmp_path, *options):
             wait_for_rows(dsn, len(AGES_DAYS) + 1)  # the stream's event is years old, so it has expired too
             wait_until(
-                lambda: "That begins in 2" in " ".join(in_process("status", f"--core={core.address}").stdout.split()),
+                lambda: (
+                    "sink postgres retention" in " ".join(in_process("status", f"--core={core.address}").stdout.split())
+                ),
                 DEADLINE_S,
-                "status counts down",
+                "status names the command",
             )
         confirm = ("sink", "postgres", "retention", f"--core={core.address}", *options)
         assert in_process(*confirm).exit_code != 0

@@ -2,6 +2,8 @@
 
 import random
 import time
+from dataclasses import replace
+from itertools import product
 
 import pytest
 
@@ -18,7 +20,7 @@ def at(days):
     return Clock(START_S + days * DAY_S, START_S + days * DAY_S)
 
 
-WAITING = Standing(days=365, waiting_days=36, due_s=START_S + DAY_S, expired_rows="1,587")
+WAITING = Standing(days=365, waiting_days=36, expired_rows="1,587")
 
 
 def test_each_kind_of_rows_has_its_own_setting():
@@ -31,56 +33,71 @@ def test_each_kind_of_rows_has_its_own_setting():
     [(Clock(50, 90, 80), 50, 80), (Clock(50, 40, 30), 40, 50), (Clock(50, None), 0, 50), (Clock(0, None), 0, 0)],
     ids=["a slow database", "a fast database", "no event", "no clock"],
 )
-def test_ages_count_from_the_slower_clock_and_a_wait_from_the_faster_one(clock, agreed_s, latest_s):
+def test_ages_count_from_the_slower_clock_and_a_count_from_the_faster_one(clock, agreed_s, latest_s):
     assert (clock.agreed_s(), clock.latest_s()) == (agreed_s, latest_s)
 
 
-def test_a_wait_keeps_the_retention_in_force_and_deletes_nothing():
-    standing = guard.waiting(Standing(days=365, problem="Why.", overdue_since_s=1), 36, at(0), "1,587")
-    assert standing == WAITING
-    assert guard.applied_days({"events": Standing(days=7), "values": standing, "hourly": Standing()}) == {"events": 7}
+def test_the_retention_in_force_goes_on_while_a_shorter_one_waits():
+    failing = Standing(days=365, problem="Why.", overdue_since_s=1)
+    assert guard.reviewed(failing, 36, at(0), None) == replace(failing, waiting_days=36)
+    assert guard.reviewed(replace(failing, waiting_days=36), 365, at(0), None) == failing
+    standings = {"events": Standing(days=7), "values": WAITING, "hourly": Standing(waiting_days=9)}
+    assert guard.applied_days(standings) == {"events": 7, "values": 365}
 
 
-@pytest.mark.parametrize(
-    ("earlier", "answer", "cutoff_days"),
-    [
-        (Standing(), None, -36),
-        (None, Answer(36, False, START_S), -36),
-        (None, Answer(3, True, START_S), -37.5),
-        (None, None, -37.5),
-    ],
-)
-def test_any_expired_row_begins_a_wait_but_after_an_upgrade_only_an_overdue_one(earlier, answer, cutoff_days):
+def test_rows_are_counted_by_the_faster_clock_and_without_a_record_only_overdue_ones_count():
     slow = Clock(START_S - 600, START_S, START_S)
-    assert guard.wait_cutoff_s(earlier, 36, slow, answer, []) == pytest.approx(at(cutoff_days).now_s, abs=1)
+    assert guard.expired_cutoff_s(36, slow) == at(-36).now_s
+    assert guard.applied_cutoff_s(36, slow, []) == pytest.approx(at(-37.5).now_s, abs=1)
 
 
-def test_after_an_upgrade_a_row_that_waited_for_its_partition_begins_no_wait():
+def test_after_an_upgrade_a_row_that_waited_for_its_partition_needs_no_confirmation():
     first_day = START_S // DAY_S - 39
-    assert guard.wait_cutoff_s(None, 36, at(0), None, [Partition(first_day, first_day + 4)]) == first_day * DAY_S
+    assert guard.applied_cutoff_s(36, at(0), [Partition(first_day, first_day + 4)]) == first_day * DAY_S
+
+
+def test_a_sink_is_known_by_its_group_and_its_name():
+    settings = PostgresSettings(core=["127.0.0.1:1"], dsn="")
+    assert guard.sink_key(settings) == "/"
+    assert guard.sink_key(settings.model_copy(update={"group": "g", "service_name": "archive"})) == "g/archive"
+
+
+def test_a_further_sink_starts_from_the_longest_retention_of_the_others():
+    assert guard.starting_point("/", {}) is None
+    assert guard.starting_point("/", {"/": WAITING, "/b": Standing()}) == WAITING
+    assert guard.starting_point("/c", {"/": WAITING, "/b": Standing(days=7)}) == Standing(days=365)
+    assert guard.starting_point("/c", {"/": WAITING, "/b": Standing()}) == Standing()
 
 
 @pytest.mark.parametrize(
-    ("in_force_days", "earlier_days", "asks"),
+    ("spent_s", "answer_s", "is_restored"),
+    [(None, None, False), (5, 5, False), (5, 6, False), (5, 4, True), (5, None, True)],
+)
+def test_a_database_without_the_answer_that_was_used_is_a_restored_one(spent_s, answer_s, is_restored):
+    assert guard.is_restored(Standing(spent_answer_s=spent_s), answer_s and Answer(36, True, answer_s)) == is_restored
+
+
+def test_of_sinks_that_share_a_record_the_one_with_the_shortest_setting_keeps_it():
+    by_setting = [Standing(days=7), WAITING, Standing(days=365), Standing()]
+    for own, stored in product(by_setting, repeat=2):
+        assert guard.replaces(own, stored) == (by_setting.index(own) < by_setting.index(stored))
+    assert guard.replaces(Standing(), None)
+
+
+@pytest.mark.parametrize(
+    ("days", "in_force_days", "waiting", "asked"),
     [
-        ([], {}, True),
-        ([], {"values": 365}, True),
-        ([], {"values": 36}, False),
-        ([], {"events": 36}, True),
-        ([None], {"values": 36}, True),
-        ([36], {"values": 365}, False),
-        ([365, None], {}, True),
-        ([365, 7], {}, False),
-        ([365, 7], {"values": 365}, True),
-        ([365, 7], {"values": 7}, False),
+        (36, None, [], 36),
+        (36, 365, [90], 36),
+        (36, 36, [None], None),
+        (36, 7, [36, 90], 36),
+        (365, 365, [None, 3, 36], 36),
+        (None, None, [36], 36),
+        (None, 365, [], None),
     ],
 )
-def test_the_operator_is_asked_about_a_retention_that_is_shorter_than_this_sinks(in_force_days, earlier_days, asks):
-    assert guard.needs_answer(36, [Standing(days=days) for days in in_force_days], earlier_days, "values") == asks
-
-
-def test_the_operator_is_asked_about_a_retention_that_waits():
-    assert guard.needs_answer(36, [WAITING, Standing(days=7)], {}, "values")
+def test_a_command_asks_about_its_own_shorter_retention_or_else_about_a_sinks(days, in_force_days, waiting, asked):
+    assert guard.unconfirmed(days, in_force_days, [Standing(waiting_days=one) for one in waiting]) == asked
 
 
 @pytest.mark.parametrize("days", [None, 365, 400])
@@ -88,14 +105,13 @@ def test_a_retention_that_is_no_shorter_applies_at_once_and_ends_the_wait(days):
     assert guard.reviewed(WAITING, days, at(0.5), None) == Standing(days=days)
 
 
-def test_a_shorter_retention_waits_a_day():
-    assert guard.reviewed(WAITING, 36, at(0.999), None) == WAITING
-    assert WAITING.days == 365
-    assert guard.reviewed(WAITING, 36, at(1), None) == Standing(days=36)
+@pytest.mark.parametrize("days", [0, 1, 10_000])
+def test_no_time_confirms_a_shorter_retention(days):
+    assert guard.reviewed(WAITING, 36, at(days), None) == WAITING
 
 
-def test_another_short_retention_does_not_inherit_the_wait_or_the_confirmation():
-    assert guard.reviewed(WAITING, 3, at(2), Answer(36, True, at(2).now_s)) is None
+def test_another_short_retention_does_not_inherit_the_count_or_the_confirmation():
+    assert guard.reviewed(WAITING, 3, at(2), Answer(36, True, at(2).now_s)) == Standing(days=365, waiting_days=3)
 
 
 @pytest.mark.parametrize(
@@ -107,26 +123,15 @@ def test_another_short_retention_does_not_inherit_the_wait_or_the_confirmation()
         (Answer(36, True, START_S + 2 * DAY_S), 365),
     ],
 )
-def test_only_a_recent_confirmation_skips_the_wait(answer, days):
+def test_only_a_recent_confirmation_counts(answer, days):
     assert guard.reviewed(WAITING, 36, at(0.1), answer).days == days
-
-
-@pytest.mark.parametrize("clock", [Clock(at(900).now_s, START_S), Clock(START_S, at(900).now_s), Clock(2e9, None)])
-def test_one_fast_clock_does_not_end_the_wait(clock):
-    assert guard.reviewed(WAITING, 36, clock, None) == WAITING
-
-
-def test_a_wait_that_began_under_a_fast_clock_begins_anew():
-    assert guard.reviewed(WAITING, 36, at(-0.999), None) == WAITING
-    assert guard.reviewed(WAITING, 36, at(-1), None) is None
-    assert guard.reviewed(WAITING, 36, Clock(at(-400).now_s, None, START_S), None) == WAITING
 
 
 @pytest.mark.parametrize("is_start", [False, True])
 def test_only_a_sink_that_starts_with_another_setting_overrules_a_confirmation(is_start):
     answer = Answer(36, True, START_S)
     standing = guard.spending(Standing(days=365), answer, 365, is_start=is_start)
-    assert (guard.reviewed(standing, 36, at(0), answer) is None) == is_start
+    assert guard.reviewed(standing, 36, at(0), answer).days == (365 if is_start else 36)
 
 
 def test_a_confirmation_does_not_cover_the_same_number_a_second_time():
@@ -135,37 +140,34 @@ def test_a_confirmation_does_not_cover_the_same_number_a_second_time():
     confirmed = guard.spending(guard.reviewed(WAITING, 36, at(0), answer), answer, 36, is_start=False)
     assert confirmed.days == 36
     longer = guard.reviewed(confirmed, 365, at(0), answer)
-    assert guard.reviewed(longer, 36, at(0), answer) is None
-    assert guard.reviewed(guard.waiting(longer, 36, at(0), "1"), 36, at(0), answer).days == 365
+    assert guard.reviewed(longer, 36, at(0), answer).days == 365
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_without_a_confirmation_a_retention_shortens_only_after_it_was_set_for_a_day(seed):
-    chance, standing, now_days, setting, set_days = random.Random(seed), Standing(), 0.0, None, 0.0
-    shortened = 0
+def test_a_retention_shortens_only_by_a_confirmation_of_that_number_which_counts_once(seed):
+    chance, standing, now_days, answer, used = random.Random(seed), Standing(), 0.0, None, []
     for _ in range(300):
-        now_days += chance.choice([0.01, 0.3, 0.9])
-        if chance.random() < 0.3 and (new := chance.choice([None, 3, 36, 365])) != setting:
-            setting, set_days = new, now_days
-        clock = at(now_days)._replace(now_s=at(now_days + chance.choice([0] * 20 + [400])).now_s)
-        before = standing
-        standing = guard.reviewed(before, setting, clock, None) or guard.waiting(before, setting, clock, "1")
+        now_days += chance.choice([0.01, 0.3, 400])
+        setting, clock, before = chance.choice([None, 3, 36, 365]), at(now_days), standing
+        if chance.random() < 0.5:
+            answer = Answer(chance.choice([3, 36, 365]), chance.random() < 0.8, clock.now_s)
+        standing = guard.reviewed(before, setting, clock, answer)
+        standing = guard.spending(standing, answer, setting, is_start=chance.random() < 0.5)
         assert not guard.is_shorter(standing.days, setting)
+        assert (standing.waiting_days or standing.days) == setting
         if guard.is_shorter(standing.days, before.days):
-            shortened += 1
-            assert now_days - set_days >= 0.999
-    assert shortened
+            assert (answer.days, answer.is_confirmed, answer in used) == (setting, True, False)
+            used.append(answer)
+    assert used
 
 
-def test_the_notice_counts_down():
-    def detail(days):
-        (notice,) = guard.notices({"values": WAITING}, at(days).now_s)
-        assert notice == SinkNotice("retention_waits", "", "values", notice.detail)
-        return notice.detail
-
-    deletes = "values_retention_days = 36 deletes 1,587 of the stored values. That begins"
-    assert detail(0.25) == f"{deletes} in 18 h 0 min, at 2027-01-16 08:00 UTC."
-    assert detail(1) == f"{deletes} once the sink has an event from after 2027-01-16 08:00 UTC."
+@pytest.mark.parametrize(("days", "kept"), [(365, "for 365 days"), (None, "all")])
+def test_the_notice_says_what_is_deleted_and_what_applies_meanwhile(days, kept):
+    detail = (
+        "values_retention_days = 36 deletes 1,587 of the stored values. Until that is confirmed, the sink keeps them"
+    )
+    notice = SinkNotice("retention_waits", "", "values", f"{detail} {kept}.")
+    assert guard.notices({"values": replace(WAITING, days=days)}) == [notice]
 
 
 def test_a_retention_fails_at_once_without_progress_and_after_an_hour_with_too_little():
@@ -178,7 +180,7 @@ def test_a_retention_fails_at_once_without_progress_and_after_an_hour_with_too_l
     assert not catching_up.problem
     assert (behind := after(catching_up, 1 / 24, 3, 4)).problem
     assert after(behind, 0.06, 4, None) == applied
-    assert guard.notices({"events": behind}, 0) == [SinkNotice("retention_fails", "", "events", behind.problem)]
+    assert guard.notices({"events": behind}) == [SinkNotice("retention_fails", "", "events", behind.problem)]
 
 
 @pytest.mark.parametrize(("time_s", "text"), [(-1e18, "1970-01-01 00:00"), (1e18, "6325-04-08 15:04")])

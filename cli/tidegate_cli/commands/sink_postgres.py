@@ -68,8 +68,9 @@ Examples:
   # Needs the sink's settings in sink-postgres.toml:
   tidegate sink postgres retention --config sink-postgres.toml
 
-Confirm a shorter retention, so that the sink deletes the expired rows without waiting a day. The command says how many
-rows that is, and asks. Give it the sink's settings. For an installed sink, `install` does the same.
+Confirm a shorter retention. Until then, the sink keeps applying the longer one. The command says how many rows the
+shorter one deletes, and asks. Give it the sink's settings. It also finds a retention that a running sink has got from
+elsewhere, such as from its environment.
 """
 
 RETRY_HELP: Final = """\b
@@ -92,7 +93,7 @@ def add_commands(group: typer.Typer, component: Component, *, at_once: bool) -> 
         ("erase", "Delete a device's or a site's readings for a period.", _make_erase),
         ("reload", "Load the tables again from the streams.", _make_reload),
         ("remap", "Apply today's rules and mappings to the stored events.", _make_remap),
-        ("retention", "Confirm a shorter retention of a sink that you start by hand.", _make_retention),
+        ("retention", "Confirm a shorter retention.", _make_retention),
         ("retry", "Retry the events that were set aside.", _make_retry),
     ):
         prefix, completed = "tidegate sink postgres", [component.name] if at_once else []

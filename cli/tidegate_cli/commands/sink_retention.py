@@ -1,7 +1,7 @@
 """Says what a shorter retention in PostgreSQL deletes, and asks the operator.
 
-The guard itself is in the sink, which waits a day unless it finds a confirmation. So nothing is deleted early if a
-command can't ask, or can't reach the database.
+The guard itself is in the sink, which keeps the retention in force until it finds a confirmation. So nothing is deleted
+if a command can't ask, or can't reach the database.
 """
 
 from __future__ import annotations
@@ -19,20 +19,20 @@ from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.terminal import printable
 from tidegate_runtime.writes import Write, note_write
 from tidegate_sinks.postgres.retention import guard
-from tidegate_sinks.postgres.retention.confirmation import shorter_retentions, store_answers
+from tidegate_sinks.postgres.retention.confirmation import Shorter, shorter_retentions, store_answers
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_wire.errors import ConfigError, TidegateError
 
 
 def confirm_retention(settings: PostgresSettings, *, yes: bool) -> None:
-    """Let a sink with these settings delete without its wait. Raises `TidegateError`, also if the operator declines."""
-    if not (counts := asyncio.run(shorter_retentions(settings, {}))):
+    """Confirm the shorter retentions of these tables. Raises `TidegateError`, also if the operator declines."""
+    if not (found := asyncio.run(shorter_retentions(settings, {}))):
         say("no shorter retention is waiting, so nothing was changed")
         return
-    _ask(settings, counts, yes=yes)
+    _ask(settings, found, yes=yes)
     note_write(Write.NOT_REPEATED)  # `install` needs no note, because a restore compares the installed settings
-    asyncio.run(store_answers(settings, list(counts), is_confirmed=True))
-    say("the retention is confirmed; a sink with these settings applies it at its next round, usually within a minute")
+    asyncio.run(store_answers(settings, _days_of(found), is_confirmed=True))
+    say("the retention is confirmed; a sink with that setting applies it at its next round, usually within a minute")
 
 
 class RetentionQuestion:
@@ -44,39 +44,43 @@ class RetentionQuestion:
         self._asked = [kind for kind in guard.KINDS if f"{kind}_retention_days" in given] or list(guard.KINDS)
         self._yes = yes
         self._settings: PostgresSettings | None = None
-        self._kinds: list[str] = []
+        self._found: dict[str, Shorter] = {}
         self._is_confirmed = False
 
     def ask(self, settings: BaseModel) -> None:
         """Raises `ConfigError` if the operator declines."""
         assert isinstance(settings, PostgresSettings)
+        settings = settings.model_copy(update={"service_name": self._sink.name.instance})  # its unit sets that
         earlier_days, wanted_days = self._earlier_days(settings), guard.wanted_days(settings)
         if not any(wanted_days.values()):
             return
         try:
-            counts = asyncio.run(shorter_retentions(settings, earlier_days))
+            found = asyncio.run(shorter_retentions(settings, earlier_days))
         except TidegateError as error:
             if self._yes or any(guard.is_shorter(days, earlier_days.get(kind)) for kind, days in wanted_days.items()):
                 self._warn(error)
             return
-        counts = {kind: count for kind, count in counts.items() if kind in self._asked}
-        self._settings, self._kinds = settings, [kind for kind, count in counts.items() if self._yes or count != "0"]
-        self._is_confirmed = self._yes or sys.stdin.isatty()
-        _ask(settings, counts, yes=self._yes or not self._is_confirmed or not self._kinds)
+        # Another number is that of another sink, or the mistake that this installation corrects.
+        self._found = {
+            kind: one for kind, one in found.items() if kind in self._asked and one.days == wanted_days[kind]
+        }
+        is_agreed = self._yes or all(one.is_harmless for one in self._found.values())
+        self._settings, self._is_confirmed = settings, is_agreed or sys.stdin.isatty()
+        _ask(settings, self._found, yes=is_agreed or not self._is_confirmed)
 
     def pass_on(self) -> None:
         """Store the answer for the sink."""
-        if not self._settings or not self._kinds:
+        if not self._settings or not self._found:
             return
         try:
-            asyncio.run(store_answers(self._settings, self._kinds, is_confirmed=self._is_confirmed))
+            asyncio.run(store_answers(self._settings, _days_of(self._found), is_confirmed=self._is_confirmed))
         except TidegateError as error:
             self._warn(error)
             return
         if not self._is_confirmed:
             say(
-                "warning: the setting is saved, and the sink waits a day before it deletes those rows. If that is a "
-                f"mistake, correct the setting. To delete them now, run `{self._sink.name.install_command} --yes`."
+                "warning: the setting is saved, but the sink keeps its retention until you confirm the shorter one. If "
+                f"that is a mistake, correct the setting. To confirm it, run `{self._sink.name.install_command} --yes`."
             )
 
     def _earlier_days(self, settings: PostgresSettings) -> guard.Days:
@@ -90,11 +94,14 @@ class RetentionQuestion:
     def _warn(self, error: TidegateError) -> None:
         say(
             printable(f"warning: the retention could not be checked or confirmed in the database: {error}. ")
-            + "If it is shorter than before and deletes rows, the sink waits a day, and `tidegate status` counts down."
+            + "If it is shorter than before, the sink keeps its retention, and `tidegate status` says how to confirm."
         )
 
 
-def _ask(settings: PostgresSettings, counts: Mapping[str, str], *, yes: bool) -> None:
-    days = guard.wanted_days(settings)
-    consequences = [guard.consequence(kind, days[kind] or 0, count) for kind, count in counts.items()]
+def _days_of(found: Mapping[str, Shorter]) -> dict[str, float]:
+    return {kind: one.days for kind, one in found.items()}
+
+
+def _ask(settings: PostgresSettings, found: Mapping[str, Shorter], *, yes: bool) -> None:
+    consequences = [guard.consequence(kind, one.days, one.expired_rows) for kind, one in found.items()]
     confirm(consequences, f"Delete those rows from the tables of {settings.table}?", yes=yes)

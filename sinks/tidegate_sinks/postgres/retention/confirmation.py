@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
+from typing import NamedTuple
 
 from tidegate.errors import RefusedError
 from tidegate_sinks.postgres.database import Connection, Database, fetch, transaction
@@ -14,29 +15,43 @@ from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.schema import Schema
 
 
-async def shorter_retentions(settings: PostgresSettings, earlier_days: Mapping[str, float | None]) -> dict[str, str]:
-    """Return how many rows each retention deletes that is shorter than the one in force, by the kind of rows.
+class Shorter(NamedTuple):
+    """A retention that needs a confirmation."""
+
+    days: float
+    expired_rows: str
+    is_harmless: bool
+    """Whether it is the first one for its kind of rows, and deletes none of them yet."""
+
+
+async def shorter_retentions(
+    settings: PostgresSettings, earlier_days: Mapping[str, float | None]
+) -> dict[str, Shorter]:
+    """Return the retentions that need a confirmation, by the kind of rows. A sink's may differ from `settings`.
 
     `earlier_days` stands in for the retentions in force, if no sink has recorded them.
 
     Raises:
         TidegateError: the database does not answer, or refuses the login.
     """
-    counts: dict[str, str] = {}
+    found: dict[str, Shorter] = {}
     async with _transaction(settings) as (connection, schema):
         if not await schema.is_current(connection):
             if schema.missing_right:
                 raise RefusedError(f"the sink's role lacks {schema.missing_right}", hint=schema.upgrade_advice)
-            return counts
+            return found
         records, clock = await read_records(connection, schema), await read_clock(connection, schema)
-        for kind, days in guard.wanted_days(settings).items():
-            standings = [standing for (of_kind, _), standing in records.standings.items() if of_kind == kind]
-            if days and guard.needs_answer(days, standings, earlier_days, kind):
-                counts[kind] = await count_expired(connection, schema, kind, guard.expired_cutoff_s(days, clock))
-    return counts
+        for kind, wanted in guard.wanted_days(settings).items():
+            standings = records.of_kind(kind)
+            own = guard.starting_point(guard.sink_key(settings), standings)
+            in_force_days = own.days if own else earlier_days.get(kind)
+            if days := guard.unconfirmed(wanted, in_force_days, standings.values()):
+                rows = await count_expired(connection, schema, kind, guard.expired_cutoff_s(days, clock))
+                found[kind] = Shorter(days, rows, (days, in_force_days, rows) == (wanted, None, "0"))
+    return found
 
 
-async def store_answers(settings: PostgresSettings, kinds: list[str], *, is_confirmed: bool) -> None:
+async def store_answers(settings: PostgresSettings, retentions: Mapping[str, float], *, is_confirmed: bool) -> None:
     """Tell the sinks whether the operator has confirmed these retentions.
 
     Raises:
@@ -47,9 +62,8 @@ async def store_answers(settings: PostgresSettings, kinds: list[str], *, is_conf
         if not schema.has.repairs and is_confirmed:
             raise RefusedError("the tables are too old to take a confirmation", hint=schema.upgrade_advice)
         ((now_s,),) = await fetch(connection, schema.statement("SELECT date_part('epoch', now())"))
-        for kind, days in guard.wanted_days(settings).items():
-            if days and kind in kinds:
-                await store_answer(connection, schema, kind, guard.Answer(days, is_confirmed, now_s))
+        for kind, days in retentions.items():
+            await store_answer(connection, schema, kind, guard.Answer(days, is_confirmed, now_s))
 
 
 @asynccontextmanager

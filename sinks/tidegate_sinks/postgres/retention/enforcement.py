@@ -13,13 +13,14 @@ import structlog
 from psycopg import errors
 
 from tidegate.sink_report import SinkNotice
+from tidegate_admin.service_names import ServiceName
 from tidegate_sinks.postgres.database import Connection, reason_of, transaction
 from tidegate_sinks.postgres.retention import guard
 from tidegate_sinks.postgres.retention.expired import count_expired, oldest_expired_s, read_clock, read_partitions
 from tidegate_sinks.postgres.retention.expiry import Expiry
 from tidegate_sinks.postgres.retention.expiry_plan import overdue_cutoff_s, plan_summaries
-from tidegate_sinks.postgres.retention.guard import Answer, Clock, Standing
-from tidegate_sinks.postgres.retention.records import read_records, store_standing
+from tidegate_sinks.postgres.retention.guard import Clock, Standing
+from tidegate_sinks.postgres.retention.records import Records, read_records, store_standing
 from tidegate_sinks.postgres.retention.rows import delete_summaries, is_held, referring_keys
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.schema import Schema
@@ -42,8 +43,8 @@ class Retention:
 
     def __init__(self, settings: PostgresSettings) -> None:
         self._wanted_days = guard.wanted_days(settings)
-        self._sink = f"{settings.group or ''}/{settings.service_name or ''}"
-        """Sinks that share a table may have different retentions."""
+        self._sink = guard.sink_key(settings)
+        self._service = ServiceName("sink-postgres", settings.service_name or "")
         self._standings: dict[str, Standing] = {}
         self._clock = Clock(0, None)
         self._clock_read_s = 0.0
@@ -62,7 +63,7 @@ class Retention:
         for kind, oldest_s in self._oldest_s.items():
             if not (one := standings[kind]).problem:
                 standings[kind] = guard.after_round(one, clock, oldest_before_s=None, oldest_s=oldest_s, obstacle=_SLOW)
-        return guard.notices(standings, clock.now_s)
+        return guard.notices(standings)
 
     def _present(self) -> Clock:
         return self._clock._replace(now_s=self._clock.now_s + time.monotonic() - self._clock_read_s)
@@ -74,29 +75,29 @@ class Retention:
             if any(self._wanted_days.values()):
                 self._clock, self._clock_read_s = await read_clock(connection, schema), time.monotonic()
         for kind in guard.KINDS:
-            earlier = records.standings.get((kind, self._sink)) if schema.has.repairs else self._standings.get(kind)
+            own, stored = self._standings.get(kind), records.standings.get((kind, self._sink))
             async with transaction(connection):
-                standing = await self._reviewed(connection, schema, kind, earlier, answer := records.answers.get(kind))
-                is_start = kind not in self._standings
-                standing = guard.spending(standing, answer, self._wanted_days[kind], is_start=is_start)
-                if standing != earlier:
+                standing = await self._reviewed(connection, schema, kind, records)
+                if standing != stored and (standing != own or guard.replaces(standing, stored)):
                     await store_standing(connection, schema, kind, self._sink, standing)
             self._standings[kind] = standing
 
-    async def _reviewed(
-        self, connection: Connection, schema: Schema, kind: str, earlier: Standing | None, answer: Answer | None
-    ) -> Standing:
-        standing, days, clock = earlier or Standing(), self._wanted_days[kind], self._clock
-        if decided := guard.reviewed(standing, days, clock, answer):
-            return decided
-        assert days is not None
-        cutoff_s = guard.wait_cutoff_s(earlier, days, clock, answer, await read_partitions(connection, schema, kind))
-        if await oldest_expired_s(connection, schema, kind, cutoff_s) is None:
-            return guard.in_force(standing, days)
-        rows = await count_expired(connection, schema, kind, guard.expired_cutoff_s(days, clock))
-        hint = "correct the setting within a day, or confirm it with `tidegate sink postgres retention`"
-        _log.warning("sink_retention_waits", reason=guard.consequence(kind, days, rows), hint=hint)
-        return guard.waiting(standing, days, clock, rows)
+    async def _reviewed(self, connection: Connection, schema: Schema, kind: str, records: Records) -> Standing:
+        days, clock, answer = self._wanted_days[kind], self._clock, records.answers.get(kind)
+        earlier, is_start = self._standings.get(kind), kind not in self._standings
+        if earlier is None or guard.is_restored(earlier, answer):
+            earlier = guard.starting_point(self._sink, records.of_kind(kind))
+        if earlier is None and days and not guard.valid_answer(Standing(), days, clock, answer):
+            cutoff_s = guard.applied_cutoff_s(days, clock, await read_partitions(connection, schema, kind))
+            if await oldest_expired_s(connection, schema, kind, cutoff_s) is None:
+                earlier = Standing(days=days)
+        standing = guard.reviewed(earlier or Standing(), days, clock, answer)
+        if standing.waiting_days and (is_start or not standing.expired_rows):
+            rows = await count_expired(connection, schema, kind, guard.expired_cutoff_s(standing.waiting_days, clock))
+            standing = replace(standing, expired_rows=rows)
+            hint = self._service.retention_advice if schema.has.repairs else schema.upgrade_advice
+            _log.warning("sink_retention_waits", reason=guard.describe_waiting(kind, standing), hint=hint)
+        return guard.spending(standing, answer, days, is_start=is_start)
 
     async def apply(self, attempt: Attempt, schema: Schema) -> None:
         """Run one round. Dropping partitions comes first, because it gives room back at once."""

@@ -2,20 +2,17 @@
 
 A mistyped retention deletes history that nothing brings back. A setting can come from a command, a file or a
 container's environment, so the guard is in the sink, which all of them reach. The sink records the retention that it
-applies. If its setting is shorter than that and would delete rows, it deletes none of those rows for a day, unless an
-operator has confirmed the new one.
+applies. If its setting is shorter than that, it keeps applying the recorded one until an operator has confirmed the
+new one. That also holds if the new one deletes no row yet, because it will.
 
-No deletion rests on one clock. Ages count from `Clock.agreed_s`, and so does the end of the wait.
-
-For example, an operator changes 365 days to 36 on Monday at 10:00, and the tables have rows that are 100 days old. The
-sink deletes nothing until Tuesday at 10:00. If the server's clock jumps a year ahead on Monday at 11:00, the newest
-event was still received on Monday, so the wait goes on and no row gets any older.
+No deletion rests on one clock. Ages count from `Clock.agreed_s`. If the server's clock jumps a year ahead on Monday,
+the newest event was still received on Monday, so no row gets any older.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Final, NamedTuple, TypeAlias
@@ -30,7 +27,8 @@ KINDS: Final = {"events": "raw events", "values": "values", "hourly": "hourly su
 Days: TypeAlias = dict[str, float | None]
 """A retention for each kind. None keeps all rows."""
 
-WAIT_S: Final = DAY_S
+ANSWER_VALID_S: Final = DAY_S
+"""An answer that no sink has used by then expires, so that it confirms no later mistake."""
 CATCH_UP_S: Final = 3600
 """A retention that makes progress may have overdue rows for this long, as after it was shortened."""
 
@@ -45,7 +43,7 @@ class Clock(NamedTuple):
     """The median receive time of the sensors' last values."""
 
     def latest_s(self) -> float:
-        """Return the time that a slow clock of the database jumps to when it is corrected. A wait begins then."""
+        """Return the time that a slow clock of the database jumps to when it is corrected."""
         return max(self.now_s, self.typical_received_s or 0)
 
     def agreed_s(self) -> float:
@@ -68,10 +66,9 @@ class Standing:
     days: float | None = None
     """The retention in force. None keeps all rows."""
     waiting_days: float | None = None
-    """A shorter retention, which comes into force at `due_s`. No row is deleted meanwhile."""
-    due_s: float = 0
+    """A shorter retention, which needs a confirmation."""
     expired_rows: str = ""
-    """How many rows that one would have deleted when the wait began, such as `1,587` or `about 2,000,000`."""
+    """How many rows that one would have deleted when the sink started, such as `1,587` or `about 2,000,000`."""
     spent_answer_s: float | None = None
     """The time of an answer that this sink has used, or that it has been started in spite of."""
     overdue_since_s: float | None = None
@@ -85,16 +82,21 @@ def wanted_days(settings: PostgresSettings) -> Days:
     return {kind: getattr(settings, f"{kind}_retention_days") for kind in KINDS}
 
 
+def sink_key(settings: PostgresSettings) -> str:
+    """Return the name of a sink's records. Sinks that share a table may have different retentions."""
+    return f"{settings.group or ''}/{settings.service_name or ''}"
+
+
 def is_shorter(days: float | None, than_days: float | None) -> bool:
     """Compare two retentions, of which None is the longest."""
     return (days or math.inf) < (than_days or math.inf)
 
 
 def valid_answer(standing: Standing, days: float | None, clock: Clock, answer: Answer | None) -> Answer | None:
-    """Return the answer if it concerns this retention. It holds once and for a day, so it confirms no later mistake."""
+    """Return the answer if it concerns this retention. It holds once, so it confirms no later mistake."""
     if answer is None or answer.days != days or answer.time_s == standing.spent_answer_s:
         return None
-    return answer if abs(clock.now_s - answer.time_s) < WAIT_S else None
+    return answer if abs(clock.now_s - answer.time_s) < ANSWER_VALID_S else None
 
 
 def spending(standing: Standing, answer: Answer | None, days: float | None, *, is_start: bool) -> Standing:
@@ -107,17 +109,36 @@ def spending(standing: Standing, answer: Answer | None, days: float | None, *, i
     return standing
 
 
-def reviewed(standing: Standing, days: float | None, clock: Clock, answer: Answer | None) -> Standing | None:
-    """Return the state under the setting `days`, or None if that depends on whether the setting deletes any row.
+def starting_point(sink: str, standings: Mapping[str, Standing]) -> Standing | None:
+    """Return a sink's state, given those of all sinks of the table. None means that no sink has recorded one.
 
-    A wait that would last more than two days has begun under a fast clock, and so it begins anew.
+    A further sink starts from the longest of the others' retentions, so it deletes no row that one of them keeps.
     """
-    is_waiting = standing.waiting_days == days and standing.due_s < clock.latest_s() + 2 * WAIT_S
+    if sink in standings or not standings:
+        return standings.get(sink)
+    return Standing(days=max((one.days for one in standings.values()), key=lambda days: days or math.inf))
+
+
+def is_restored(standing: Standing, answer: Answer | None) -> bool:
+    """Whether the database has gone back to before an answer that a running sink has used."""
+    return standing.spent_answer_s is not None and (answer is None or answer.time_s < standing.spent_answer_s)
+
+
+def replaces(standing: Standing, stored: Standing | None) -> bool:
+    """Whether a running sink stores its unchanged state again.
+
+    Sinks without a name or a group share one record, and so does a `reload` that lacks the sink's retention. The sink
+    with the shortest setting keeps the record, because only that one would need another confirmation at its next start.
+    """
+    return stored is None or is_shorter(standing.waiting_days or standing.days, stored.waiting_days or stored.days)
+
+
+def reviewed(standing: Standing, days: float | None, clock: Clock, answer: Answer | None) -> Standing:
+    """Return the state under the setting `days`."""
     answer = valid_answer(standing, days, clock, answer)
-    is_confirmed = answer is not None and answer.is_confirmed
-    if not is_shorter(days, standing.days) or is_confirmed or (is_waiting and standing.due_s <= clock.agreed_s()):
+    if not is_shorter(days, standing.days) or (answer is not None and answer.is_confirmed):
         return in_force(standing, days)
-    return standing if is_waiting else None
+    return standing if standing.waiting_days == days else replace(standing, waiting_days=days, expired_rows="")
 
 
 def expired_cutoff_s(days: float, clock: Clock) -> float:
@@ -125,50 +146,35 @@ def expired_cutoff_s(days: float, clock: Clock) -> float:
     return clock.latest_s() - days * DAY_S
 
 
-def wait_cutoff_s(
-    earlier: Standing | None, days: float, clock: Clock, answer: Answer | None, partitions: Iterable[Partition]
-) -> float:
-    """Return the time before which a row makes a shorter retention wait.
+def applied_cutoff_s(days: float, clock: Clock, partitions: Iterable[Partition]) -> float:
+    """Return the time before which a sink that has applied this retention in the last day has left no row.
 
-    An earlier version has left no record of its retention. But if it applied this one in the last day, it has left no
-    overdue rows. So without a record or an answer, only rows that were overdue a day ago begin a wait.
+    New tables have no record of a retention, and neither have those of an earlier version. If they have no such row,
+    the setting counts as in force.
     """
-    if earlier is None and not valid_answer(Standing(), days, clock, answer):
-        return overdue_cutoff_s(partitions, days, clock.latest_s() - DAY_S)
-    return expired_cutoff_s(days, clock)
+    return overdue_cutoff_s(partitions, days, clock.latest_s() - DAY_S)
 
 
-def needs_answer(
-    days: float, standings: Sequence[Standing], earlier_days: Mapping[str, float | None], kind: str
-) -> bool:
-    """Whether a command asks the operator about a retention, given the states of all sinks of the table.
+def unconfirmed(days: float | None, in_force_days: float | None, standings: Iterable[Standing]) -> float | None:
+    """Return the retention that a command asks about, given its own setting and the states of all sinks of the table.
 
-    `earlier_days` has the settings that the command replaces. They stand in for the retentions in force if no sink has
-    recorded one, and they tell which retention was this sink's if several have.
+    A running sink may have another setting than the command, such as from its environment. The longest of those that
+    wait comes first, because it deletes least.
     """
-    is_waiting = any(standing.waiting_days == days for standing in standings)
-    in_force_days = [standing.days for standing in standings] or [earlier_days.get(kind)]
-    is_new = all(is_shorter(days, other_days) for other_days in in_force_days)
-    is_changed = kind in earlier_days and is_shorter(days, earlier_days[kind]) and len(standings) > 1
-    return is_waiting or is_new or is_changed
+    waiting = {one.waiting_days for one in standings if one.waiting_days}
+    return days if days in waiting or is_shorter(days, in_force_days) else max(waiting, default=None)
 
 
 def applied_days(standings: Mapping[str, Standing]) -> dict[str, float]:
-    """Return the retentions that delete rows now. While a shorter one waits, the one in force pauses too."""
-    return {kind: standing.days for kind, standing in standings.items() if standing.days and not standing.waiting_days}
+    """Return the retentions that delete rows now."""
+    return {kind: standing.days for kind, standing in standings.items() if standing.days}
 
 
 def in_force(standing: Standing, days: float | None) -> Standing:
     """Return the state in which a retention applies, and no other one waits."""
-    if days == standing.days and standing.waiting_days is None:
-        return standing
+    if days == standing.days:
+        return replace(standing, waiting_days=None, expired_rows="")
     return Standing(days=days, spent_answer_s=standing.spent_answer_s)
-
-
-def waiting(standing: Standing, days: float, clock: Clock, expired_rows: str) -> Standing:
-    """Return the state in which the wait for a shorter retention begins."""
-    earlier = Standing(days=standing.days, spent_answer_s=standing.spent_answer_s)
-    return replace(earlier, waiting_days=days, due_s=clock.latest_s() + WAIT_S, expired_rows=expired_rows)
 
 
 def after_round(
@@ -192,17 +198,21 @@ def consequence(kind: str, days: float, expired_rows: str) -> str:
     return f"{kind}_retention_days = {days:g} deletes {expired_rows} of the stored {KINDS[kind]}."
 
 
-def notices(standings: dict[str, Standing], now_s: float) -> list[SinkNotice]:
+def describe_waiting(kind: str, standing: Standing) -> str:
+    """Say what the retention that waits would delete, and which one applies meanwhile."""
+    kept = f"keeps them for {standing.days:g} days" if standing.days else "keeps them all"
+    deletes = consequence(kind, standing.waiting_days or 0, standing.expired_rows)
+    return f"{deletes} Until that is confirmed, the sink {kept}."
+
+
+def notices(standings: Mapping[str, Standing]) -> list[SinkNotice]:
     """Return what the sink reports. A notice's topic is its kind of rows."""
-    failing = {kind: standing.problem for kind, standing in standings.items() if standing.problem}
-    found = [SinkNotice(RETENTION_FAILS, "", kind, problem) for kind, problem in failing.items()]
-    for kind, standing in standings.items():
-        if standing.waiting_days is not None:
-            due_s, deletes = standing.due_s, consequence(kind, standing.waiting_days, standing.expired_rows)
-            hours, minutes = divmod(math.ceil((due_s - now_s) / 60), 60)
-            start = f"in {hours} h {minutes} min, at" if due_s > now_s else "once the sink has an event from after"
-            found.append(SinkNotice(RETENTION_WAITS, "", kind, f"{deletes} That begins {start} {_moment(due_s)}."))
-    return found
+    failing = {kind: one.problem for kind, one in standings.items() if one.problem}
+    waiting = {kind: describe_waiting(kind, one) for kind, one in standings.items() if one.waiting_days}
+    return [
+        *(SinkNotice(RETENTION_FAILS, "", kind, detail) for kind, detail in failing.items()),
+        *(SinkNotice(RETENTION_WAITS, "", kind, detail) for kind, detail in waiting.items()),
+    ]
 
 
 def _moment(time_s: float) -> str:

@@ -17,6 +17,8 @@ from tidegate_sinks.postgres.retention.guard import Answer, Standing
 from tidegate_sinks.postgres.tables.schema import Schema
 
 _WORD: Final = "retention "
+_NEVER_DUE: Final = {"due_s": 2**37}
+"""Version 0.6.0 can't read a record without this field. With such a late time, it deletes nothing at once."""
 _LOCK: Final = "SELECT pg_advisory_xact_lock(hashtext('tidegate sink: retention'), hashtext({events_name}))"
 _READ: Final = f"SELECT command FROM {{repairs}} WHERE starts_with(command, '{_WORD}') ORDER BY 1"
 _DELETE: Final = "DELETE FROM {repairs} WHERE starts_with(command, $1::text)"
@@ -31,6 +33,10 @@ class Records:
     """By the kind of rows, and the sink."""
     answers: dict[str, Answer] = field(default_factory=dict)
     """By the kind of rows."""
+
+    def of_kind(self, kind: str) -> dict[str, Standing]:
+        """Return the states for one kind of rows, by the sink."""
+        return {sink: standing for (of_kind, sink), standing in self.standings.items() if of_kind == kind}
 
 
 async def read_records(connection: Connection, schema: Schema) -> Records:
@@ -49,7 +55,7 @@ async def read_records(connection: Connection, schema: Schema) -> Records:
 
 async def store_standing(connection: Connection, schema: Schema, kind: str, sink: str, standing: Standing) -> None:
     """Replace the state of a sink's retention."""
-    await _store(connection, schema, [kind, sink], asdict(standing))
+    await _store(connection, schema, [kind, sink], asdict(standing) | _NEVER_DUE)
 
 
 async def store_answer(connection: Connection, schema: Schema, kind: str, answer: Answer) -> None:

@@ -22,7 +22,7 @@ _BY_HAND: Final = {PARQUET: "Move older Parquet files to another disk.", OTHER: 
 _REPAIR_RETENTION: Final = "First repair the retention that fails in PostgreSQL; the notice about its sink says why."
 _USUAL_EVENTS_DAYS: Final = 7
 _URGENT_DAYS: Final = 2
-"""A disk that is full sooner has no time for the day that a shorter retention in PostgreSQL may wait."""
+"""If a disk is full sooner, the proposed command confirms its retention, so that it also works without a terminal."""
 _PACKS_SHARE: Final = 1 / 3
 """What packs take of their rows' size, at one value in five minutes. The rows' file shrinks only after a conversion."""
 _NAMED_SHARE: Final = 0.01
