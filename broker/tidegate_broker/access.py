@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
 from tidegate_runtime.tls.certificates import Certificate
@@ -25,6 +26,15 @@ class Client(NamedTuple):
     client_id: str
     username: str | None
     """None if the client was not authenticated."""
+
+
+ReservedReaders = Callable[[Client, str, str], bool]
+"""Decides whether a client may receive a reserved topic. It gets the client, the name of its rules, and the topic."""
+
+
+def nobody_reads(_client: Client, _rules: str, _topic: str) -> bool:
+    """Keep the reserved topics from all clients."""
+    return False
 
 
 class Access(Protocol):

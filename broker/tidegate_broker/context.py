@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from tidegate_broker.access import ReservedReaders
 from tidegate_broker.budget import Budget
 from tidegate_broker.limits import EndpointLimits
 from tidegate_broker.stats import EndpointStats, Warnings
@@ -19,3 +20,4 @@ class Context:
     journal: Journal
     warnings: Warnings
     budget: Budget
+    reserved_readers: ReservedReaders

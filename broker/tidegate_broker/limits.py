@@ -36,7 +36,7 @@ class EndpointLimits:
     allow_control_characters: bool = True
     """Whether topics and other strings may contain them. A subscriber may reject them (MQTT 5, section 5.4.9)."""
     reserved_topics: tuple[str, ...] = ()
-    """Topic prefixes on which a client receives only what the host sends it with `MqttEndpoint.hand`."""
+    """Topic prefixes on which only the host publishes. The endpoint's `reserved_readers` decides who receives them."""
     topic_levels_max: int = 32
     """The levels of a topic name or filter. This bounds the depth of the tree that matches them."""
     subscriptions_per_session_max: int = 20_000

@@ -17,7 +17,7 @@ from tidegate_edge.event_log.commit_policy import LOW_LATENCY
 from tidegate_edge.event_log.opening import FILE_NAME
 from tidegate_edge.event_log.storage.database import read_only
 from tidegate_edge.event_log.storage.disk_kind import Disk
-from tidegate_edge.event_log.storage.schema import has_short_pauses, has_small_defaults
+from tidegate_edge.event_log.storage.schema import has_short_pauses, has_small_defaults, was_open_by_default
 from tidegate_edge.event_log.storage.wal import wal_of
 from tidegate_edge.settings import EdgeSettings
 
@@ -55,6 +55,11 @@ def describe_site_commits(settings: EdgeSettings) -> str:
     is_kept = _read(settings, partial(keeps_long_pauses, settings, disk), without_log=False)
     doubt = "; the event log can't be read, and an upgraded site may keep longer pauses" if is_kept is None else ""
     return settings.describe_commits(disk, keeps_long_pauses=bool(is_kept)) + doubt
+
+
+def ran_open_by_default(settings: EdgeSettings) -> bool | None:
+    """Whether a version that was open by default has run last on the data directory. None if the log can't be read."""
+    return _read(settings, was_open_by_default, without_log=False)
 
 
 def _read(settings: EdgeSettings, query: Callable[[sqlite3.Connection], _T], *, without_log: _T) -> _T | None:

@@ -38,7 +38,7 @@ class ListenerSettings(BaseModel):
         default=None, description="With own_rules: the topic ACLs. If unset, every topic is allowed"
     )
     allow_anonymous: bool = Field(
-        default=False, description="With own_rules: whether clients may connect without a user name"
+        default=False, description="With own_rules: whether clients may connect without a login"
     )
     use_username_as_clientid: bool = Field(
         default=False, description="With own_rules: whether the user name replaces the client id"
@@ -46,6 +46,13 @@ class ListenerSettings(BaseModel):
     use_identity_as_username: bool = Field(
         default=True, description="With own_rules: if false, a client with a certificate must also log in"
     )
+
+    @property
+    def rules_name(self) -> str:
+        """The name under which a session stores its access rules. Listeners with the same rules share sessions."""
+        rules = (self.password_file, self.acl_file, self.allow_anonymous, self.use_username_as_clientid)
+        suffix = "" if self.use_identity_as_username else " login"
+        return " ".join(map(str, rules)) + suffix if self.own_rules else ""
 
     @field_validator("listen")
     @classmethod

@@ -58,7 +58,8 @@ class EdgeSettings(LogSettings, UplinkSettings):
     model_config = ConfigDict(extra="forbid", frozen=True, defer_build=True)
 
     listen: str = Field(
-        default="127.0.0.1:1883", description="HOST:PORT at which devices connect. Port 0 picks a free port"
+        default="127.0.0.1:1883",
+        description="HOST:PORT at which devices connect. Beyond loopback, they need a login. Port 0 picks a free port",
     )
     tls_listen: str | None = Field(
         default=None, description="An additional HOST:PORT at which devices connect with TLS and client certificates"
@@ -84,7 +85,9 @@ class EdgeSettings(LogSettings, UplinkSettings):
         "revocations",
     )
     allow_anonymous: bool = Field(
-        default=False, description="With password_file: whether clients may also connect without a user name"
+        default=False,
+        description="Whether clients may connect without a login. If false, they may do so only at a loopback address, "
+        "and only while the site has no passwords",
     )
     password_file: Path | None = Field(
         default=None,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ipaddress
 import re
 from dataclasses import dataclass, field
 from typing import Final
@@ -53,6 +54,14 @@ class Address:
             AddressError: one of the parts is not an address.
         """
         return tuple(cls.parse(part) for part in text.split(","))
+
+    @property
+    def is_loopback(self) -> bool:
+        """Whether only this machine can reach the address. No name is looked up, so only `localhost` counts."""
+        try:
+            return ipaddress.ip_address(self.host).is_loopback
+        except ValueError:
+            return self.host == "localhost"
 
     def __str__(self) -> str:
         host = f"[{self.host}]" if ":" in self.host else self.host

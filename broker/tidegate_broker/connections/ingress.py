@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from tidegate_broker.access import Access
+from tidegate_broker.budget import TOPIC_CACHE_BYTES
 from tidegate_broker.connections.commit_rule import CommitRule
 from tidegate_broker.connections.intake import Intake
 from tidegate_broker.connections.retransmissions import Retransmissions
@@ -13,6 +14,7 @@ from tidegate_broker.connections.topic_verdicts import SHARED_CACHE_BYTES, Topic
 from tidegate_broker.connections.waiting import WaitingEvents
 from tidegate_broker.context import Context
 from tidegate_broker.sessions.broker import Broker
+from tidegate_broker.sessions.session import Session
 from tidegate_broker.storage.host import Host
 from tidegate_broker.storage.journal import NO_ROOM, Loss, Losses
 from tidegate_wire.mqtt.messages import ReceivedMessage
@@ -46,13 +48,25 @@ class Ingress:
             levels_max=context.limits.topic_levels_max,
             allow_control_characters=context.limits.allow_control_characters,
         )
-        self.open_topics = TopicVerdicts(host.is_event, None, SHARED_CACHE_BYTES)
+        self.open_topics = TopicVerdicts(host.is_event, self.is_for_clients, SHARED_CACHE_BYTES)
         """The topic cache that all clients without access rules share."""
         self.small_bytes = 0
         """A message with at most these `content_bytes` is certain not to be too large. See `read_size_limit`."""
         self._shed = Losses()
         self._shed_due_s = 0.0
         self._refused_topics: set[str] = set()
+
+    def is_for_clients(self, topic: str) -> bool:
+        """Whether a client may publish on the topic at all. No access rule opens the broker's or the host's topics."""
+        return not (is_the_brokers(topic) or topic.startswith(self._limits.reserved_topics))
+
+    def topics_of(self, session: Session) -> TopicVerdicts:
+        """Return a new topic cache for a client that has access rules."""
+        return TopicVerdicts(
+            self.host.is_event,
+            lambda topic: self.is_for_clients(topic) and session.may_publish(topic),
+            TOPIC_CACHE_BYTES,
+        )
 
     def tick(self, now_s: float) -> None:
         """Record the shed messages when that is due."""
@@ -101,7 +115,7 @@ class Ingress:
         self._shed.add(Loss(message.client_id, message.topic, NO_ROOM, 1, len(message.payload)))
 
     def _take_will(self, message: ReceivedMessage, now_s: float) -> None:
-        if is_the_brokers(message.topic):
+        if not self.is_for_clients(message.topic):
             return
         self._stats.messages_received += 1
         self.broker.publish(message, now_s)

@@ -18,13 +18,12 @@ from dataclasses import replace
 from typing import Final, Protocol
 from zlib import crc32
 
-from tidegate_broker.budget import TOPIC_CACHE_BYTES, with_reserve
+from tidegate_broker.budget import with_reserve
 from tidegate_broker.connections.ingress import Ingress
 from tidegate_broker.connections.intake import Acks
 from tidegate_broker.connections.output import Output
 from tidegate_broker.connections.pace import WINDOW_MIN
 from tidegate_broker.connections.retransmissions import WITNESSES, Verdict
-from tidegate_broker.connections.topic_verdicts import TopicVerdicts
 from tidegate_broker.context import Context
 from tidegate_broker.sessions.session import Qos2, Session
 from tidegate_broker.storage.journal import FORBIDDEN, Loss, Row
@@ -34,7 +33,6 @@ from tidegate_wire.mqtt.errors import MqttError, ProtocolViolationError, ReasonC
 from tidegate_wire.mqtt.messages import ReceivedMessage
 from tidegate_wire.mqtt.packets import Oversized, ProtocolVersion, Puback, Pubcomp, Publish, Pubrec
 from tidegate_wire.mqtt.properties import PacketType
-from tidegate_wire.mqtt.topics import is_the_brokers
 
 _ACK_HEADERS: Final = (0, 0x4002_0000, 0x5002_0000)
 """By QoS, the four bytes of PUBACK or PUBREC with a packet id of zero."""
@@ -110,7 +108,7 @@ class Publisher:
         """Possible duplicates that the window holds back, and later messages, which must not overtake them."""
         self._topics = ingress.open_topics
         if session.access is not None:
-            self._topics = TopicVerdicts(self._host.is_event, session.may_publish, TOPIC_CACHE_BYTES)
+            self._topics = ingress.topics_of(session)
         self._undelivered: list[ReceivedMessage] = []
         self._answers: list[bytes] = []
         """The acknowledgements of this run that do not wait for a group."""
@@ -166,7 +164,7 @@ class Publisher:
         if oversized.reason_code is ReasonCode.TOPIC_NAME_INVALID and alias and packet.topic:
             self._refused_aliases[alias] = replace(oversized, head=Publish(topic=""))
         head = ReceivedMessage(self.client_id, topic, packet.payload, packet.qos, False, packet.dup, packet.packet_id)
-        if self._session.may_publish(topic):
+        if self._ingress.is_for_clients(topic) and self._session.may_publish(topic):
             self._refuse_oversized(head, oversized.size_bytes, oversized.reason, oversized.reason_code, now_s)
         else:
             self._refuse_forbidden(head, now_s)
@@ -534,7 +532,7 @@ class Publisher:
             return
         if self._is_v5:
             self._refuse(message, ReasonCode.NOT_AUTHORIZED, now_s)
-        elif is_the_brokers(message.topic):
+        elif not self._ingress.is_for_clients(message.topic):
             self._drop(message, None, now_s)
         elif not self._journal.is_durable:
             self._connection.refuse(

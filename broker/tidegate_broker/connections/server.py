@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Set
 
-from tidegate_broker.access import Access, Login
+from tidegate_broker.access import Access, Login, ReservedReaders, nobody_reads
 from tidegate_broker.budget import Budget
 from tidegate_broker.connections.clients import Clients
 from tidegate_broker.connections.commit_rule import CommitRule, CommitTiming, Pending
@@ -50,6 +50,7 @@ class Server:
         on_disconnect: Callable[[str, str], None] | None = None,
         on_subscribe: Callable[[str], None] | None = None,
         offers: Callable[[], tuple[tuple[str, str], ...]] = tuple,
+        reserved_readers: ReservedReaders = nobody_reads,
     ) -> None:
         self.limits = limits
         self.stats = stats
@@ -58,7 +59,7 @@ class Server:
         self.warnings = Warnings()
         self.journal = Journal(is_durable=host.is_durable)
         self.budget = Budget(limits)
-        self._context = context = Context(limits, stats, self.journal, self.warnings, self.budget)
+        self._context = context = Context(limits, stats, self.journal, self.warnings, self.budget, reserved_readers)
         self.commit_rule = CommitRule(timing or CommitTiming())
         self.ingress = Ingress(context, host, rules, self.commit_rule)
         self.intake, self.broker = self.ingress.intake, self.ingress.broker

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from tidegate_wire.mqtt.topics import is_the_brokers
-
 SHARED_CACHE_BYTES: Final = 1_048_576
 """The size of the cache that all clients without access rules share."""
 _ENTRY_BYTES: Final = 90
@@ -17,9 +15,7 @@ class TopicVerdicts:
 
     __slots__ = ("_bytes", "_bytes_max", "_is_event", "_may_publish", "known")
 
-    def __init__(
-        self, is_event: Callable[[str], bool], may_publish: Callable[[str], bool] | None, bytes_max: int
-    ) -> None:
+    def __init__(self, is_event: Callable[[str], bool], may_publish: Callable[[str], bool], bytes_max: int) -> None:
         self._is_event = is_event
         self._may_publish = may_publish
         self._bytes_max = bytes_max
@@ -31,7 +27,7 @@ class TopicVerdicts:
         """Whether the client may publish on the topic. If so, the topic is now in `known`."""
         if topic in self.known:
             return True
-        if is_the_brokers(topic) or not (self._may_publish is None or self._may_publish(topic)):
+        if not self._may_publish(topic):
             return False
         if self._bytes >= self._bytes_max:
             self.known.clear()

@@ -15,7 +15,7 @@ from typing import Final
 
 import structlog
 
-from tidegate_broker.access import Access, Login
+from tidegate_broker.access import Access, Login, ReservedReaders, nobody_reads
 from tidegate_broker.budget import FREE_BUFFER_BYTES, READ_BYTES, handshakes_max
 from tidegate_broker.connections.commit_rule import CommitTiming
 from tidegate_broker.connections.connection import ServerConnection
@@ -85,6 +85,7 @@ class MqttEndpoint:
         offers: Callable[[], tuple[tuple[str, str], ...]] = tuple,
         access: Access | None = None,
         rules: Mapping[str, Access | None] | None = None,
+        reserved_readers: ReservedReaders = nobody_reads,
     ) -> None:
         assert appends_in_flight_max >= 1, "nothing would ever be appended"
         limits = limits if limits is not None else EndpointLimits()
@@ -120,6 +121,7 @@ class MqttEndpoint:
             offers=offers,
             rules={"": access, **(rules or {})},
             judge_login=self._judge_login,
+            reserved_readers=reserved_readers,
         )
 
     @cached_property

@@ -61,9 +61,15 @@ class RetainedMessages:
         self._next_expiry_s = math.inf
 
     def restore(self, rows: Iterable[Row]) -> None:
-        """Load all stored messages, even if the limits are lower now."""
+        """Load all stored messages, even if the limits are lower now.
+
+        The host's own messages are never stored. So one on a reserved topic is from a client of an earlier version.
+        """
         for row in rows:
             message, expires_at_s = self._journal.message(row, retain=True)
+            if message.topic.startswith(self._limits.reserved_topics):
+                self._journal.delete(("retained", message.topic))
+                continue
             self._topics.add(message.topic)
             self._put(Retained(message, message.content_bytes, expires_at_s, message.client_id, 0), None)
 

@@ -34,6 +34,7 @@ LOOK_INTERVAL_S: Final = 1.0
 """How often the files are checked. A device whose account was removed is disconnected after two checks."""
 FILE_BYTES_MAX: Final = 16_777_216
 """The largest file, which holds about a hundred thousand accounts."""
+_NO_USER_NAME: Final = "no user name; give the device an account, or set allow_anonymous = true at the edge"
 
 log = structlog.get_logger()
 T = TypeVar("T")
@@ -116,7 +117,8 @@ class DeviceAccess:
 
     The common name of a client's certificate is its user name, unless `use_identity_as_username` is off. Any other
     client logs in against the `password_file` and the `central` accounts. Without either, a client has no user name,
-    unless `trust_usernames` is on. A client that `allow_anonymous` lets in has no user name either.
+    unless `trust_usernames` is on. A client that `allow_anonymous` lets in has no user name either. A listener
+    beyond loopback gets these rules only if it has a login or is open on purpose; see `open_listeners`.
 
     Raises:
         ConfigError: (when made) a file can't be read, or a line of it is wrong; the message names it.
@@ -172,6 +174,17 @@ class DeviceAccess:
     def is_local(self, username: str) -> bool:
         """Whether the password file has this account."""
         return self._passwords is not None and username in self._passwords.content
+
+    def has_account(self, username: str) -> bool:
+        """Whether the password file or the central accounts have this user."""
+        return username in self._accounts or username in self._central_users
+
+    def grants_by_name(self, client: Client, topic: str) -> bool:
+        """Whether the ACL file or the client's central account has a rule that is meant for this topic."""
+        user = self._central_users.get(client.username)
+        return (self._rules is not None and self._rules.content.grants_by_name(client, topic)) or (
+            user is not None and user.rules.grants_by_name(client, topic)
+        )
 
     def use_central(self, central: CentralAccess) -> Set[str]:
         """Replace the central accounts, and return the users who have to log in again."""
@@ -258,7 +271,7 @@ class DeviceAccess:
             return login.username if self._trust_usernames else None
         is_guest = self._allow_anonymous and login.username is None
         if not is_guest and not await self._is_right(login.username, login.password):
-            reason = "no user name" if login.username is None else "wrong user name or password"
+            reason = _NO_USER_NAME if login.username is None else "wrong user name or password"
             raise ProtocolViolationError(reason, ReasonCode.BAD_USER_NAME_OR_PASSWORD)
         return login.username
 

@@ -90,6 +90,16 @@ class AccessRules:
             verdict = _verdict(_filled_in(self.patterns, client, self.dialect), right, levels)
         return verdict
 
+    def grants_by_name(self, client: Client, topic: str) -> bool:
+        """Whether a rule that spells out the topic's first level lets the client read the topic.
+
+        A filter such as `#` was written without this topic in mind. One with %c matches whatever id a client claims.
+        """
+        levels = topic.split("/")
+        patterns = [] if _has_wildcard(client) else [one for one in self.patterns if "%c" not in "/".join(one.levels)]
+        rules = (*self.topics.get(client.username, ()), *_filled_in(patterns, client, self.dialect))
+        return _verdict((one for one in rules if one.levels[0] == levels[0]), Right.READ, levels) is True
+
 
 def parse_acl(text: str, source: str, dialect: Dialect = "tidegate") -> AccessRules:
     """Read a file; `source` names it in errors.

@@ -101,7 +101,8 @@ def _authorities(listener: Listener, obstacles: list[Obstacle], report: Report) 
 def _rules(listener: Listener, tls: Table, obstacles: list[Obstacle], report: Report) -> Table:
     files = _access_files(listener, obstacles, report)
     table: Table = {"own_rules": True, **files}
-    if _allows_anonymous(listener) and "password_file" in table:
+    # mosquitto's default for a configuration without a listener is also an edge's default on loopback.
+    if listener.flag("allow_anonymous") or (_allows_anonymous(listener) and "password_file" in table):
         table["allow_anonymous"] = True
     if listener.flag("use_username_as_clientid"):
         table["use_username_as_clientid"] = True

@@ -24,6 +24,9 @@ from tidegate_wire.errors import ConfigError
 
 DESIRED_NAME: Final = "wanted-settings.json"
 """The file of the desired configuration, which is beside the log. In a backup, it is the `meta` row with this name."""
+KEPT_OPEN_NAME: Final = "device-accounts.open"
+"""The file that says which listeners have stayed open since an upgrade. A backup holds it in the same way."""
+_FILES_BESIDE: Final = (DESIRED_NAME, KEPT_OPEN_NAME)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,8 +62,9 @@ def back_up(data_dir: Path, target: Path) -> Backup:
         with closing(read_only(path, is_immutable=is_immutable)) as source, closing(sqlite3.connect(partial)) as copy:
             source.backup(copy)
             copy.execute("PRAGMA journal_mode = DELETE")  # one file, which can be read on a read-only medium
-            with suppress(FileNotFoundError), copy:
-                copy.execute("REPLACE INTO meta VALUES (?, ?)", (DESIRED_NAME, (data_dir / DESIRED_NAME).read_bytes()))
+            for name in _FILES_BESIDE:
+                with suppress(FileNotFoundError), copy:
+                    copy.execute("REPLACE INTO meta VALUES (?, ?)", (name, (data_dir / name).read_bytes()))
         backup = _examine(partial, path)
         sync_file(partial)
         partial.replace(target)
@@ -72,7 +76,7 @@ def restore(source: Path, data_dir: Path, *, replace: bool = False, resend: bool
     """Restore a backup as the event log of `data_dir`.
 
     With `replace`, an existing log moves to a folder `replaced-N`. With `resend`, the backup's backlog is sent even if
-    it was delivered since. An existing desired configuration is kept.
+    it was delivered since. An existing desired configuration is kept, and so is the record of open listeners.
 
     Raises:
         EventLogInUse: an edge runs on the directory.
@@ -97,14 +101,15 @@ def restore(source: Path, data_dir: Path, *, replace: bool = False, resend: bool
             with closing(read_only(source)) as original, closing(sqlite3.connect(partial)) as copy:
                 original.backup(copy)
                 with copy:
-                    requested = copy.execute("SELECT value FROM meta WHERE key = ?", (DESIRED_NAME,)).fetchone()
-                    copy.execute("DELETE FROM meta WHERE key = ?", (DESIRED_NAME,))
+                    beside = copy.execute("SELECT key, value FROM meta WHERE key IN (?, ?)", _FILES_BESIDE).fetchall()
+                    copy.execute("DELETE FROM meta WHERE key IN (?, ?)", _FILES_BESIDE)
                     if resend:
                         disown_epochs(copy)
             files = [partial, lock.path]
-            if requested is not None and not (data_dir / DESIRED_NAME).exists():
-                replace_file(data_dir / DESIRED_NAME, requested[0], mode=0o600)
-                files.append(data_dir / DESIRED_NAME)
+            for name, content in beside:
+                if not (data_dir / name).exists():
+                    replace_file(data_dir / name, content, mode=0o600)
+                    files.append(data_dir / name)
             if os.geteuid() == 0:  # the edge runs as whoever owns its directory
                 owner = data_dir.stat()
                 for made in files:

@@ -25,6 +25,11 @@ PAGE_BYTES: Final = 2048
 STREAMS_MAX: Final = 64
 """The most streams of one edge. It is far below SQLite's limit of 500 terms for the view over all streams."""
 
+_CLOSED_MARK: Final = "/* closed by default */"
+"""Part of the view `streams`. At its start, every version rewrites the views that differ from its own. So the mark is
+missing exactly if a version up to 0.6.0 has opened the log last, which no row in a table could show after a rollback.
+"""
+
 _TABLES: Final = """
 CREATE TABLE IF NOT EXISTS meta (key TEXT PRIMARY KEY, value) WITHOUT ROWID;
 
@@ -99,6 +104,12 @@ def has_short_pauses(connection: sqlite3.Connection) -> bool:
     return _began_with(connection, "short_pauses")
 
 
+def was_open_by_default(connection: sqlite3.Connection) -> bool:
+    """Whether the version that opened the log last admitted every client at a site without accounts."""
+    found = connection.execute("SELECT sql FROM sqlite_master WHERE name = 'streams'").fetchall()
+    return any(_CLOSED_MARK not in sql for (sql,) in found)
+
+
 def _began_with(connection: sqlite3.Connection, key: str) -> bool:
     if not has_table(connection, "meta"):
         return True
@@ -168,7 +179,7 @@ def _views(connection: sqlite3.Connection) -> dict[str, str]:
     batch = [f"json_extract(value, '$[{at}]') AS {name}" for at, name in enumerate(BATCH_FIELDS)]
     batch.insert(2, "stream")
     return {
-        "streams": "SELECT stream AS name, json_extract(state, '$.next') AS next_sequence,"
+        "streams": f"SELECT {_CLOSED_MARK} stream AS name, json_extract(state, '$.next') AS next_sequence,"
         f" json_extract(state, '$.events') AS events, json_extract(state, '$.kept') AS first_sequence FROM {states}"
         " ORDER BY name",
         "batches": f"SELECT {', '.join(batch)} FROM {states}, json_each(state, '$.batches')",
