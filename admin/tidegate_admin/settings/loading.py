@@ -29,6 +29,7 @@ from tidegate_admin.settings.quantities import in_numbers, quantity_of
 from tidegate_admin.settings.shapes import (
     SettingKind,
     SettingShape,
+    deleted_names,
     fields_by_key,
     former_names,
     holds_secret,
@@ -320,7 +321,9 @@ def gather_settings(
     values: dict[str, Any] = {}
     provenance = dict.fromkeys(model.model_fields, Provenance(Origin.DEFAULT, ""))
 
-    former = former_names(model)
+    former, deleted = former_names(model), deleted_names(model)
+    ignored = {variable_for(component, name) for name in deleted}
+    environment = {variable: text for variable, text in environment.items() if variable not in ignored}
     mistakes: list[Mistake] = []
     misspelt: set[str | None] = set()
     missing: list[str] = []
@@ -338,7 +341,7 @@ def gather_settings(
     for config, key in ((one, key) for one in configs for key in one.values if files[former.get(key, key)] is one):
         if key in shapes or key in former:
             take(key, config.values[key], Provenance(Origin.FILE, config.place((key,))), config.path)
-        else:
+        elif key not in deleted:
             problem = f" is not a setting of {component}{_suggestion(key, shapes)}"
             mistakes.append(Mistake(config.place((key,)), problem, (key,), config.path))
             misspelt.add(_nearest(key, shapes))

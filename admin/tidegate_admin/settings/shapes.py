@@ -73,6 +73,11 @@ def former_names(model: type[BaseModel]) -> dict[str, str]:
     }
 
 
+def deleted_names(model: type[BaseModel]) -> frozenset[str]:
+    """The settings that earlier releases had, from the class variable `deleted_settings`. Stored ones are ignored."""
+    return frozenset(getattr(model, "deleted_settings", ()))
+
+
 def fields_by_key(model: type[BaseModel]) -> dict[str, FieldInfo]:
     """The fields by their keys in a file. A key such as `for` can't be the name of a field."""
     return {field.alias or name: field for name, field in model.model_fields.items()}
