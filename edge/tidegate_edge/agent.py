@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -18,6 +18,8 @@ from tidegate_edge.devices.access import DeviceAccess, device_access
 from tidegate_edge.devices.broker_store import BrokerStore
 from tidegate_edge.devices.broker_tables import consumed
 from tidegate_edge.devices.central_access import CentralAccess
+from tidegate_edge.devices.open_listeners import Closed, OpenListeners, how_to_admit
+from tidegate_edge.devices.reserved_topics import RESERVED_TOPICS, may_read
 from tidegate_edge.devices.sparkplug_certificates import SparkplugCertificates
 from tidegate_edge.devices.stopped_topics import StoppedTopics
 from tidegate_edge.devices.sys_topics import publish_sys_topics
@@ -43,13 +45,14 @@ from tidegate_runtime.address import Address
 from tidegate_runtime.tasks import first_of, spawn
 from tidegate_runtime.tls.identity import ServerTls
 from tidegate_wire.errors import ConfigError, UnreachableError
-from tidegate_wire.uplink.commands import COMMAND_TOPICS, Command
+from tidegate_wire.uplink.commands import Command
 from tidegate_wire.uplink.receipts import RESEND_HANDLER
 from tidegate_wire.uplink.upgrade import UpgradeReport
 
 _FAILED_HINT: Final = (
     "local topics go on and stored events are forwarded, but no event is acknowledged; check the SD card with dmesg"
 )
+_OPEN_HINT: Final = "give the devices accounts, or set allow_anonymous = true; see `tidegate manual sites/devices`"
 
 log = structlog.get_logger()
 
@@ -90,6 +93,8 @@ class Agent:
         """See `BrokerStore.on_topic`."""
         self.central_access = CentralAccess()
         """The centrally managed accounts. `start` reads them."""
+        self.open_listeners: OpenListeners | None = None
+        """Which listeners without a login are closed. If it is None, `start` finds that out from the settings."""
         self.accounts_state: Callable[[], tuple[str, str]] = lambda: ("", "")
         """Returns `accounts` and `accounts_digest` of the status report."""
         self.upgrade_state: Callable[[], UpgradeReport | None] = lambda: None
@@ -127,9 +132,17 @@ class Agent:
         settings = self._settings
         if settings.tls_identity is not None:
             settings.tls_identity.client_context()  # raises now if its files are wrong
-        rules = {_rules_name(one): device_access(settings, one) for one in settings.listeners if one.own_rules}
+        rules = {one.rules_name: device_access(settings, one) for one in settings.listeners if one.own_rules}
         rules[""] = device_access(settings, central=self.central_access)
+        listeners = self.open_listeners or OpenListeners(
+            settings, has_central_passwords=self.central_access.requires_login
+        )
+        if listeners.is_upgrade:
+            listeners.save()
         self._log = await self._open_log()
+        listeners.save()  # only now, because the directory may have been another process's
+        if open_addresses := ", ".join(one.listen for one in listeners.kept_open):
+            log.warning("edge.listeners_open", listen=open_addresses, hint=_OPEN_HINT)
         stats = self._log.stats
         log.info("edge.log_opened", events=stats.events, batches=len(self._log.batches), lost=stats.lost_events)
         self.handlers[RESEND_HANDLER] = self._release_resends
@@ -140,7 +153,7 @@ class Agent:
         self.silence.has_readings = lambda: store.has_readings
         store.on_topic = self.on_topic
         await self.stopped_topics.find_in(self._log)
-        endpoint, addresses = await self._serve_devices(store, rules, downlink)
+        endpoint, addresses = await self._serve_devices(store, rules, downlink, listeners.closed)
         self._chores.append(spawn(downlink.run(endpoint), name="downlink"))
         self._log_chores.append(spawn(_unless_log_fails(store.keep_recording_losses)))
         for name, policy in settings.stream_policies.items():
@@ -278,7 +291,11 @@ class Agent:
             await asyncio.wait([self._forwarding])
 
     async def _serve_devices(
-        self, store: BrokerStore, rules: Mapping[str, DeviceAccess | None], downlink: Downlink
+        self,
+        store: BrokerStore,
+        rules: Mapping[str, DeviceAccess | None],
+        downlink: Downlink,
+        closed: Sequence[ListenerSettings],
     ) -> tuple[MqttEndpoint, dict[str, Address]]:
         settings = self._settings
         assert self._log is not None
@@ -295,17 +312,22 @@ class Agent:
             self._held_duplicates = store.screening.held_events()
         commits = settings.commit_policy(disk, keeps_long_pauses=has_long_pauses)
         log.info("edge.commit_policy", policy=settings.describe_commits(disk, keeps_long_pauses=has_long_pauses))
+        refusals = {_closed_name(one): Closed(how_to_admit(settings, one)) for one in closed}
+        for one in closed:
+            log.warning("edge.listener_has_no_account", listen=one.listen, hint=how_to_admit(settings, one))
         self._endpoint = endpoint = MqttEndpoint(
             store,
-            limits=replace(settings.model_copy(update=former).endpoint_limits, reserved_topics=(COMMAND_TOPICS,)),
+            limits=replace(settings.model_copy(update=former).endpoint_limits, reserved_topics=RESERVED_TOPICS[:1]),
             on_connect=downlink.look_at,
             on_subscribe=downlink.look_at,
             commit_interval_ms=settings.commit_interval_ms,
             commit_pause_ms=commits.pause_ms,
             qos0_pause_ms=commits.qos0_pause_ms,
             urgency=commits.urgency(settings.stream_policies, store.stream_of),
-            rules=rules,
+            rules={**rules, **refusals},
+            reserved_readers=partial(may_read, rules),
         )
+        store.may_read = partial(_client_may_read, endpoint, rules)
         endpoint.restore({table: consumed(rows) for table, rows in kept.items()})
         store.on_arrivals = SparkplugCertificates(endpoint).take
         self._devices.restore(kept["devices"])
@@ -315,7 +337,7 @@ class Agent:
         if settings.sys_interval_s:
             self._chores.append(spawn(publish_sys_topics(endpoint, SOFTWARE, settings.sys_interval_s)))
         return endpoint, {
-            name: await _listen(endpoint, name, listener, settings.tls_of(listener))
+            name: await _listen(endpoint, name, listener, settings.tls_of(listener), is_closed=listener in closed)
             for name, listener in settings.all_listeners.items()
         }
 
@@ -337,20 +359,23 @@ async def _unless_log_fails(work: Callable[..., Awaitable[None]], *arguments: ob
         await work(*arguments)
 
 
-def _rules_name(listener: ListenerSettings) -> str:
-    """Return the name under which a session stores its access rules.
-
-    Listeners with the same rules share their sessions.
-    """
-    rules = (listener.password_file, listener.acl_file, listener.allow_anonymous, listener.use_username_as_clientid)
-    suffix = "" if listener.use_identity_as_username else " login"
-    return " ".join(map(str, rules)) + suffix if listener.own_rules else ""
+def _client_may_read(endpoint: MqttEndpoint, rules: Mapping[str, DeviceAccess | None], client: str, topic: str) -> bool:
+    session = endpoint.sessions.get(client)
+    return session is not None and may_read(rules, session.client, session.rules, topic)
 
 
-async def _listen(endpoint: MqttEndpoint, setting: str, listener: ListenerSettings, tls: ServerTls | None) -> Address:
+def _closed_name(listener: ListenerSettings) -> str:
+    """Return the name of the access rules that refuse every client at this listener."""
+    return f"closed {listener.listen} {listener.own_rules}"
+
+
+async def _listen(
+    endpoint: MqttEndpoint, setting: str, listener: ListenerSettings, tls: ServerTls | None, *, is_closed: bool
+) -> Address:
+    rules = _closed_name(listener) if is_closed else listener.rules_name
     try:
         return await endpoint.start(
-            Address.parse(listener.listen), tls, rules=_rules_name(listener), websocket=listener.protocol == "websocket"
+            Address.parse(listener.listen), tls, rules=rules, websocket=listener.protocol == "websocket"
         )
     except OSError as error:
         option = "address" if "." in setting else f"--{setting.replace('_', '-')}"

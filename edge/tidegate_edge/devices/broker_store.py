@@ -34,8 +34,8 @@ from tidegate_runtime.tasks import spawn, spawn_awaited
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.mqtt import ReceivedMessage
 from tidegate_wire.mqtt.messages import Arrival, find_bursts
-from tidegate_wire.uplink.commands import ANSWER_TOPICS
-from tidegate_wire.uplink.desired_config import APPLIED_TOPICS, Applied
+from tidegate_wire.uplink.commands import ANSWER_TOPICS, COMMAND_TOPICS
+from tidegate_wire.uplink.desired_config import APPLIED_TOPICS, SETTINGS_TOPICS, Applied
 from tidegate_wire.uplink.event import batch_bytes
 from tidegate_wire.uplink.json_fields import UplinkMessageError
 
@@ -86,6 +86,8 @@ class BrokerStore:
         """Called with each group of events before it is stored."""
         self.on_left_out: Callable[[str], None] = lambda _topic: None
         """Called with the topic of each message that is no event."""
+        self.may_read: Callable[[str, str], bool] = lambda _client_id, _topic: True
+        """Whether a connected client may read a reserved topic. Only such a client may answer what is sent there."""
         self.failed_pages: list[Page] = []
         """The pages that a failed disk did not take. The next agent's `load` stores them."""
         self._is_state_read = False
@@ -189,9 +191,11 @@ class BrokerStore:
 
     def take_own(self, message: ReceivedMessage, /) -> None:
         """See `Host`."""
-        if message.topic == APPLIED_TOPICS + message.client_id:
-            self._take_applied(message.client_id, message.payload)
-        else:
+        device = message.client_id
+        if message.topic == APPLIED_TOPICS + device:
+            if self.may_read(device, SETTINGS_TOPICS + device):
+                self._take_applied(device, message.payload)
+        elif self.may_read(device, COMMAND_TOPICS + message.topic.removeprefix(ANSWER_TOPICS)):
             self._downlink.take_answer(message)
 
     def gather_s(self, *, is_awaited: bool) -> float:
