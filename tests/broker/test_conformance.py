@@ -58,7 +58,9 @@ def test_an_answer_above_the_maximum_packet_size_is_left_out():
     assert client.read() == [Pingresp()]
 
 
-@pytest.mark.parametrize(("first_byte", "flags"), [(0x12, 0x02), (0x10, 0x03)])
+@pytest.mark.parametrize(
+    ("first_byte", "flags"), [(0x12, 0x02), (0x1F, 0x02), (0x10, 0x03), (0x10, 0x0A), (0x10, 0x32)]
+)
 @pytest.mark.parametrize(("protocol", "is_taken"), [(b"\0\6MQIsdp\3", True), (b"\0\4MQTT\4", False)])
 def test_bits_of_connect_are_unused_in_3_1_and_reserved_later(first_byte, flags, protocol, is_taken):
     bench, body = Bench(), protocol + bytes([flags]) + b"\0\0\0\3old"

@@ -46,6 +46,8 @@ _PUBLISH_FLAGS: Final = {
     for dup in (False, qos > 0)
 }
 """QoS, RETAIN and DUP for each valid first byte of a PUBLISH."""
+_V31_PUBLISH_FLAGS: Final = _PUBLISH_FLAGS | {0x38 | retain: (0, retain, False) for retain in (False, True)}
+"""MQTT 3.1 does not use DUP at QoS 0, so the bit may have either value."""
 
 _HEAD_BYTES: Final = 1 << 17
 """How much of an oversized PUBLISH is examined: the longest topic, and as much again for its properties."""
@@ -68,6 +70,7 @@ class Decoder:
         "_offset",
         "_packet_bytes_max",
         "_partial",
+        "_publish_flags",
         "_skipped",
         "_skips_oversized",
         "_topics",
@@ -96,7 +99,7 @@ class Decoder:
         self._skips_oversized = skips_oversized
         self._skipped: Oversized | None = None
         """The packet whose `_missing` bytes are dropped as they come."""
-        self._is_v31 = False
+        self._is_v31, self._publish_flags = False, _PUBLISH_FLAGS
 
     def feed(self, data: bytes) -> list[Packet]:
         """Add bytes, and return the packets that they complete.
@@ -230,7 +233,7 @@ class Decoder:
         """
         buffer, start = self._buffer, self._offset
         size = len(buffer)
-        if start + 5 > size or self._skipped is not None or (flags := _PUBLISH_FLAGS.get(buffer[start])) is None:
+        if start + 5 > size or self._skipped is not None or (flags := self._publish_flags.get(buffer[start])) is None:
             return None
         qos, retain, dup = flags
         try:
@@ -287,16 +290,14 @@ class Decoder:
         if kind == PacketType.PUBLISH:
             if first_byte & 0x06 == 0x06:
                 raise MalformedPacketError("a PUBLISH of QoS 3")
-            if first_byte & 0x0E == 0x08:
+            if first_byte not in self._publish_flags:
                 raise MalformedPacketError("a PUBLISH of QoS 0 with DUP")
         elif kind == 0:
             raise ProtocolViolationError(f"0x{first_byte:02x} is not a valid first byte of a packet")
         elif kind == PacketType.AUTH and self.version is ProtocolVersion.V311:
             raise MalformedPacketError("MQTT 3.1.1 has no AUTH")
-        elif self._is_v31 and kind in _FLAGS and first_byte & 0x07 == 0x02:
-            return  # MQTT 3.1 sets DUP on these too
-        elif kind == PacketType.CONNECT and first_byte & 0x06 != 0x06:
-            return  # MQTT 3.1 ignores these flags, and the version is not known yet
+        elif self._is_v31 or kind == PacketType.CONNECT:
+            return  # MQTT 3.1 ignores these flags, and `_decode` checks those of a CONNECT once it knows the version
         elif first_byte & 0x0F != _FLAGS.get(PacketType(kind), 0):
             raise MalformedPacketError(f"the reserved bits of {PacketType(kind).name} are wrong: 0x{first_byte:02x}")
 
@@ -310,6 +311,7 @@ class Decoder:
                 self.version = _V5  # set early, so that an invalid CONNECT gets an MQTT 5 answer
             connect = decode_connect(reader, level)
             self.version, self._is_v31 = connect.version, connect.is_v31
+            self._publish_flags = _V31_PUBLISH_FLAGS if connect.is_v31 else _PUBLISH_FLAGS
             return connect
         assert self.version is not None
         v5 = self.version is _V5
@@ -333,7 +335,7 @@ class Decoder:
             payload=reader.rest(),
             qos=qos,
             retain=bool(first_byte & 0x01),
-            dup=bool(first_byte & 0x08),
+            dup=self._publish_flags[first_byte][2],
             packet_id=packet_id,
             properties=properties,
         )
@@ -351,7 +353,8 @@ class Decoder:
             topic = self._topics.decode(raw_topic) if raw_topic else ""
         except OverLimitError as error:
             topic, reason_code = raw_topic[:_TOPIC_KEPT_BYTES].decode(errors="replace"), error.reason_code
-        head = Publish(topic=topic, qos=qos, dup=bool(first_byte & 0x08), packet_id=packet_id, properties=properties)
+        dup = self._publish_flags[first_byte][2]
+        head = Publish(topic=topic, qos=qos, dup=dup, packet_id=packet_id, properties=properties)
         return Oversized(head, end - reader.offset, str(excess), reason_code)
 
 

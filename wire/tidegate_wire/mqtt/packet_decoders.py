@@ -76,7 +76,8 @@ def decode_connect(reader: Reader, level: int) -> Connect:
     flags = reader.u8()
     has_will = bool(flags & 0x04)
     has_username, has_password = bool(flags & 0x80), bool(flags & 0x40)
-    if (flags & 0x01 and not v31) or flags & 0x18 == 0x18 or (not has_will and flags & 0x38):
+    unused = 0x01 if has_will else 0x39  # the reserved bit, and without a will its QoS and RETAIN
+    if (flags & unused and not v31) or flags & 0x18 == 0x18:
         raise MalformedPacketError(f"the flags of CONNECT are wrong: 0x{flags:02x}")
     if has_password and not has_username and not v5:
         raise MalformedPacketError("a password without a user name")
