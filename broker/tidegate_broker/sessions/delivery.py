@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from enum import Enum, auto
 from typing import Final
 
 from tidegate_wire.mqtt.encode import publish_parts
+from tidegate_wire.mqtt.errors import ReasonCode
 from tidegate_wire.mqtt.messages import ReceivedMessage
 from tidegate_wire.mqtt.packets import ProtocolVersion
 from tidegate_wire.mqtt.properties import NO_PROPERTIES, Properties
@@ -14,6 +17,18 @@ QUEUED_OVERHEAD_BYTES: Final = 300
 
 _V5: Final = ProtocolVersion.V5
 _U32_MAX: Final = 0xFFFF_FFFF
+
+
+class Unconfirmed(Enum):
+    """How far a message of the host program had got when its connection ended, or when it expired."""
+
+    QUEUED = auto()
+    SENT = auto()
+    """It may have reached the client."""
+
+
+Receipt = Callable[[ReasonCode | Unconfirmed], None]
+"""Gets the PUBACK's reason code, or PACKET_TOO_LARGE, or else how far the message has got."""
 
 
 class Delivery:

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 from tidegate_broker.access import Access, Client
 from tidegate_broker.context import Context
-from tidegate_broker.sessions.delivery import Delivery
+from tidegate_broker.sessions.delivery import Delivery, Receipt, Unconfirmed
 from tidegate_broker.sessions.output import SessionOutput
 from tidegate_broker.sessions.queue_room import QueueRoom
 from tidegate_broker.sessions.subscriptions import Grant
@@ -34,9 +34,6 @@ _V5: Final = ProtocolVersion.V5
 _DUP: Final = 0x08
 _RELEASED: Final = (None,) * 9
 """The row of a delivery whose PUBREC has arrived."""
-
-Receipt = Callable[[ReasonCode | None], None]
-"""Gets the PUBACK's reason code, or PACKET_TOO_LARGE. It gets None if the connection ended or the message expired."""
 
 
 class Qos2(Enum):
@@ -164,6 +161,8 @@ class Session:
         """End the session. Returns how many undelivered messages were dropped with it."""
         dropped = len(self.deliveries()) - len(self._receipts)
         self.output = None
+        if self._receipts:
+            self._withdraw_handed()
         for packet_id in list(self._qos2):
             self.set_qos2(packet_id, None)
         for number, delivery in (*self._inflight.values(), *self._queue):
@@ -431,11 +430,14 @@ class Session:
             self.send_queued(now_s)
 
     def _withdraw_handed(self) -> None:
-        handed = [entry for entry in (*self._inflight.values(), *self._queue) if entry[0] in self._receipts]
+        sent = [entry for entry in self._inflight.values() if entry[0] in self._receipts]
+        queued = [entry for entry in self._queue if entry[0] in self._receipts]
         self._inflight = {key: entry for key, entry in self._inflight.items() if entry[0] not in self._receipts}
         self._queue = deque(entry for entry in self._queue if entry[0] not in self._receipts)
-        for entry in handed:
+        for entry in sent:
             self._drop(*entry)
+        for entry in queued:
+            self._drop(*entry, Unconfirmed.QUEUED)
 
     def acknowledge(self, packet_ids: Iterable[int], now_s: float, code: ReasonCode = ReasonCode.SUCCESS) -> None:
         """Handle the client's PUBACKs, and send further queued messages."""
@@ -580,7 +582,7 @@ class Session:
         row = grant + journal.message_row(delivery.message, delivery.expires_at_s)
         journal.put(("deliveries", self.number, number), row, is_new=True)
 
-    def _drop(self, number: int, delivery: Delivery | None, code: ReasonCode | None = None) -> None:
+    def _drop(self, number: int, delivery: Delivery | None, code: ReasonCode | Unconfirmed = Unconfirmed.SENT) -> None:
         if number in self._receipts:
             self._receipts.pop(number)(code)
         elif self.is_kept:

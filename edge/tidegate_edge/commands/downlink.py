@@ -18,6 +18,7 @@ from typing import Final
 import structlog
 
 from tidegate_broker import MqttEndpoint
+from tidegate_broker.sessions.delivery import Unconfirmed
 from tidegate_broker.sessions.session import Session
 from tidegate_broker.sessions.subscriptions import Grant
 from tidegate_edge.commands.bridge_clock import BridgeClock
@@ -380,8 +381,11 @@ class Downlink:
         )
         endpoint.hand(command.device, message, grant.identifiers, partial(self._receipt, command, message.qos))
 
-    def _receipt(self, command: Command, qos: int, code: ReasonCode | None) -> None:
-        if code is None:
+    def _receipt(self, command: Command, qos: int, code: ReasonCode | Unconfirmed) -> None:
+        if code is Unconfirmed.QUEUED:
+            self.mailbox.not_handed(command)
+            self._wake.set()
+        elif code is Unconfirmed.SENT:
             self._handed(command, None)
         elif code.is_error:
             self._handed(command, Status.REFUSED, f"the device does not take it: {code.name.lower().replace('_', ' ')}")

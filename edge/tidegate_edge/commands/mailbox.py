@@ -28,8 +28,10 @@ REMEMBERED_MAX: Final = 5_000
 ENTRY_BYTES: Final = 600
 """The approximate size of a command on disk and in memory, without its payload and its texts."""
 REMEMBERED_BYTES_MAX: Final = 4 * 1024 * 1024
-ATTEMPTS_MAX: Final = 100
-"""A command that crashes its device, or the edge, must not block the commands after it until it expires."""
+DEVICE_ATTEMPTS_MAX: Final = 3
+"""Some boards restart before they acknowledge a command, so each attempt may carry it out again."""
+EDGE_ATTEMPTS_MAX: Final = 100
+"""The limit for a command to the edge itself. A trial or an upgrade takes an attempt at each restart that it needs."""
 CLOCK_SKEW_MS: Final = 60_000
 """The tolerance for a late reply, and for the difference between the clocks of core and bridge."""
 _POLL_OVERHEAD_BYTES: Final = 200
@@ -285,7 +287,7 @@ class Mailbox:
             self._step(entry, status, reason=reason)
 
     def not_handed(self, command: Command) -> None:
-        """Handle a device that disconnected while the attempt was being recorded."""
+        """Take back an attempt, because the device disconnected before the command was sent to it."""
         self.handed(command, None)
         if (entry := self._entry(*command.key)) is not None:
             entry.attempts -= 1
@@ -411,10 +413,9 @@ class Mailbox:
             self._step(entry, Status.REFUSED, reason=IN_DOUBT, in_doubt=True)
         elif self._is_overdue(entry):
             self._expire(entry)
-        elif entry.attempts >= ATTEMPTS_MAX:
-            self._step(
-                entry, Status.REFUSED, reason=f"it was not confirmed in {entry.attempts} attempts", in_doubt=True
-            )
+        elif entry.attempts >= (DEVICE_ATTEMPTS_MAX if command.device else EDGE_ATTEMPTS_MAX):
+            reason = f"none of {entry.attempts} attempts was acknowledged, but each may have been carried out"
+            self._step(entry, Status.REFUSED, reason=reason, in_doubt=True)
         elif reason := self._site.refusal(command):
             self._step(entry, Status.REFUSED, reason=reason, in_doubt=self._is_in_doubt(entry))
         elif not self._site.obstacle(command):
@@ -450,7 +451,7 @@ class Mailbox:
             return
         entry.is_contested |= status is Status.CLAIMED
         if status is not Status.CLAIMED and status is not entry.last.status:
-            entry.attempts = 1
+            entry.attempts = max(entry.attempts, 1)
             self._step(entry, status, is_news=False)
         elif status is Status.CLAIMED and entry.is_waiting and entry.last.claim != self._claim:
             self._step(entry, Status.REFUSED, reason=IN_DOUBT, in_doubt=True)
