@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import ctypes
+import time
 from functools import cache
 from typing import Final, NamedTuple
+
+from tidegate_wire.uplink.event import CLOCK_OFFSET_MS_MAX
 
 _ERROR_MS_UNKNOWN: Final = 16_000
 """The kernel's estimate after a boot, after the clock was set by hand, and nine hours after the last update."""
@@ -51,6 +54,12 @@ def read_kernel_clock() -> KernelClock | None:
     except (AttributeError, OSError):
         return None
     return None if state < 0 else KernelClock(timex.time_s, -(-timex.maxerror // 1_000))
+
+
+def is_clock_synchronized() -> bool:
+    """Whether a time service keeps the kernel's clock right, and this process reads that clock."""
+    clock = read_kernel_clock()
+    return clock is not None and clock.is_synchronized and abs(clock.time_s - time.time()) < CLOCK_OFFSET_MS_MAX / 1000
 
 
 @cache

@@ -83,12 +83,15 @@ def test_the_units_are_hardened_alike() -> None:
     endings = {
         text_of(part)[text_of(part).index("\nDynamicUser=") :].replace(f"tidegate/{part}", "tidegate/PART")
         for part in ALL
-        if part != "edge"
+        if part not in ("edge", "bridge")
     }
     (common,) = (set(ending.splitlines()) for ending in endings)
-    of_edge = set(text_of("edge").replace("tidegate/edge", "tidegate/PART").partition("\nDynamicUser=")[2].splitlines())
-    differences = {line for line in common ^ of_edge if "=" in line and not line.startswith(("#", "DynamicUser"))}
-    assert differences == {"ProtectClock=yes", "SystemCallFilter=adjtimex clock_adjtime clock_adjtime64"}
+    for part in ("edge", "bridge"):
+        own = set(
+            text_of(part).replace(f"tidegate/{part}", "tidegate/PART").partition("\nDynamicUser=")[2].splitlines()
+        )
+        differences = {line for line in common ^ own if "=" in line and not line.startswith(("#", "DynamicUser"))}
+        assert differences == {"ProtectClock=yes", "SystemCallFilter=adjtimex clock_adjtime clock_adjtime64"}
 
 
 @pytest.mark.parametrize("part", ALL)

@@ -11,10 +11,11 @@ from tests.edge.screening_rig import message, opened
 from tests.edge.support import burst, event, open_log
 from tests.support.seeds import seeded
 from tidegate_edge.event_log.clock.clock_repair import TrueTime
-from tidegate_edge.uplink import health
+from tidegate_edge.uplink import clock_trust, health
 from tidegate_edge.uplink.backlog import Backlog
 from tidegate_edge.uplink.outputs import BuildBatchSet, Settle
 from tidegate_edge.uplink.oversized import SizeLimit
+from tidegate_runtime import kernel_clock
 from tidegate_runtime.address import Address
 from tidegate_runtime.kernel_clock import KernelClock, read_kernel_clock
 from tidegate_wire.records import read_records
@@ -231,38 +232,85 @@ async def test_an_event_is_not_made_too_large_to_send(tmp_path, pi):
 
 
 @pytest.mark.parametrize(
-    ("own_s", "bridge_s", "service", "expected"),
+    ("own_s", "bridge_s", "service", "evidence", "expected"),
     [
-        (0, None, "none", (0, False)),
-        (0, None, "waiting", None),
-        (0, None, "synchronized", (0, True)),
-        (0, 3, "none", (0, True)),
-        (-3_600, 0, "none", (3_600, True)),
-        (3_600, 0, "waiting", (-3_600, True)),
-        (3_600, 0, "none", None),
-        (0, 3_600, "synchronized", None),
-        (0, 3_600, "chrony", (0, True)),
-        (0, -3_600, "chrony", (0, True)),
-        (0, None, "chrony", (0, True)),
-        (0, 100 * 365 * 86_400, "waiting", None),
+        (0, None, "none", "", (0, False)),
+        (0, None, "waiting", "", None),
+        (0, None, "synchronized", "", (0, True)),
+        (0, 3, "none", "", (0, True)),
+        (0, 86_400, "none", "", None),
+        (0, 86_400, "waiting", "", None),
+        (0, -86_400, "waiting", "", None),
+        (-3_600, 0, "none", "synchronized bridge", (3_600, True)),
+        (3_600, 0, "waiting", "synchronized bridge", (-3_600, True)),
+        (-3_600, 0, "none", "no hardware clock", (3_600, True)),
+        (-3_600, 0, "waiting", "no hardware clock", (3_600, True)),
+        (3_600, 0, "waiting", "no hardware clock", None),
+        (0, 3_600, "synchronized", "no hardware clock", None),
+        (-3_600, 0, "none", "was later", (3_600, True)),
+        (-3_600, -1_800, "none", "was later", None),
+        (-5, 3_600, "none", "was later", None),
+        (-31 * 86_400, 0, "none", "", (31 * 86_400, True)),
+        (-32 * 86_400, -31 * 86_400, "none", "", None),
+        (-50 * 365 * 86_400, 0, "none", "", (50 * 365 * 86_400, True)),
+        (90 * 365 * 86_400, 0, "none", "", (-90 * 365 * 86_400, True)),
+        (0, 3_600, "chrony", "synchronized bridge", (0, True)),
+        (0, -3_600, "chrony", "", (0, True)),
+        (0, None, "chrony", "", (0, True)),
+        (0, 100 * 365 * 86_400, "waiting", "synchronized bridge", None),
     ],
 )
-def test_which_clock_is_trusted(tmp_path, monkeypatch, *, own_s, bridge_s, service, expected):
-    now_s, flag = time.time(), tmp_path / "timesync" / "synchronized"
+def test_which_clock_is_trusted(tmp_path, monkeypatch, *, own_s, bridge_s, service, evidence, expected):
+    now_s, flag = clock_trust.RELEASED_S + 30 * 86_400, tmp_path / "timesync" / "synchronized"
+    monkeypatch.setattr(kernel_clock, "time", SimpleNamespace(time=lambda: now_s + own_s))
+    monkeypatch.setattr(health, "lacks_hardware_clock", lambda: evidence == "no hardware clock")
     monkeypatch.setattr(health, "time", SimpleNamespace(time=lambda: now_s + own_s, monotonic=lambda: 0.0))
     monkeypatch.setattr(health, "TIME_SYNCHRONIZED", flag)
     kernel = KernelClock(round(now_s + own_s), 40 if service == "chrony" else 16_000)
-    monkeypatch.setattr(health, "read_kernel_clock", lambda: kernel)
+    monkeypatch.setattr(kernel_clock, "read_kernel_clock", lambda: kernel)
     if service in {"waiting", "synchronized"}:
         flag.parent.mkdir()
     if service == "synchronized":
         flag.touch()
-    condition = health.Condition(Address("127.0.0.1", 1))
+    condition = health.Condition(Address("127.0.0.1", 1), lambda: now_s * (evidence == "was later"))
     if bridge_s is not None:
         limits = {"producer_id": 1, "producer_epoch": 0, "batch_bytes_max": 1, "window_batches_max": 1}
-        condition.welcomed(Welcome(session="", streams=(), time_ms=round(1000 * (now_s + bridge_s)), **limits), 0, 0)
+        clock = {"time_ms": 1000 * (now_s + bridge_s), "is_time_synchronized": evidence == "synchronized bridge"}
+        condition.welcomed(Welcome.decode(Welcome(session="", streams=(), **clock, **limits).encode()), 0, 0)
     known = condition.true_time()
     assert (known and (round(known.ahead_ms / 1000), known.is_confirmed)) == expected
+
+
+@pytest.mark.parametrize(
+    ("machine_type", "clocks", "is_lacking"),
+    [
+        ("aarch64", [], True),
+        ("armv7l", ["86"], True),
+        ("aarch64", ["86", "1800000000"], False),
+        ("aarch64", ["unreadable"], False),
+        ("aarch64", None, False),
+        ("x86_64", [], False),
+        ("x86_64", ["946684800"], True),
+    ],
+)
+def test_which_machines_lose_the_time(tmp_path, monkeypatch, machine_type, clocks, is_lacking):
+    monkeypatch.setattr(clock_trust, "HARDWARE_CLOCKS", tmp_path / "missing" if clocks is None else tmp_path)
+    monkeypatch.setattr(clock_trust, "platform", SimpleNamespace(machine=lambda: machine_type))
+    for number, text in enumerate(clocks or ()):
+        (tmp_path / f"rtc{number}").mkdir()
+        (tmp_path / f"rtc{number}" / "since_epoch").write_text(f"{text}\n")
+    assert clock_trust.lacks_hardware_clock() == is_lacking
+
+
+@pytest.mark.parametrize("was_right", [True, False])
+async def test_only_a_clock_that_was_found_right_proves_that_a_later_boot_is_in_the_past(tmp_path, pi, was_right):
+    async with open_log(tmp_path) as log:
+        log.true_time = lambda: TrueTime(0 if was_right else HOUR_MS, is_confirmed=True)
+        await log.note_true_time()
+        time_ms = await receive(pi, log)
+    pi.reboot(wall_ms=time_ms - HOUR_MS)
+    async with open_log(tmp_path) as log:
+        assert log.earliest_true_time_s() == pytest.approx(time_ms / 1000 * was_right, abs=60)
 
 
 def test_a_suspend_does_not_make_the_clock_look_wrong(monkeypatch):
@@ -281,7 +329,7 @@ def test_events_are_marked_until_chrony_has_set_the_clock(tmp_path, monkeypatch)
     monkeypatch.setattr(health, "read_kernel_clock", partial(KernelClock, 0, 16_000))
     condition, headers = health.Condition(Address("127.0.0.1", 1)), []
     for error_ms in (16_000, 40, 16_000):
-        monkeypatch.setattr(health, "read_kernel_clock", partial(KernelClock, int(time.time()), error_ms))
+        monkeypatch.setattr(kernel_clock, "read_kernel_clock", partial(KernelClock, int(time.time()), error_ms))
         headers.append(condition.clock_header())
     assert headers == ["unset", "", ""]
 

@@ -32,6 +32,7 @@ class Enrolment(NamedTuple):
     """Whether the site has device passwords, which its edge has yet to get."""
     time_s: float | None
     """The bridge's clock. Earlier versions don't send it."""
+    is_time_synchronized: bool
     settings: Mapping[str, Any]
     """The settings of the edge that this machine replaces."""
 
@@ -115,4 +116,10 @@ def enrol(
         owner = directory.parent.stat()
         for path in (directory, *directory.iterdir()):
             os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
-    return Enrolment(site, bool(answer.get("requires_login")), answer.get("time_s"), answer.get("settings") or {})
+    return Enrolment(
+        site,
+        bool(answer.get("requires_login")),
+        answer.get("time_s"),
+        bool(answer.get("is_time_synchronized")),
+        answer.get("settings") or {},
+    )

@@ -15,6 +15,7 @@ from tidegate_bridge.status.edge_roster import EdgeRoster
 from tidegate_bridge.status.refusals import Refusals
 from tidegate_bridge.uplink.batch_intake import Publish
 from tidegate_runtime.awaited_sites import AwaitedSites
+from tidegate_runtime.kernel_clock import is_clock_synchronized
 from tidegate_wire.uplink.messages import Feature, Hello, UplinkMessageError, Welcome
 from tidegate_wire.uplink.topics import UplinkKind, topic
 
@@ -77,6 +78,7 @@ class Greeter:
             session=hello.session,
             features=tuple(sorted(self.features.intersection(hello.features))),
             time_ms=time.time_ns() // 1_000_000,
+            is_time_synchronized=is_clock_synchronized(),
             address=hello.address,
             twin_address=twin,
         )

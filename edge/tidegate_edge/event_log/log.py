@@ -231,6 +231,12 @@ class EventLog:
         correction_ms = 0 if index is None else spans[index].correction_ms or 0
         return min(clock_ms, clock_ms + correction_ms, now_ms - self._age_ms(stream, sequence, clock_ms))
 
+    def earliest_true_time_s(self) -> float:
+        """Return a Unix time that has passed: the steady clock has run on from a wall clock that was found right."""
+        clock = self._backlog_clock
+        right = (span for span in (clock.saved_span, *self.stats.clock_spans) if span.correction_ms == 0)
+        return max((clock.now_ms() + span.wall_ahead_ms for span in right), default=0) / 1000
+
     async def note_true_time(self) -> None:
         """Store the corrections that follow from `true_time`, if they have changed.
 

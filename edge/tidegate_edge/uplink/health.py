@@ -19,23 +19,20 @@ from tidegate_edge.event_log.recovery.duplicates import PossibleDuplicates
 from tidegate_edge.stream_policy import DEFAULT_POLICY
 from tidegate_edge.uplink.broker_client import BrokerClient, in_words
 from tidegate_edge.uplink.checks import Checks
+from tidegate_edge.uplink.clock_trust import TIME_S_MAX, TIME_S_MIN, OwnClock, lacks_hardware_clock, takes_bridge_time
 from tidegate_edge.uplink.connector import UplinkOptions
 from tidegate_edge.uplink.link import FlowLimit, Meter
 from tidegate_edge.uplink.reports import ReportSchedule
 from tidegate_runtime.address import Address
 from tidegate_runtime.boot_clock import suspended_ms
 from tidegate_runtime.hints import set_clock
-from tidegate_runtime.kernel_clock import read_kernel_clock
+from tidegate_runtime.kernel_clock import is_clock_synchronized, read_kernel_clock
 from tidegate_wire.mqtt.errors import ReasonCode
 from tidegate_wire.uplink.event import CLOCK_OFFSET_MS_MAX, CLOCK_UNSET
 from tidegate_wire.uplink.messages import DUPLICATE_ID_MS, Welcome
 from tidegate_wire.uplink.status_report import STATUS_REPORT_BYTES_MAX, Call, StatusReport, StuckBatch
 from tidegate_wire.uplink.topics import UplinkKind, topic
 
-TIME_S_MIN: Final = 1_735_689_600
-"""The year 2025. A clock that shows an earlier time was never set."""
-TIME_S_MAX: Final = 4_102_444_800
-"""The year 2100. A clock that shows a later time is wrong."""
 TIME_SYNCHRONIZED: Final = Path("/run/systemd/timesync/synchronized")
 """systemd-timesyncd has the folder while it runs, and makes the file once it has set the clock."""
 NTP_SERVICES: Final = (Path("/run/chrony"), Path("/run/ntpd.pid"))
@@ -57,9 +54,9 @@ log = structlog.get_logger()
 
 
 class Condition:
-    """The health and traffic of the uplink since the edge started."""
+    """The health and traffic of the uplink since the edge started. `earliest_time_s` is for `OwnClock.earliest_s`."""
 
-    def __init__(self, address: Address) -> None:
+    def __init__(self, address: Address, earliest_time_s: Callable[[], float] = float) -> None:
         self.trouble = "not connected yet"
         """Why events do not reach the core, or an empty string while they do."""
         self.connects = 0
@@ -75,7 +72,8 @@ class Condition:
         self._duplicate_until_s = 0.0
         self._bridge_clock_ms: tuple[float, float] | None = None
         """How far the bridge's clock is ahead of the boot clock here, at least and at most."""
-        self._is_clock_off = False
+        self._is_bridge_synchronized = self._is_clock_off = False
+        self._earliest_time_s, self._lacks_hardware_clock = earliest_time_s, lacks_hardware_clock()
         self._awaits_time = TIME_SYNCHRONIZED.parent.is_dir()
         self._awaits_ntp = any(map(os.path.exists, NTP_SERVICES)) and read_kernel_clock() is not None
 
@@ -141,6 +139,7 @@ class Condition:
         if welcome.time_ms is not None:
             bridge_ms = welcome.time_ms - suspended_ms()
             self._bridge_clock_ms = (bridge_ms - answered_ms, bridge_ms + 1 - asked_ms)
+            self._is_bridge_synchronized = welcome.is_time_synchronized
 
     def note_duplicate_id(self, twin_address: str) -> None:
         """Record the address of another edge with this id, as reported by a bridge. It is empty if there is none."""
@@ -161,15 +160,12 @@ class Condition:
         offset_ms = self.clock_offset_ms
         if offset_ms is not None:
             return str(offset_ms) if abs(offset_ms) > CLOCK_OFFSET_MS_MAX else ""
-        self._awaits_ntp = self._awaits_ntp and not _is_synchronized()
+        self._awaits_ntp = self._awaits_ntp and not is_clock_synchronized()
         return CLOCK_UNSET if self._awaits_ntp or self._is_clock_unset() else ""
 
     def true_time(self) -> TrueTime | None:
-        """Return the best knowledge of the time; None if neither this clock nor the bridge's can be trusted.
-
-        If the two differ, the bridge is trusted only against a clock that looks like one without a battery.
-        """
-        if _is_synchronized():
+        """Return the best knowledge of the time; None if neither this clock nor the bridge's can be trusted."""
+        if is_clock_synchronized():
             return TrueTime(0, is_confirmed=True)
         offset_ms, now_s = self.clock_offset_ms, time.time()
         if self._bridge_clock_ms is None or offset_ms is None:
@@ -180,12 +176,14 @@ class Condition:
             return None
         if abs(offset_ms) <= CLOCK_OFFSET_MS_MAX:
             return TrueTime(0, is_confirmed=True)
-        if self._is_clock_unset() or (offset_ms < 0 and not TIME_SYNCHRONIZED.exists()):
+        is_unset = self._lacks_hardware_clock and not TIME_SYNCHRONIZED.exists()
+        own = OwnClock(now_s, is_unset=is_unset, earliest_s=self._earliest_time_s())
+        if takes_bridge_time(own, bridge_s, is_bridge_synchronized=self._is_bridge_synchronized):
             return TrueTime(round(1000 * (bridge_s - now_s)), is_confirmed=True)
         return None
 
     def _is_clock_unset(self) -> bool:
-        self._awaits_time = self._awaits_time and not (TIME_SYNCHRONIZED.exists() or _is_synchronized())
+        self._awaits_time = self._awaits_time and not (TIME_SYNCHRONIZED.exists() or is_clock_synchronized())
         return self._awaits_time or time.time() < TIME_S_MIN
 
     def check_clock(self) -> None:
@@ -199,17 +197,11 @@ class Condition:
                 offset_ms=offset_ms,
                 reason=f"this clock is {abs(offset_ms) / 1000:.0f} s {way} the bridge's, so event times may be wrong",
                 hint="check the bridge's clock"
-                if _is_synchronized()
+                if is_clock_synchronized()
                 else set_clock(packages="timedatectl set-ntp true"),
             )
         elif was_off and not self._is_clock_off:
             log.info("uplink.clock_right", offset_ms=offset_ms)
-
-
-def _is_synchronized() -> bool:
-    """Whether a time service keeps the kernel's clock right, and this process reads that clock."""
-    clock = read_kernel_clock()
-    return clock is not None and clock.is_synchronized and abs(clock.time_s - time.time()) < CLOCK_OFFSET_MS_MAX / 1000
 
 
 class StatusSource(Protocol):

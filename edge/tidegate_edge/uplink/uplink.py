@@ -123,7 +123,7 @@ class Uplink:
         self._certificate_checks = certificate_checks or CertificateChecks(options.edge)
         self._log = event_log
         self._status = status
-        self.condition = Condition(options.address)
+        self.condition = Condition(options.address, event_log.earliest_true_time_s)
         event_log.clock = self.condition.clock_header
         if options.clock_repair:
             event_log.true_time = self.condition.true_time

@@ -158,6 +158,8 @@ class Welcome:
     features: tuple[str, ...] = ()
     time_ms: int | None = None
     """The bridge's clock (Unix time)."""
+    is_time_synchronized: bool = False
+    """Whether a time service is known to keep that clock right."""
     address: str = ""
     """Where the edge connects from."""
     twin_address: str = ""
@@ -203,6 +205,7 @@ class Welcome:
             cluster=get(fields, "cluster", str, ""),
             features=tuple(strings(get(fields, "features", list, []), "features")),
             time_ms=get_optional(fields, "time_ms", int),
+            is_time_synchronized=get(fields, "is_time_synchronized", bool, False),
             address=get(fields, "address", str, ""),
             twin_address=get(fields, "twin_address", str, ""),
             behind=read_behind(get(fields, "behind", dict, {})),
