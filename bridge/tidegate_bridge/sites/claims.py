@@ -50,7 +50,9 @@ class ContestedNames:
 def claim(
     listed: SiteList, secret: str, site: str, key: str, *, now_s: float, has_reported: Callable[[str], bool]
 ) -> SiteRecord:
-    """Return the record that gives this key a site. It is in the list already if the machine has asked before.
+    """Return the record that gives this key a site, or with which it waits for approval.
+
+    The record is in the list already if the machine has asked before.
 
     Raises:
         RefusedError: the token can't be used, or not for this name.
@@ -62,12 +64,11 @@ def claim(
         )
     if earlier := listed.claims.get(key):  # the answer was lost, or the machine waits for approval
         if listed.revoked.has(earlier.name, earlier.statement.starts_s):
-            raise TokenUnusableError(
-                f"this machine was revoked as {earlier.name}",
-                hint=f"give it a fresh image or the token that `tidegate site replace {earlier.name}` prints",
-            )
+            raise _revoked(earlier.name)
         if not listed.is_rejected(earlier):
             return earlier
+    if (application := listed.applications.get(key)) and not listed.is_rejected(application):
+        return _after_application(listed, application)
     what = f"the token {token_id(token.statement)}"
     if listed.is_token_revoked(token.statement):
         raise TokenUnusableError(f"{what} is revoked", hint=_NEW_TOKEN)
@@ -75,8 +76,7 @@ def claim(
         expired = datetime.fromtimestamp(token.statement.expires_s, UTC)
         raise TokenSpentError(f"{what} expired at {expired:%Y-%m-%d %H:%M} UTC", hint=_NEW_TOKEN)
     if replacement := listed.open_replacement(site, now_s):
-        check_room(listed, replacement.name)
-        return replacement._replace(key=key)
+        return _replacing(listed, replacement, token, key)
     if not is_claimable(site):
         raise RefusedError(f"a site can't be named {site[:80]!r}", hint=RENAME_HINT)
     if listed.has_name(site) or has_reported(site):
@@ -89,6 +89,45 @@ def claim(
         raise TokenSpentError(f"{what} is used up: {token.statement.uses:,} machines have used it", hint=_NEW_TOKEN)
     check_room(listed, site)
     return token._replace(key=key, site=site)
+
+
+def _replacing(listed: SiteList, replacement: SiteRecord, token: SiteRecord, key: str) -> SiteRecord:
+    """Another reusable token may be another customer's, and whoever gets the site also gets its device accounts."""
+    site, own = replacement.name, listed.token_of(replacement.name)
+    if own is None or own.statement.nonce != token.statement.nonce:
+        raise NameTakenError(
+            f"the site {site} is being replaced, but its last edge has not joined with this token",
+            hint=f"if this machine replaces that site, give it the token that `tidegate site replace {site}` prints; "
+            f"otherwise {RENAME_HINT}",
+        )
+    check_room(listed, site)
+    if not token.statement.approve:
+        return replacement._replace(key=key)
+    _check_first(listed, site, key)
+    return token._replace(key=key, site=site, replaces_s=replacement.statement.starts_s)
+
+
+def _after_application(listed: SiteList, application: SiteRecord) -> SiteRecord:
+    replacement = listed.open_replacement(application.site, 0)
+    if replacement is None or replacement.statement.starts_s != application.replaces_s:
+        raise _revoked(application.site)
+    _check_first(listed, application.site, application.key)
+    return replacement._replace(key=application.key) if listed.is_approved(application) else application
+
+
+def _check_first(listed: SiteList, site: str, key: str | None) -> None:
+    if (first := listed.applicants().get(site)) and first.key != key:
+        raise NameTakenError(
+            f"another machine has asked to replace {site}",
+            hint=f"if that machine is not yours, run `tidegate site replace {site}` again; otherwise {RENAME_HINT}",
+        )
+
+
+def _revoked(site: str) -> TokenUnusableError:
+    return TokenUnusableError(
+        f"this machine was revoked as {site}",
+        hint=f"give it a fresh image or the token that `tidegate site replace {site}` prints",
+    )
 
 
 def check_room(listed: SiteList, site: str) -> None:

@@ -27,6 +27,7 @@ from tidegate_cli.commands import (
     site_tokens,
     site_upgrade,
 )
+from tidegate_cli.commands.confirmation import Yes
 from tidegate_cli.commands.csv_options import Encoding
 from tidegate_cli.commands.durations import (
     DAY_S,
@@ -41,6 +42,7 @@ from tidegate_cli.commands.notices import show_notices
 from tidegate_cli.commands.registry_options import Bridges, Force, TokenLifetime, site_registry
 from tidegate_cli.commands.rollouts import finished
 from tidegate_cli.commands.selection import SelectLabels
+from tidegate_cli.commands.site_backlog import confirm_removal
 from tidegate_cli.commands.terminal import table
 from tidegate_cli.commands.tls_options import ask_core, find_cluster, with_ca_dir, with_login
 from tidegate_runtime.csv_tables import csv_text
@@ -96,8 +98,9 @@ Examples:
   {sudo}tidegate site remove plant-7 --delete-events events
 
 Revoke a site and its devices, delete their keys from the CA's folder, and remove the site from the monitor, the alerts
-and the brokers' retained messages. Its events are kept, except in the streams given with --delete-events. Events that
-it has not sent yet stay on its disk.
+and the brokers' retained messages. Its events are kept, except in the streams given with --delete-events.
+
+A removed site can no longer send its backlog. So the command asks first, unless the site reports that it has none.
 """
 
 LIST_HELP = """\b
@@ -352,14 +355,16 @@ def _remove(
         list[str] | None,
         typer.Option("--delete-events", metavar="STREAM", help="Delete its events in this stream; may be repeated."),
     ] = None,
-    core: Annotated[str | None, typer.Option(metavar="HOST:PORT", help="The core, for --delete-events.")] = None,
+    core: Annotated[str | None, typer.Option(metavar="HOST:PORT", help="The core of the site's gateway.")] = None,
     force: Force = False,
+    yes: Yes = False,
     directory: Path,
     bridges: Bridges = None,
     login: LoginOptions,
 ) -> None:
     if not streams:
         with site_registry(directory, bridges) as registry:
+            confirm_removal(registry, name, core, login, directory, yes=yes)
             registry.revoke(name, remove=True, force=force)
         say(f"{name} is revoked and removed; its events are kept")
         return
@@ -367,8 +372,9 @@ def _remove(
         from tidegate_admin.fleet.sites import events, removal  # noqa: PLC0415 # nor a Kafka client
     with site_registry(directory, bridges) as registry:
         address, login = find_cluster(core, login)
-        core = removal.cluster_to_erase_in(address, login, directory, is_given=bool(core))
+        core = removal.cluster_of_site(address, login, directory, is_given=bool(core), needed_by="--delete-events")
         streams = ask_core(core, login, partial(removal.streams_to_erase, streams=streams))
+        confirm_removal(registry, name, core, login, directory, yes=yes)
         registry.revoke(name, remove=True, force=force)
     say(f"{name} is revoked and removed")
     obstacles = []

@@ -16,6 +16,7 @@ import typer
 from tidegate_admin.fleet.sites.labels import format_labels, parse_labels
 from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_admin.units import format_duration
+from tidegate_cli.commands.confirmation import Yes
 from tidegate_cli.commands.durations import (
     DAY_S,
     HOUR_S,
@@ -26,6 +27,7 @@ from tidegate_cli.commands.failures import USAGE_ERROR, say
 from tidegate_cli.commands.join_line import explain_join_line, join_line
 from tidegate_cli.commands.notices import show_notices
 from tidegate_cli.commands.rollouts import Channel, cluster_of, finished
+from tidegate_cli.commands.site_backlog import confirm_replacement
 from tidegate_cli.commands.terminal import table
 from tidegate_cli.commands.tls_options import Core, with_ca_dir, with_login
 from tidegate_wire.fleet_size import SITES_MAX
@@ -69,11 +71,13 @@ Examples:
   {sudo}tidegate site replace plant-7
 
 Prepare a site for a new SD card or machine. The old edge is revoked, and the events that it has not sent stay on its
-card. The site keeps its labels, and its device accounts and desired configuration are queued for the new edge.
+card. If it is online and has such events, the command asks first.
+The site keeps its labels, and its device accounts and desired configuration are queued for the new edge.
 The new edge also gets the settings with which the old one has joined, except for files, access rules and the proxy.
 
-The next machine that asks for this name with a valid reusable token becomes the site. That needs no approval, and does
-not count as a use. For any other machine, the command prints a one-time token. Whichever is used first counts.
+The command prints a one-time token for the new machine. If the site has joined with a reusable token, a machine with
+that same token and the site's name can take its place too. That does not count as a use, and needs approval if the
+token does. Whichever is used first counts.
 """
 
 RENAME_HELP = """\b
@@ -174,6 +178,7 @@ def replace(  # one parameter per option
         list[str] | None, typer.Option(help="As for `site add`; by default, the hosts of the old edge.")
     ] = None,
     fresh: Annotated[bool, typer.Option("--fresh", help="Don't pass on the old edge's join options.")] = False,
+    yes: Yes = False,
     core: Core,
     channel: Channel = "",
     directory: Path,
@@ -183,6 +188,8 @@ def replace(  # one parameter per option
     from tidegate_admin.fleet.sites.registry import SiteRegistry
     from tidegate_admin.fleet.sites.replacement import replace_site
 
+    if not yes:
+        confirm_replacement(name, core, login)
     hours, registry = valid_s / HOUR_S, SiteRegistry(directory)
     try:
         job = replace_site(
@@ -203,7 +210,8 @@ def replace(  # one parameter per option
         say(f"configuration queued for the new edge: version {done.configuration_version}")
     if done.version:
         say(f"the new edge is upgraded to {done.version}")
-    with_image = f"boot a fresh card whose machine takes the name {name}, or " if done.takes_image else ""
+    approval = " and approve it" if done.needs_approval else ""
+    with_image = f"boot a fresh card whose machine takes the name {name}{approval}, or " if done.takes_image else ""
     expires = format_duration(round(valid_s * 1000))
     say(f"within {expires}, {with_image}save this line as tidegate-token on a fresh card's boot partition:")
     typer.echo(join_line(done.token))

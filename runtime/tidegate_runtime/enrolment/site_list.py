@@ -14,6 +14,9 @@ Machines that choose their own names need four more kinds of statements:
     reserve    a name that the CA's folder has given out, and that no machine may claim. With the nonce
                `REQUIRES_LOGIN`, the site has device passwords, which an earlier token does not reflect.
     replace    lets one machine claim a site that exists. With a key, the record is that machine's join.
+
+A replacement whose token requires approval first applies, with a `reusable` record that names the replacement in
+`replaces_s`. That record gives the machine nothing. Once its key is approved, a bridge writes the machine's join.
 """
 
 from __future__ import annotations
@@ -72,6 +75,8 @@ class SiteRecord(NamedTuple):
     """
     used_s: int = 0
     """When a bridge first got the settings of a one-time token (Unix time)."""
+    replaces_s: int = 0
+    """For a machine that applies to replace a site, the start time of that replacement."""
 
     @classmethod
     def decode(cls, value: bytes | str, authorities: Sequence[x509.Certificate] | None) -> SiteRecord:
@@ -97,13 +102,14 @@ class SiteRecord(NamedTuple):
         settings = fields["settings"] if isinstance(fields.get("settings"), dict) else None
         used_s = fields["used_s"] if isinstance(fields.get("used_s"), int) else 0
         if statement.kind == "reusable":  # all sites of a token share its text
-            return cls(statement, sys.intern(signed), key, site, settings, used_s)
+            replaces_s = fields["replaces_s"] if isinstance(fields.get("replaces_s"), int) else 0
+            return cls(statement, sys.intern(signed), key, site, settings, used_s, replaces_s)
         return cls(statement, signed, key, "", settings, used_s)
 
     def encode(self) -> str:
         """Return one line of JSON."""
         fields: dict[str, object] = {"statement": self.signed, "key": self.key, "site": self.site or None}
-        fields |= {"settings": self.settings, "used_s": self.used_s or None}
+        fields |= {"settings": self.settings, "used_s": self.used_s or None, "replaces_s": self.replaces_s or None}
         return json.dumps({name: value for name, value in fields.items() if value is not None})
 
     @property
@@ -116,6 +122,8 @@ class SiteRecord(NamedTuple):
         """A key that is equal for equivalent records. The signed text is no such key: a signature can be re-encoded."""
         statement = self.statement
         identity = f"{statement.kind} {self.name} {statement.starts_s} {statement.nonce}"
+        if self.replaces_s:
+            identity += f" {self.replaces_s}"
         return f"{identity} {self.key}" if statement.kind in CLAIMS else identity
 
 
@@ -161,6 +169,8 @@ class SiteList:
         self.uses: Counter[str] = Counter()
         self.claims: dict[str, SiteRecord] = {}
         """By a key's fingerprint, the record with which a reusable token has given that key a site."""
+        self.applications: dict[str, SiteRecord] = {}
+        """By a key's fingerprint, the record with which that key has asked for approval to replace a site."""
         self.claimed: set[str] = set()
         """The names that have joined, or that wait for approval, case-folded."""
         self.join_addresses: set[str] = set()
@@ -184,7 +194,7 @@ class SiteList:
     def site_count(self) -> int:
         """The sites that count towards the gateway's limit: those that wait, or have joined and are not removed."""
         removed = sum(name in self.joined and "/" not in name for name in self.removed)
-        return self._joined_sites - removed + len(self.waiting())
+        return self._joined_sites - removed + sum(not self.is_counted(site) for site in self.waiting())
 
     def is_counted(self, site: str) -> bool:
         """Whether the site has joined and is not removed, so that a new machine for it needs no room."""
@@ -304,7 +314,27 @@ class SiteList:
     def is_rejected(self, claim: SiteRecord) -> bool:
         """Whether a claim has not been approved, and its token is revoked."""
         token = claim.statement
-        return token.approve and (claim.site, claim.key) not in self._approved and self.is_token_revoked(token)
+        return token.approve and not self.is_approved(claim) and self.is_token_revoked(token)
+
+    def is_approved(self, claim: SiteRecord) -> bool:
+        """Whether the operator has approved this key for this site."""
+        return (claim.site, claim.key) in self._approved
+
+    def token_of(self, site: str) -> SiteRecord | None:
+        """Return the reusable token with which a site has joined, unless it has joined with a one-time token since."""
+        for starts_s in sorted((starts_s for name, starts_s in self.joins if name == site), reverse=True):
+            joined = SiteRecord._parse(self.joins.encoded[site, starts_s], None).statement
+            if joined.kind != "replace":  # such a join is made with the token of the join before it
+                return self.tokens.get(joined.nonce) if joined.kind == "reusable" else None
+        return None
+
+    def applicants(self) -> dict[str, SiteRecord]:
+        """Return the first application for each open replacement, by site. It outlasts the replacement's expiry."""
+        first: dict[str, SiteRecord] = {}
+        for one in self.applications.values():
+            if (opened := self.open_replacement(one.site, 0)) and opened.statement.starts_s == one.replaces_s:
+                first.setdefault(one.site, one)
+        return first
 
     def open_replacement(self, site: str, now_s: float) -> SiteRecord | None:
         """Return the record that lets a new machine become this site, if none has done so yet."""
@@ -315,7 +345,8 @@ class SiteList:
         return None if is_used or opened.expires_s < now_s or self.revoked.has(opened.name, opened.starts_s) else record
 
     def _undecided(self) -> Iterator[SiteRecord]:
-        return (one for site, one in self._unapproved.items() if site not in self.revoked.until_s)
+        yield from (one for site, one in self._unapproved.items() if site not in self.revoked.until_s)
+        yield from (one for one in self.applicants().values() if not self.is_approved(one))
 
     def _is_claimed(self, site: str) -> bool:
         holder = self._unapproved.get(site)
@@ -351,6 +382,8 @@ class SiteList:
                 self._drop_if_rejected(self.claims.get(key))
                 self.claims.setdefault(key, record)
                 self._join(record)
+        elif record.replaces_s:
+            self.applications.setdefault(key, record)
         elif self._wins(record, key):
             self._drop_if_rejected(self.claims.get(key))
             self._drop_if_rejected(self._unapproved.get(name))

@@ -213,7 +213,7 @@ class SiteRegistry:
         return replace(token, join=str(bridges.site_join), uplink=bridges.site_uplink, authority=authority)
 
     def open_replacement(self, name: str, *, hosts: Sequence[str], hours: float, inherits: bool = True) -> str:
-        """Revoke a site's edge, let one machine with a reusable token take its place, and return a one-time token.
+        """Revoke a site's edge, let one machine with its reusable token take its place, and return a one-time token.
 
         Whichever of the two is used first counts. The site's devices keep their certificates, and `hosts` default to
         those of the old edge. With `inherits`, the new edge gets the settings with which the old one has joined.
@@ -310,6 +310,17 @@ class SiteRegistry:
             with self._inventory.locked():
                 self._inventory.forget(name)
 
+    def may_have_edge(self, name: str) -> bool:
+        """Whether a machine may have a certificate of this site, and so may have stored events for it."""
+        listed, by_hand = self.site_list.remembered, self._folder.issued(name).certificate
+        if by_hand.exists():
+            return read_certificate(by_hand).role in (None, "edge")
+        try:
+            self.compare()
+        except TidegateError:  # the site may have joined since this folder last learned of the joins
+            return listed.is_counted(name) or self._folder.has_site(name)
+        return listed.is_counted(name)
+
     def lock_out(self, name: str, *, remove: bool) -> None:
         """Record and deliver the revocation of any name, without the checks of `revoke`."""
         try:
@@ -351,9 +362,9 @@ class SiteRegistry:
         revoked.add(listed["revoked"])
         revoked.add(remembered.revoked.until_s)
         states = dict.fromkeys(remembered.rejected(), "rejected") | dict.fromkeys(self._inventory.sites(), "added")
-        states |= dict.fromkeys(remembered.waiting(), "waiting")
         states |= dict.fromkeys(revoked.until_s, "revoked")
         states |= dict.fromkeys([*listed["removed"], *remembered.removed], "removed")
+        states |= dict.fromkeys(remembered.waiting(), "waiting")
         joins = [*listed["joined"].items(), *remembered.joined.items()]
         states |= {name: "joined" for name, at_s in joins if not revoked.has(name, at_s)}
         self.note_rejected([name for name, state in states.items() if state == "rejected"])

@@ -11,14 +11,14 @@ from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_wire.errors import ConfigError, RefusedError
 
 
-def cluster_to_erase_in(core: str | None, login: LoginOptions, directory: Path, *, is_given: bool) -> str:
+def cluster_of_site(core: str | None, login: LoginOptions, directory: Path, *, is_given: bool, needed_by: str) -> str:
     """Return `core` if the operator means that cluster. The current context counts only if this is its CA's folder.
 
     Raises:
         ConfigError: nothing names the cluster.
     """
     if core is None or not (is_given or login.context_name or (login.context and login.context.uses_ca(directory))):
-        raise ConfigError("--delete-events needs --core, and the certificate or login of an administrator")
+        raise ConfigError(f"{needed_by} needs --core, and the certificate or login of an administrator")
     return core
 
 

@@ -30,7 +30,9 @@ class Replacement(NamedTuple):
     token: str
     """A one-time token, for a machine without a valid reusable one."""
     takes_image: bool
-    """Whether a reusable token is still accepted."""
+    """Whether the site has joined with a reusable token that is still accepted."""
+    needs_approval: bool
+    """Whether a machine with that token waits for approval."""
     accounts: int
     configuration_version: int | None
     version: str
@@ -75,9 +77,12 @@ async def replace_site(
     versions = [given.version] if given else []
     versions += [settings.revision] if isinstance(settings, DeclaredSettings) else []
     had = progress.version.had if progress.version else ""
+    listed = registry.site_list.remembered
+    image = listed.token_of(site)
     return Replacement(
         token,
-        takes_image=bool(registry.site_list.remembered.valid_tokens(time.time())),
+        takes_image=image is not None and image.statement in listed.valid_tokens(time.time()),
+        needs_approval=image is not None and image.statement.approve,
         accounts=len(inventory.accounts(site)),
         configuration_version=max(versions, default=None),
         version=(upgrade.version if isinstance(upgrade, DeclaredVersion) else "") or had,
