@@ -68,6 +68,7 @@ async def run(settings: EdgeSettings, run_checks: RunChecks | None = None) -> No
                         raise
         finally:
             accounts.close()
+            await configuration.forwarded.save()
             log.info("edge.stopped", edge=settings.id)
     restart.replace_process()
 
@@ -108,6 +109,7 @@ async def _serve(
             vitals = Vitals(agent.running, settings)
             await first_of(
                 vitals.keep_sampling(),
+                configuration.forwarded.keep_saving(agent.running.log, settings),
                 agent.wait(),
                 configuration.accompany(agent, vitals),
                 accounts.accompany(),

@@ -55,7 +55,9 @@ class EdgeStatus:
         readings_trouble: Callable[[], str] = lambda: "",
         stopped_topics: Callable[[], str] = lambda: "",
         overridden: Callable[[], tuple[str, ...]] = tuple,
+        open_listeners: str = "",
     ) -> None:
+        self._open_listeners = open_listeners
         self._readings_trouble = readings_trouble
         self._stopped_topics = stopped_topics
         self._overridden = overridden
@@ -68,6 +70,8 @@ class EdgeStatus:
         self._settings = settings
         self.log = log
         """The log that the uplink reads. The agent replaces it when the disk fails."""
+        self.is_retired = False
+        """See `StatusReport.is_retired`."""
         self._card_bytes = settings.card_bytes()
         self._volatile_storage = _volatile_storage(settings)
         self._endpoint = endpoint
@@ -115,6 +119,7 @@ class EdgeStatus:
             policy_note="; ".join(policy.notes)[:TROUBLE_LENGTH_MAX],
             readings_trouble=self._readings_trouble()[:TROUBLE_LENGTH_MAX],
             stopped_topics=self._stopped_topics(),
+            open_listeners=self._open_listeners[:TROUBLE_LENGTH_MAX],
             refused_streams=tuple(sorted(refused)),
             accounts=accounts,
             accounts_digest=accounts_digest,
@@ -143,6 +148,7 @@ class EdgeStatus:
             settings_version=self._desired()[0],
             overridden_settings=self._overridden(),
             tries_readings=True,
+            is_retired=self.is_retired,
             upgrade=self._upgrade(),
             complete_ms=0 if self.log.failure else None,
             resends=self._resends(),

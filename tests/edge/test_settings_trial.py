@@ -9,11 +9,16 @@ from types import SimpleNamespace
 import pytest
 
 from tests.edge.command_source import command_source, commanded_edge
+from tests.edge.support import EDGE
 from tests.support.device import Device
 from tests.support.ports import free_port
 from tests.support.waiting import until
 from tidegate_edge.configuration import change
+from tidegate_edge.devices import forwarding
+from tidegate_edge.devices.forwarded_topics import FILE_NAME
 from tidegate_edge.silence import rule, watch
+from tidegate_edge.trial import recent_topics as recent_topics_module
+from tidegate_edge.trial.recent_topics import recent_topics
 from tidegate_wire.uplink.desired_config import IF_MEANT, SETTINGS_HANDLER, Document
 
 METERS = {"name": "meters", "topics": ["meters/#"]}
@@ -68,6 +73,10 @@ async def publish_during_trial(source, settings, *topics):
     return command
 
 
+def stored(source):
+    return source.agent.running.log.stats.events
+
+
 def other_address():
     return f"127.0.0.1:{free_port()}"
 
@@ -75,10 +84,12 @@ def other_address():
 @pytest.mark.parametrize(
     ("settings", "words"),
     [
-        ({"forward": ["sensor/#", "tele/#"]}, "forward does not match meters/1, sensors/pump, so the site would"),
-        ({"forward": ["meters/#"], "local": ["meters/1"]}, "forward does not match sensors/pump, so the site would"),
-        ({"local": ["#"]}, "local matches every topic"),
-        ({"local": ["+/+"]}, "local matches every topic"),
+        ({"forward": ["sensor/#", "tele/#"]}, "forward does not match meters/1, sensors/pump, so readings would"),
+        ({"forward": ["meters/#", "sensor/#"]}, "forward does not match sensors/pump, so readings would"),
+        ({"forward": []}, "forward does not match meters/1, sensors/pump, so readings would"),
+        ({"forward": ["meters/#"], "local": ["meters/1"]}, "forward does not match sensors/pump, so readings would"),
+        ({"local": ["#"]}, "local matches meters/1, sensors/pump only by wildcards"),
+        ({"local": ["+/+"]}, "local matches meters/1, sensors/pump only by wildcards"),
         (
             {"streams": [METERS | {"topics": ["meter/#"]}]},
             "meters would no longer get meters/1, and meter/# matches no",
@@ -98,51 +109,49 @@ async def test_harm_to_readings_from_before_a_restart_is_seen_in_advance_unless_
 
 
 @pytest.mark.parametrize(
-    ("kept", "stopped", "is_refused"),
+    ("stopped", "is_refused"),
     [
-        ("spBv1.0/G1/NDEATH/N1", "spBv1.0/G1/DDATA/N1/D1", True),
-        ("spBv1.0/G1/NDEATH/N1", "spBv1.0/G1/NBIRTH/N1", True),
-        ("spBv1.0/G1/DBIRTH/N1/D1", "spBv1.0/G1/DDATA/N1/D1", True),
-        ("spBv1.0/G1/NCMD/N1", "spBv1.0/G1/NDATA/N1", True),
-        ("STATE/scada", "spBv1.0/G1/NDATA/N1", True),
-        ("cmnd/plug/POWER", "tele/plug/SENSOR", True),
-        ("zigbee2mqtt/bridge/info", "zigbee2mqtt/kitchen", True),
-        ("tasmota/discovery/A4CF12/config", "tele/plug/SENSOR", True),
-        ("homeassistant/sensor/0x1/temperature/config", "zigbee2mqtt/kitchen", True),
-        ("homeassistant/sensor/kitchen/state", "debug/1", False),
-        ("spBv1.0/G1/NBIRTH/N1", "spBv1.0/G2/NBIRTH/N1", False),
-        ("spBv1.0/G1/NDATA/N1", "spBv1.0/G1/NDEATH/N1", False),
-        ("cmnd/plug/POWER", "tele/plug/LWT", False),
-        ("state/pump", "debug/1", False),
-        ("river/bridge/strain", "debug/1", False),
+        ("spBv1.0/G1/DDATA/N1/D1", True),
+        ("spBv1.0/G1/NBIRTH/N1", True),
+        ("homeassistant/sensor/kitchen/state", True),
+        ("state/pump", True),
+        ("river/bridge/strain", True),
+        ("spBv1.0/G1/NDEATH/N1", False),
+        ("spBv1.0/G1/NCMD/N1", False),
+        ("STATE/scada", False),
+        ("cmnd/plug/POWER", False),
+        ("tele/plug/LWT", False),
+        ("zigbee2mqtt/bridge/info", False),
+        ("tasmota/discovery/A4CF12/config", False),
+        ("homeassistant/sensor/0x1/temperature/config", False),
     ],
 )
-async def test_a_stopped_topic_is_named_and_refused_if_no_readings_are_left(source, edge, kept, stopped, is_refused):
+async def test_a_stopped_topic_is_refused_if_it_has_readings_and_otherwise_named(source, edge, stopped, is_refused):
     async with edge():
-        await publish(source, "edge/joined", kept, stopped)
-        outcome = await source.outcome(send(source, {"forward": [kept]}))
+        await publish(source, "edge/joined", "meters/1", stopped)
+        outcome = await source.outcome(send(source, {"forward": ["meters/#"]}))
         if is_refused:
             assert f"forward does not match {stopped}, so" in outcome.reason
         else:
             assert Document.decode(outcome.answer).notes[0] == f"it no longer forwards {stopped}"
 
 
-async def test_a_change_that_stops_all_topics_of_its_trial_is_rolled_back_and_loses_nothing(source, edge):
+@pytest.mark.parametrize("topics", [["sensors/pump"], ["meters/1", "sensors/pump"]])
+async def test_a_change_that_stops_a_topic_of_its_trial_is_rolled_back_and_loses_nothing(source, edge, topics):
+    settings = {"forward": ["meters/#", "sensor/#"], "metered": True}
     async with edge():
-        command = await publish_during_trial(source, {"forward": ["sensor/#"], "metered": True}, "sensors/pump")
-        reason = (await source.outcome(command)).reason
-        assert "forward does not match sensors/pump" in reason
-        assert (source.agent.running.log.stats.events, "not forwarded during" in reason) == (3, False)
-        assert not source.agent.stopped_topics.report()
+        command = await publish_during_trial(source, settings, *topics)
+        assert "forward does not match sensors/pump" in (await source.outcome(command)).reason
+        assert (stored(source), source.agent.unmatched_topics) == (3 * len(topics), "")
 
 
-@pytest.mark.parametrize("unused", ["plant/+/alarm", "plant/+/debugs", "pcl/#"])
-async def test_the_spelling_of_a_filter_that_matches_nothing_is_not_judged(source, edge, unused):
+@pytest.mark.parametrize("local", ["plant/+/debug", "+/+/debug", "plant/#"])
+async def test_a_topic_that_local_names_may_stop_and_a_filter_may_match_nothing(source, edge, local):
     async with edge():
         await publish(source, "plant/press/temperature", "plant/press/debug")
-        outcome = await source.outcome(send(source, {"forward": ["plant/+/temperature", unused]}))
+        outcome = await source.outcome(send(source, {"forward": ["plant/+/temperature", "pcl/#"], "local": [local]}))
         assert outcome.ok, outcome.reason
-        assert Document.decode(outcome.answer).notes[0] == "it no longer forwards plant/press/debug"
+        assert Document.decode(outcome.answer).notes[0].startswith("it no longer forwards plant/press/debug")
 
 
 @pytest.mark.slow
@@ -156,48 +165,69 @@ async def test_the_spelling_of_a_filter_that_matches_nothing_is_not_judged(sourc
 async def test_the_answer_says_when_the_kept_topics_were_silent_during_the_trial(source, edge, published, note):
     async with edge():
         await publish(source, "stat/plug/RESULT", "tele/plug/SENSOR")
-        command = await publish_during_trial(
-            source, {"forward": ["stat/#", "tele/+/SENSORS"], "metered": True}, published
-        )
+        command = await publish_during_trial(source, {"local": ["tele/#"], "metered": True}, published)
         assert Document.decode((await source.outcome(command)).answer).notes[-1] == note
 
 
-@pytest.mark.slow
-async def test_the_topics_that_the_answer_lists_are_reported_once_devices_publish_to_them(source, edge):
-    async with edge():
-        command = await publish_during_trial(source, {"forward": ["meters/#"], "metered": True}, "debug/1", "meters/1")
-        assert Document.decode((await source.outcome(command)).answer).notes == ("it no longer forwards debug/1",)
-        stored = source.agent.running.log.stats.events
-        await publish(source, "debug/new", "debug/1")
-        assert (source.agent.stopped_topics.report(), source.agent.running.log.stats.events) == ("debug/1", stored)
-
-
-async def test_a_stopped_topic_is_reported_even_if_none_of_its_events_is_left_in_the_log(source, edge):
+async def test_a_rare_topic_is_protected_after_a_restart_although_the_log_has_none_of_its_events(source, edge):
     async with edge(backlog_events_max=4, when_full="drop_oldest"):
-        await publish(source, "debug/1", *["meters/1"] * 4)
-        assert (await source.outcome(send(source, {"forward": ["meters/#"], "metered": True}))).ok
-        assert not source.agent.stopped_topics.report()
-        await publish(source, "debug/1")
-        assert source.agent.stopped_topics.report() == "debug/1"
-
-
-async def test_an_edit_at_the_site_is_reported_through_restarts_until_local_or_forward_names_the_topics(source, edge):
-    def report():
-        return source.agent.stopped_topics.report()
-
+        await publish(source, "yearly/1", *["meters/1"] * 4)
+        assert list(await recent_topics(source.agent.running.log, EDGE)) == ["meters/1"]
     async with edge():
-        await publish(source, "meters/1", "debug/1", "plc/rpm", "gone/1", "tele/plug/LWT")
-    async with edge(forward=["meters/#", "pcl/#"]):
-        assert not report()
-        await publish(source, "meters/1", "debug/1", "plc/rpm", "never/forwarded", "tele/plug/LWT")
-        assert report() == "debug/1, plc/rpm, tele/plug/LWT"
-    async with edge(forward=["meters/#", "pcl/#", "other/#"]):
-        assert report() == "debug/1, plc/rpm, tele/plug/LWT"
-    async with edge(forward=["meters/#", "pcl/#"], local=["debug/#", "tele/+/LWT"]):
+        assert "does not match yearly/1" in (await source.outcome(send(source, {"forward": ["meters/#"]}))).reason
+
+
+async def test_a_topic_that_may_stop_stays_stopped_after_a_restart(source, edge):
+    async with edge():
         await publish(source, "debug/1")
-        assert report() == "plc/rpm"
-    async with edge(forward=["meters/#", "plc/#"], local=["debug/#", "tele/+/LWT"]):
-        assert not report()
+        assert (await source.outcome(send(source, {"forward": ["meters/#"]}, may_stop_readings=True))).ok
+        await publish(source, "debug/1")
+    async with edge():
+        await publish(source, "debug/1")
+        assert (stored(source), source.agent.unmatched_topics) == (3, "")
+
+
+async def test_a_topic_stays_protected_if_the_change_that_may_stop_it_fails(source, edge):
+    async with edge():
+        await publish(source, "debug/1")
+        failing = {"forward": ["meters/#"], "listen": (address := other_address()), "listen_ws": address}
+        assert not (await source.outcome(send(source, failing, may_stop_readings=True))).ok
+    async with edge(forward=["meters/#"]):
+        assert source.agent.unmatched_topics == "debug/1"
+
+
+async def test_an_edit_at_the_site_stops_a_topic_only_once_that_is_declared(source, edge):
+    typo = ["meters/#", "pcl/#"]
+    async with edge():
+        await publish(source, "debug/1", "plc/rpm", "tele/plug/LWT")
+    async with edge(forward=typo):
+        await publish(source, "debug/1", "plc/rpm", "never/forwarded", "tele/plug/LWT")
+        assert (stored(source), source.agent.unmatched_topics) == (15, "debug/1, plc/rpm")
+    async with edge(forward=typo, local=["debug/#"]):
+        await publish(source, "debug/1", "plc/rpm")
+        assert (stored(source), source.agent.unmatched_topics) == (18, "plc/rpm")
+    async with edge(forward=typo):
+        assert (await source.outcome(send(source, {"forward": typo}, may_stop_readings=True))).ok
+        await publish(source, "debug/1", "plc/rpm")
+        assert (stored(source), source.agent.unmatched_topics) == (18, "")
+
+
+async def test_an_upgraded_edge_protects_the_topics_of_its_log_and_revives_none(source, edge, tmp_path):
+    async with edge():
+        await publish(source, "meters/1", "stopped/before")
+    (tmp_path / FILE_NAME).unlink()
+    async with edge(forward=["meters/#"]):
+        await until((tmp_path / FILE_NAME).exists, "the log has been searched")
+    async with edge(forward=["other/#"]):
+        assert source.agent.unmatched_topics == "meters/1"
+
+
+async def test_a_site_with_more_topics_than_it_remembers_refuses_any_narrower_forward(source, edge, monkeypatch):
+    monkeypatch.setattr(forwarding, "TOPICS_BYTES_MAX", 1)
+    async with edge():
+        await publish(source, "meters/1", "unremembered/1")
+        monkeypatch.setattr(recent_topics_module, "EVENTS_MAX", 0)
+        assert "no longer covers #" in (await source.outcome(send(source, {"forward": ["meters/#"]}))).reason
 
 
 async def test_deliberate_filters_pass_and_the_answer_says_what_they_do(source, edge):
@@ -217,7 +247,8 @@ async def test_deliberate_filters_pass_and_the_answer_says_what_they_do(source, 
 async def test_a_narrower_forward_and_a_rate_limit_pass_and_the_answer_says_what_they_drop(source, edge):
     async with edge(streams=[METERS]):
         await publish(source, "debug/1", "meters/1")
-        settings = {"forward": ["meters/#", "zigbee2mqtt/#"], "streams": [METERS | {"device_events_per_s_max": 0.001}]}
+        settings = {"forward": ["meters/#", "zigbee2mqtt/#"], "local": ["debug/#"]}
+        settings["streams"] = [METERS | {"device_events_per_s_max": 0.001}]
         command = await publish_during_trial(source, settings, "debug/2", "meters/1")
         assert Document.decode((await source.outcome(command)).answer).notes[:2] == (
             "it no longer forwards debug/1, debug/2",

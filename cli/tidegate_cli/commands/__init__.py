@@ -90,6 +90,7 @@ COMPONENT_COMMANDS: Final[Mapping[str, Mapping[str, tuple[str, str]]]] = {
     "edge": {
         "join": ("edge_join.join", "Enrol this machine as a site, using a join token."),
         **_SERVICE,
+        "install": ("machine.install_edge", _SERVICE["install"][1]),
         "import": ("edge_import.convert", "Convert a mosquitto.conf into edge settings."),
         "backup": ("edge_backup.backup", "Back up the event log to a file."),
         "restore": ("edge_backup.restore", "Restore the event log from a backup."),

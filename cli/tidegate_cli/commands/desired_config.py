@@ -74,6 +74,9 @@ Groups = Annotated[
     list[str] | None, typer.Option(help="Select this group from the file; may be repeated.", metavar="NAME")
 ]
 Everyone = Annotated[bool, typer.Option("--all", help="Select every site.")]
+MayStopReadings = Annotated[
+    bool, typer.Option("--may-stop-readings", help="Keep the settings even if they stop readings or devices.")
+]
 AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON object per site.")]
 
 
@@ -133,9 +136,7 @@ def apply(  # one parameter per option
         int | None,
         typer.Option(min=1, metavar="N", help="Change up to N sites at a time, and stop if any fails."),
     ] = None,
-    may_stop_readings: Annotated[
-        bool, typer.Option("--may-stop-readings", help="Keep the settings even if they stop readings or devices.")
-    ] = False,
+    may_stop_readings: MayStopReadings = False,
     channel: Channel = "",
     as_json: AsJson = False,
     login: LoginOptions,
@@ -167,6 +168,7 @@ def rollback(
     site: Sites = None,
     directory: LabelsDir = None,
     wait: Annotated[float | None, duration_option(WAIT_HELP, s_max=DAY_S)] = None,
+    may_stop_readings: MayStopReadings = False,
     as_json: AsJson = False,
     login: LoginOptions,
 ) -> None:
@@ -175,7 +177,8 @@ def rollback(
     from tidegate_admin.fleet.rollout.engine import Cluster
 
     show = partial(_show, as_json=as_json, has_waves=False)
-    results = finished(roll_back(Cluster(core, login, ca_dir=directory), site or (), wait, show))
+    cluster = Cluster(core, login, ca_dir=directory)
+    results = finished(roll_back(cluster, site or (), wait, show, may_stop_readings=may_stop_readings))
     say("correct the fleet file too, because the next `config apply` sends what is in it")
     _check(results, f"tidegate site desired --core {core}", has_waited=wait != 0)
 

@@ -43,6 +43,9 @@ For a further sink of this kind, add --name NAME. It gets its own unit, settings
 
 INSTALL_HELP = _INSTALL_EXAMPLES + _INSTALL
 INSTALL_SINK_HELP = _INSTALL_EXAMPLES + _INSTALL_SINK
+INSTALL_EDGE_HELP = f"""{INSTALL_HELP}
+Settings that stop forwarding a topic with readings are refused, unless the setting local names that topic.
+"""
 
 INSTALL_POSTGRES_HELP = f"""\b
 Examples:
@@ -54,8 +57,8 @@ Examples:
 --create-database creates the role tidegate and the database sensors (with --name, sensors_NAME), or those that the
 setting dsn names. It saves a generated password in /etc/tidegate, and changes no role or database that you made.
 
-If a shorter retention deletes rows, the command says how many, and asks. Without a terminal it saves the setting, and
-the sink waits a day before it deletes. --yes skips both the question and the wait.
+If a retention is shorter than before, the command says how many rows it deletes, and asks. Without a terminal it saves
+the setting, and the sink keeps the longer retention until you confirm the new one. --yes confirms it.
 """
 
 INSTALL_ALARMS_HELP = """\b
@@ -120,9 +123,25 @@ def install(context: typer.Context, *, values: Values = None, root: Root = SYSTE
         from tidegate_admin.install.server.migration import migrate_gateway
 
         show_notices(migrate_gateway(installation.root))
-    if is_running and installation.component == "edge":
-        from tidegate_admin.install.edge import check_uplink
 
+
+def install_edge(
+    context: typer.Context,
+    *,
+    values: Values = None,
+    may_stop_readings: Annotated[
+        bool, typer.Option("--may-stop-readings", help="Install the settings even if they stop forwarding readings.")
+    ] = False,
+    root: Root = SYSTEM,
+) -> None:
+    """Install the edge as a service."""
+    from tidegate_admin.install import forward_check
+    from tidegate_admin.install.edge import check_uplink
+
+    installation = installation_of(context, root)
+    text = installation.settings_with(parse_settings(values), {})
+    forward_check.install_edge(installation, text, may_stop_readings=may_stop_readings)
+    if start_service(installation):
         show_notices(check_uplink(installation))
 
 
@@ -143,9 +162,7 @@ def install_postgres(
     ] = False,
     name: SinkName = None,
     values: Values = None,
-    yes: Annotated[
-        bool, typer.Option("--yes", "-y", help="Apply a shorter retention at once, without a question or a wait.")
-    ] = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Confirm a shorter retention without a question.")] = False,
     root: Root = SYSTEM,
 ) -> None:
     """Install the PostgreSQL sink as a service."""

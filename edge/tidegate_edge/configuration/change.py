@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Final
 
-from tidegate_edge.devices.forwarding import ForwardingChange, Topics, is_reading, some_topics
-from tidegate_edge.devices.stopped_topics import StoppedTopics
+from tidegate_edge.devices.forwarded_topics import ForwardedTopics
+from tidegate_edge.devices.forwarding import ForwardingChange, Topics, is_reading, narrowing, some_topics
 from tidegate_edge.event_log.state import LogStats
 from tidegate_edge.settings import EdgeSettings
 from tidegate_edge.trial.recent_topics import recent_topics
@@ -37,21 +37,21 @@ class SettingsChange:
         self.expected = Expected()
         self.is_tested = False
         """Whether devices have published during the trial."""
-        self.rescued: set[str] = set()
-        """The topics that the trial's agent stores although `forward` does not match them."""
+        self._has_rescued = False
+        """Whether the trial's agent stores a topic that the change would stop."""
         self._topics = ForwardingChange(before, after)
         self._left_out = Topics()
         """The stopped topics on which readings have come during the trial."""
         self._is_guarding, self._has_passed = not document.may_stop_readings, False
-        self._lost_before = self._kept_local = self._over_rate = 0
+        self._lost_before = self._over_rate = 0
 
-    async def prepare(self, vitals: Vitals, seen: Iterable[str], earlier: Expected | None) -> str:
+    async def prepare(self, vitals: Vitals, forwarded: ForwardedTopics, earlier: Expected | None) -> str:
         """Note how the site works now, and return the harm that the change is sure to do, if any.
 
-        `seen` has the topics since the process started. `earlier` is from an attempt that a power cut has ended.
+        `earlier` is from an attempt that a power cut has ended.
         """
         recent = await recent_topics(vitals.running.log, self._before.id)
-        for topic in {*recent, *seen}:
+        for topic in {*recent, *forwarded.topics, *vitals.running.store.topics}:
             self._topics.take(topic)
             await asyncio.sleep(0)
         health, stats = vitals.health(), vitals.running.log.stats
@@ -60,26 +60,28 @@ class SettingsChange:
             return ""
         self.expected = earlier or self._expected(vitals, health, recent)
         harm = self._topics.harm() or _drops_backlog(self._before, self._after, stats)
+        if not harm and forwarded.topics.is_full:
+            harm = narrowing(self._before, self._after)
         return harm and f"{harm}; {IF_MEANT}"
 
-    def follow(self, stopped: StoppedTopics) -> Callable[[str], bool]:
-        """Give the new agent the topics that the change stops, and return its `on_topic`.
+    def follow(self, forwarded: ForwardedTopics) -> Callable[[str], bool]:
+        """Return the `on_topic` of the new agent.
 
-        Until `forward` has matched a reading, the change is heading for a rollback. So the agent still stores the
-        topics that appear meanwhile, and the rollback loses nothing.
+        A topic that first appears during the trial can fail it too. The agent stores that topic's messages, so that
+        the rollback loses nothing.
         """
+        as_usual = forwarded.follow(self._after, may_stop_readings=not self._is_guarding)
 
         def take(topic: str) -> bool:
             if not self._has_passed and self._topics.take(topic):
-                stopped.add(topic)
+                if self._is_guarding and self._topics.is_refused(topic):
+                    self._has_rescued = True
+                    forwarded.note(topic)
+                    return True
                 if is_reading(topic):
                     self._left_out.note(topic)
-                if self._is_guarding and self._topics.is_mismatch(topic):
-                    self.rescued.add(topic)
-            return topic in self.rescued
+            return as_usual(topic)
 
-        for topic in self._topics.stopped:
-            stopped.add(topic)
         return take
 
     async def run(self, vitals: Vitals, look_interval_s: float) -> str:
@@ -91,13 +93,12 @@ class SettingsChange:
             if (obstacle := vitals.trial.obstacle(terms)) is None:
                 break
             if obstacle.is_final or time.monotonic() >= ends_s:
-                if self.rescued and self._topics.stops_all_readings:
+                if self._has_rescued:
                     break  # the wrong filter is the plainer reason
                 return self._in_words(obstacle, health)
             await asyncio.sleep(look_interval_s)
         stats = vitals.running.endpoint.stats
         if self._is_guarding and (harm := self._topics.harm()):
-            self._kept_local = stats.messages_received if self._topics.stops_all_readings and not self.rescued else 0
             return f"{harm}; {IF_MEANT}"
         self.is_tested = vitals.running.store.has_readings if self._is_guarding else stats.messages_received > 0
         self._has_passed, self._over_rate = True, vitals.running.store.screening.withheld.over_rate.total()
@@ -105,11 +106,8 @@ class SettingsChange:
 
     def losses(self, stats: LogStats) -> str:
         """Describe what a failed trial has cost, once its agent has written its last loss records."""
-        counts = {
-            "readings lost during the trial:": stats.lost_events - self._lost_before,
-            "messages not forwarded during the trial: about": self._kept_local,
-        }
-        return "; ".join(f"{what} {count:,}" for what, count in counts.items() if count > 0)
+        lost = stats.lost_events - self._lost_before
+        return f"readings lost during the trial: {lost:,}" if lost > 0 else ""
 
     def notes(self) -> list[str]:
         """Describe what settings that have passed do to the site's readings."""

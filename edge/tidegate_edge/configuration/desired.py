@@ -33,11 +33,13 @@ from pydantic_core import ErrorDetails
 
 from tidegate_edge.configuration.change import SettingsChange
 from tidegate_edge.configuration.stored import REASON_LENGTH_MAX, Stored
-from tidegate_edge.devices.forwarding import Topics
+from tidegate_edge.devices.forwarded_topics import ForwardedTopics
+from tidegate_edge.devices.forwarding import some_topics
 from tidegate_edge.errors import EventLogDamaged, EventLogFailed, EventLogInUse, EventLogTooNew, WrongEdge
 from tidegate_edge.former_defaults import FORMER_DEFAULTS
 from tidegate_edge.settings import EdgeSettings
 from tidegate_runtime.address import hide_password
+from tidegate_runtime.causes import TOPICS_STOPPED
 from tidegate_runtime.files import replace_file
 from tidegate_wire.errors import RefusedError, TidegateError
 from tidegate_wire.uplink.commands import Command
@@ -63,6 +65,7 @@ ATTEMPTS_MAX: Final = 3
 """One exit during a trial may be a power cut. This many suggest that the new settings are the cause."""
 LOOK_INTERVAL_S: Final = 0.1
 MISTAKES_SHOWN_MAX: Final = 5
+TOPICS_LENGTH_MAX: Final = 400
 START_TIMEOUT_S_MIN: Final = 60.0
 """An agent on trial has `trial_s` to start, and at least this long."""
 RETRY_DELAYS_S: Final = (10.0, 60.0, 600.0, 3_600.0)
@@ -173,8 +176,7 @@ class DesiredConfiguration:
         """The trial of the kept document, if this process has run one."""
         self._failed: SettingsChange | None = None
         """The trial whose losses the next agent counts."""
-        self._topics = Topics()
-        """The topics that earlier agents have seen."""
+        self.forwarded = ForwardedTopics(own.data_dir)
         self._own = self._kept_settings = own
         self._requests: asyncio.Queue[tuple[Command, asyncio.Future[str]]] = asyncio.Queue()
         self.unusable = ""
@@ -213,10 +215,13 @@ class DesiredConfiguration:
         if kept.version and self.on_trial is None and not self.unusable:
             log.info("settings.wanted", version=kept.version, names=sorted(kept.settings), file=str(self.path))
             self._log_overrides()
-        if self.on_trial is not None:
-            agent.on_topic = self.on_trial.follow(agent.stopped_topics)
+        if (trial := self.on_trial) is None and not self.unusable:
+            self.forwarded.settle(self.settings, may_stop_readings=self.forwarded.has_consent(self.settings))
+        agent.on_topic = trial.follow(self.forwarded) if trial else self.forwarded.follow(self.settings)
         agent.handlers[DEVICES_HANDLER] = partial(self._tell_of_devices, agent)
         self._report(agent)
+        if agent.unmatched_topics and trial is None:
+            log.warning("edge.topics_still_forwarded", topics=agent.unmatched_topics, hint=TOPICS_STOPPED.remedy)
 
     async def handle(self, command: Command) -> bytes:
         """Handle a configuration command. `accompany` does the work, so that closing an agent interrupts no write.
@@ -335,7 +340,8 @@ class DesiredConfiguration:
         _check_room_for_devices(document, settings)
         # Giving one of these its usual default changes it at a site that has kept a former one.
         given_or_removed = settings.model_fields_set ^ self._kept_settings.model_fields_set
-        if dict(settings) == dict(self._kept_settings) and given_or_removed.isdisjoint(FORMER_DEFAULTS):
+        is_same = dict(settings) == dict(self._kept_settings) and given_or_removed.isdisjoint(FORMER_DEFAULTS)
+        if is_same and not (document.may_stop_readings and self.forwarded.unmatched(settings)):
             await self._keep(document, running)
             return
         attempts = stored.attempts if is_known else 0
@@ -343,10 +349,8 @@ class DesiredConfiguration:
             raise RefusedError(f"{ROLLED_BACK} version {document.version}: the edge ended in {attempts} trials of it")
         while not running.uplink.is_up:  # noqa: ASYNC110 # a link that is gone anyway says nothing of the settings
             await asyncio.sleep(LOOK_INTERVAL_S)
-        for topic in running.store.topics:
-            self._topics.note(topic)
         change = SettingsChange(document, self._kept_settings, settings)
-        if harm := await change.prepare(vitals, self._topics, stored.expected if is_known else None):
+        if harm := await change.prepare(vitals, self.forwarded, stored.expected if is_known else None):
             raise RefusedError(f"{ROLLED_BACK} version {document.version}, and lost no reading: {harm}")
         await self._store(
             replace(stored, command=command.id, attempts=attempts + 1, refusal="", expected=change.expected)
@@ -365,10 +369,13 @@ class DesiredConfiguration:
             failure = str(error)
         if failure:
             await self._go_back(failure)
-        return bool(failure or change.rescued)  # only a new agent stops storing the rescued topics
+        return bool(failure)
 
     async def _keep(self, document: Document, running: Running) -> None:
         await self._store(self.stored.keeping(document))
+        settings = overlaid(self._own, document.settings)
+        self.forwarded.settle(settings, may_stop_readings=bool(document.may_stop_readings))
+        await self.forwarded.save()
         self.on_trial, self._passed, self._retry_delays_s = None, self.on_trial, iter(RETRY_DELAYS_S)
         self._use_kept()
         versions = self.stored.device_versions
@@ -401,6 +408,7 @@ class DesiredConfiguration:
     def _report(self, agent: Agent) -> None:
         agent.settings_version, agent.overridden_settings = self.stored.kept.version, self.overridden
         agent.settings_trouble = "; ".join(filter(None, (self.unusable, self.stored.refusal)))
+        agent.unmatched_topics = some_topics(self.forwarded.unmatched(self._kept_settings), TOPICS_LENGTH_MAX)
 
 
 def _describe(error: Exception) -> str:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterable
-from enum import IntEnum
 from typing import Final
 
 from tidegate_edge.devices.router import Route, Router
@@ -15,6 +14,7 @@ TOPICS_BYTES_MAX: Final = 1024 * 1024
 """The memory of one set of topics. It holds about 8,000."""
 _ENTRY_BYTES: Final = 100
 _SHOWN_LENGTH_MAX: Final = 100
+_NAME_IN_LOCAL: Final = "to keep a topic at the site, name it in local"
 _JOINED: Final = "edge/joined"
 """`edge join` publishes its test message there, once."""
 _NO_READINGS: Final = re.compile(
@@ -23,26 +23,11 @@ _NO_READINGS: Final = re.compile(
     r"|^spBv1\.0/(?:STATE|[^/]+/[ND](?:DEATH|CMD))/|^STATE/[^/]+$"
 )
 """The topics for connections, commands and discovery. docs/reference/silence.md lists them."""
-_BIRTH: Final = re.compile(r"spBv1\.0/[^/]+/[ND]BIRTH/")
-
-
-class _Content(IntEnum):
-    """What a topic may hold. A Sparkplug birth has readings, but only those from the moment of connecting."""
-
-    NO_READINGS = 0
-    BIRTH = 1
-    READINGS = 2
-
-
-def _content(topic: str) -> _Content:
-    if topic == _JOINED or _NO_READINGS.search(topic):
-        return _Content.NO_READINGS
-    return _Content.BIRTH if _BIRTH.match(topic) else _Content.READINGS
 
 
 def is_reading(topic: str) -> bool:
     """Whether a topic may hold readings."""
-    return _content(topic) > _Content.NO_READINGS
+    return topic != _JOINED and not _NO_READINGS.search(topic)
 
 
 class Topics(set[str]):
@@ -70,6 +55,7 @@ class Forwarding:
         self.router = Router(routes, settings.default_stream)
         self._forward = [topic_filter.split("/") for topic_filter in settings.forward]
         self._local = [topic_filter.split("/") for topic_filter in settings.local]
+        self._named = [levels for levels in self._local if not {"+", "#"}.issuperset(levels)]
 
     def is_event(self, topic: str) -> bool:
         """Whether the topic's messages are stored and forwarded."""
@@ -80,8 +66,27 @@ class Forwarding:
         return not (self.is_local(topic) or _matches(self._forward, topic))
 
     def is_local(self, topic: str) -> bool:
-        """Whether `local` names the topic, or it is one of the edge's own."""
+        """Whether `local` matches the topic, or it is one of the edge's own."""
         return self.router.stream_of(topic) is None or _matches(self._local, topic)
+
+    def refusal(self, topics: Iterable[str]) -> str:
+        """Return why these settings may not stop forwarding these topics, or an empty string if they stop none.
+
+        A filter of wildcards alone names no topic, so it does not show which readings are meant to stay at the site.
+        """
+        stopped = [one for one in topics if is_reading(one) and not (self.is_event(one) or _matches(self._named, one))]
+        if unmatched := list(filter(self.is_unmatched, stopped)):
+            return f"forward does not match {some_topics(unmatched)}, so readings would be dropped; {_NAME_IN_LOCAL}"
+        return f"local matches {some_topics(stopped)} only by wildcards; {_NAME_IN_LOCAL}" if stopped else ""
+
+
+def narrowing(before: EdgeSettings, after: EdgeSettings) -> str:
+    """Return why a change is refused at a site whose topics are not all known, or an empty string if it stops none."""
+    kept = [one.split("/") for one in (*after.forward, *after.local)]
+    lost = [one for one in before.forward if not any(_covers(wider, one.split("/")) for wider in kept)]
+    if not lost:
+        return ""
+    return f"forward no longer covers {some_topics(lost)}, and the edge can't list all topics that have readings there"
 
 
 class ForwardingChange:
@@ -91,43 +96,33 @@ class ForwardingChange:
         self._before, self._after, self._default_stream = Forwarding(before), Forwarding(after), after.default_stream
         self._new_filters = _filters(after) - _filters(before)
         self.stopped, self._stopped_readings, self._moved = Topics(), Topics(), Topics()
-        self._best_kept = self._best_stopped = _Content.NO_READINGS
         self.rerouted: set[str] = set()
         """Texts that name the previous and the new stream of some topic."""
 
     def take(self, topic: str) -> bool:
         """Note a topic. Return whether the change stops forwarding it."""
-        was_event, content = self._before.is_event(topic) and topic != _JOINED, _content(topic)
+        was_event = self._before.is_event(topic) and topic != _JOINED
         if self._after.is_event(topic):
-            self._best_kept = max(self._best_kept, content)
             old, new = self._before.router.stream_of(topic), self._after.router.stream_of(topic)
             if was_event and is_reading(topic) and old != new:
                 self.rerouted.add(f"from {old} to {new}")
                 if new == self._default_stream:
                     self._moved.note(topic)
         elif was_event:
-            self._best_stopped = max(self._best_stopped, content)
             self.stopped.note(topic)
-            if is_reading(topic):
+            if self.is_refused(topic):
                 self._stopped_readings.note(topic)
             return True
         return False
 
-    @property
-    def stops_all_readings(self) -> bool:
-        """Whether the change stops readings, and has kept no topic so far that holds as much."""
-        return self._best_stopped > self._best_kept
-
-    def is_mismatch(self, topic: str) -> bool:
-        """Whether `forward` no longer matches this topic's readings, and has matched no others so far."""
-        return self.stops_all_readings and topic in self._stopped_readings and self._after.is_unmatched(topic)
+    def is_refused(self, topic: str) -> bool:
+        """Whether the change stops this topic's readings, although `local` does not name it."""
+        return self._before.is_event(topic) and bool(self._after.refusal([topic]))
 
     def harm(self) -> str:
         """Describe how the change stops the readings on the topics so far, or return an empty string."""
-        if self.stops_all_readings:
-            if unmatched := list(filter(self.is_mismatch, self._stopped_readings)):
-                return f"forward does not match {some_topics(unmatched)}, so the site would forward no readings"
-            return f"local matches every topic that has had readings so far: {some_topics(self._stopped_readings)}"
+        if refusal := self._after.refusal(self._stopped_readings):
+            return refusal
         for stream, unused in sorted(self._new_filters - self._after.router.matched):
             if moved := [topic for topic in self._moved if self._before.router.stream_of(topic) == stream]:
                 return f"the stream {stream} would no longer get {some_topics(moved)}, and {unused} matches no topic"
@@ -155,6 +150,16 @@ def _shortened(topic: str) -> str:
 
 def _filters(settings: EdgeSettings) -> set[tuple[str, str]]:
     return {(stream.name, topic_filter) for stream in settings.streams for topic_filter in stream.topics}
+
+
+def _covers(wider: list[str], levels: list[str]) -> bool:
+    """Whether the first filter matches every topic that the second one matches."""
+    for at, level in enumerate(wider):
+        if level == "#":
+            return True
+        if at == len(levels) or levels[at] == "#" or level not in ("+", levels[at]):
+            return False
+    return len(wider) == len(levels)
 
 
 def _matches(filters: Iterable[list[str]], topic: str) -> bool:

@@ -70,7 +70,7 @@ class RemoteDoctor:
                     settings_version=agent.settings_version,
                     settings_trouble=agent.settings_trouble,
                     overridden_settings=agent.overridden_settings,
-                    stopped_topics=agent.stopped_topics.report(),
+                    stopped_topics=agent.unmatched_topics,
                     policy=PolicyReport() if agent.running is None else agent.running.store.policy_report(),
                     accounts=accounts.stored,
                     readiness=await metrics.readiness(),

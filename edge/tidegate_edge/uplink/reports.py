@@ -129,7 +129,7 @@ def _state(report: StatusReport) -> tuple[object, ...]:
         report.policy_trouble,
         report.policy_note,
         report.readings_trouble,
-        bool(report.stopped_topics),  # the list may grow with every message
+        report.stopped_topics,
         report.upgrade,
         report.accounts,
         report.accounts_digest,
@@ -163,7 +163,6 @@ def _has_moved(last: StatusReport, now: StatusReport) -> bool:
     return (
         last.lost_events != now.lost_events
         or last.resends != now.resends
-        or last.stopped_topics != now.stopped_topics
         or last.refused_streams != now.refused_streams
         or causes_in(last) != causes_in(now)
         or more > max(BACKLOG_EVENTS_MIN, 2 * fewer)

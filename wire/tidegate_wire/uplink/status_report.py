@@ -37,7 +37,7 @@ DEVICES_MAX: Final = 200
 _LEFT_OUT_IF_EMPTY: Final = (
     *("policy_trouble", "policy_note", "readings_trouble", "refused_streams", "overridden_settings", "tries_readings"),
     *("budget_delay_ms", "disk_trouble", "volatile_storage", "evicted_messages", "evicted_sessions"),
-    *("checks", "check_trouble", "resends", "brief", "clock_step_ms", "stopped_topics"),
+    *("checks", "check_trouble", "resends", "brief", "clock_step_ms", "stopped_topics", "is_retired", "open_listeners"),
 )
 
 
@@ -172,7 +172,14 @@ class StatusReport:
     readings_trouble: str = ""
     """Why the edge stores none of its usual readings."""
     stopped_topics: str = ""
-    """Lists the topics that devices still publish to, that `forward` no longer matches, and that `local` omits."""
+    """Lists the topics that have had readings, that `forward` no longer matches, and that `local` omits.
+
+    The edge keeps forwarding them. Up to version 0.6.0, it drops their messages.
+    """
+    open_listeners: str = ""
+    """Lists the addresses beyond loopback that admit every client, only because they did so before an upgrade."""
+    is_retired: bool = False
+    """Whether the edge has stopped in order to take another name, so that it adds nothing to its backlog."""
     refused_streams: tuple[str, ...] = ()
     """The streams whose events the edge does not acknowledge, because the stream, the log or the disk is full."""
     accounts: str = ""
@@ -293,6 +300,8 @@ class StatusReport:
             policy_note=get(fields, "policy_note", str, ""),
             readings_trouble=get(fields, "readings_trouble", str, ""),
             stopped_topics=get(fields, "stopped_topics", str, ""),
+            open_listeners=get(fields, "open_listeners", str, ""),
+            is_retired=get(fields, "is_retired", bool, False),
             refused_streams=tuple(map(str, _list(fields, "refused_streams"))),
             accounts=get(fields, "accounts", str, ""),
             accounts_digest=get(fields, "accounts_digest", str, ""),

@@ -67,6 +67,11 @@ class History:
         both = _pinning(file, id_at(time_of(first_id) + 1), had), file
         return [one for one in both if one.scope != Scope()]
 
+    def may_change_forward(self, sites: Sequence[str], undoing: Sequence[DeclaredSettings]) -> bool:
+        """Whether the declarations that `undoing` has returned, or those that they undo, set `forward`."""
+        lasts = [*map(self._counting_for, sites)] or [self._last_applied()]
+        return any(_forwards(one) for one in (*lasts, *undoing) if one)
+
     def labels(self, site: str) -> Labels:
         """Return a site's labels, as the gateway has them."""
         return self._state.labels[site].labels if site in self._state.labels else {}

@@ -110,7 +110,7 @@ async def planned(
 
 
 async def roll_back(
-    cluster: Cluster, sites: Sequence[str], wait_s: float | None, on_event: OnEvent
+    cluster: Cluster, sites: Sequence[str], wait_s: float | None, on_event: OnEvent, *, may_stop_readings: bool = False
 ) -> list[ConfigurationResult]:
     """Undo the last `config apply`, or the last one of each named site. Raises `TidegateError`."""
     async with declaring(cluster) as job:
@@ -122,6 +122,8 @@ async def roll_back(
         history = History(job.state, job.progress)
         if not (declarations := history.undoing(sites, job.fleet.sites, job.next_id())):
             return []
+        if not may_stop_readings and history.may_change_forward(sites, declarations):
+            declarations = [replace(one, may_stop_readings=False) for one in declarations]
         counting = {
             site: one
             for one in reversed(declarations)
