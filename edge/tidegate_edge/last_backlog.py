@@ -9,6 +9,7 @@ from typing import Final
 
 from tidegate_edge.agent import Agent, Running
 from tidegate_edge.configuration.desired import DesiredConfiguration
+from tidegate_edge.devices.open_listeners import OpenListeners
 from tidegate_edge.settings import EdgeSettings
 from tidegate_runtime.tasks import supervised
 from tidegate_wire.errors import UnreachableError
@@ -37,6 +38,7 @@ async def send_backlog(own: EdgeSettings) -> None:
     settings = configuration.settings.model_copy(update={**_NO_DEVICES, **_AT_ONCE, "streams": streams})
     while True:  # an edge stores its held events when it stops
         configuration.introduce(agent := Agent(settings))
+        agent.open_listeners = OpenListeners(configuration.settings, has_central_passwords=False)  # the site's own
         try:
             async with supervised():
                 await agent.start()

@@ -61,9 +61,10 @@ class Session:
     # Without slots, CPython reads attributes more slowly once an object has more than 30.
     __slots__ = (
         "_aliases", "_assured_bytes", "_buffers", "_inflight", "_journal", "_limits", "_next_number", "_qos0_queued",
-        "_qos2", "_qos2_crcs", "_queue", "_receipts", "_retained_queued", "_room", "_stats", "_to_resend", "_warnings",
-        "access", "client", "client_id", "expiry_interval_s", "filter_bytes", "identity", "is_kept", "may_hold_shared",
-        "memory_bytes", "number", "output", "queued_bytes", "rules", "scans", "subscriptions", "will",
+        "_qos2", "_qos2_crcs", "_queue", "_receipts", "_reserved_readers", "_retained_queued", "_room", "_stats",
+        "_to_resend", "_warnings", "access", "client", "client_id", "expiry_interval_s", "filter_bytes", "identity",
+        "is_kept", "may_hold_shared", "memory_bytes", "number", "output", "queued_bytes", "rules", "scans",
+        "subscriptions", "will",
     )  # fmt: skip
 
     def __init__(
@@ -93,6 +94,7 @@ class Session:
         self.output: SessionOutput | None = None
         self._limits, self._stats = context.limits, context.stats
         self._journal, self._warnings = context.journal, context.warnings
+        self._reserved_readers = context.reserved_readers
         self._aliases: TopicAliases | None = None
         """The topic aliases of the current connection, if the client accepts any."""
         self._qos2: dict[int, Qos2] = {}
@@ -131,7 +133,12 @@ class Session:
 
     def may_hear(self, topic: str) -> bool:
         """Whether the client may receive what is published on the topic."""
-        return not topic.startswith(self._limits.reserved_topics) and self.may_be_handed(topic)
+        is_hidden = topic.startswith(self._limits.reserved_topics) and not self.may_read_reserved(topic)
+        return not is_hidden and self.may_be_handed(topic)
+
+    def may_read_reserved(self, topic: str) -> bool:
+        """Whether the host lets the client read a reserved topic, whatever its access rules say."""
+        return self._reserved_readers(self.client, self.rules, topic)
 
     def may_be_handed(self, topic: str) -> bool:
         """Whether the access rules let the client read the topic, even if it is reserved."""
@@ -243,7 +250,11 @@ class Session:
         self._qos0_queued += not qos
         self._retained_queued += delivery.retain
         was_sent = len(self._inflight) < self._limits.inflight_max if last_sent is None else number <= last_sent
-        if qos and was_sent and not self._queue and packet_id not in self._inflight:
+        if message.topic.startswith(self._limits.reserved_topics) and (
+            message.client_id or not self.may_read_reserved(message.topic)
+        ):  # an earlier version let clients publish there, and let them all read it
+            self._drop(number, delivery)
+        elif qos and was_sent and not self._queue and packet_id not in self._inflight:
             self._inflight[packet_id] = (number, delivery)
         elif self.may_hear(message.topic):
             self._queue.append((number, delivery))

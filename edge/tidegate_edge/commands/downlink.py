@@ -104,7 +104,8 @@ class _Site:
         if not (command.device or command.retain) and command.topic not in self._handlers:
             return f"{UNKNOWN_HANDLER} {', '.join(sorted(self._handlers))}"
         session = None if command.device == ALL else self.sessions.get(command.device)
-        if session is not None and self.grant(command) and not session.may_be_handed(command.device_topic):
+        is_subscribed = session is not None and self._is_device(command) and self.grant(command)
+        if session is not None and is_subscribed and not session.may_be_handed(command.device_topic):
             return f"the edge's acl_file does not let the device read {command.device_topic}"
         return ""
 
@@ -114,6 +115,8 @@ class _Site:
         session = self.sessions.get(command.device)
         if session is None or session.output is None:
             return "the device is not connected"
+        if not self._is_device(command):
+            return "the client with the device's id has not logged in with the device's account"
         requested = command.topic or f"{COMMAND_TOPICS}{command.device}/+"
         return "" if self.grant(command) else f"the device has not subscribed to {requested}"
 
@@ -122,7 +125,12 @@ class _Site:
         for device in self.sessions.keys() - {ALL}:
             with suppress(UplinkMessageError):  # a client id that fits no topic
                 commands.append(replace(command, device=device))
-        return [one for one in commands if self.grant(one) and any(_allows(rule, one) for rule in self._rules)]
+        subscribed = (one for one in commands if self.grant(one) and self._is_device(one))
+        return [one for one in subscribed if any(_allows(rule, one) for rule in self._rules)]
+
+    def _is_device(self, command: Command) -> bool:
+        """Whether the client with the device's id may get the device's commands, on whichever topic."""
+        return self.sessions[command.device].may_read_reserved(f"{COMMAND_TOPICS}{command.device}/{command.id}")
 
     def grant(self, command: Command) -> Grant | None:
         """Return the device's best subscription that matches the command."""
