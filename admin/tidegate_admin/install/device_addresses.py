@@ -14,6 +14,7 @@ from tidegate_admin.install.container_edge.volume import ContainerEdge
 from tidegate_admin.install.installation import Installation
 from tidegate_edge.configuration.accounts import StoredAccounts
 from tidegate_edge.configuration.desired import DesiredConfiguration
+from tidegate_edge.devices.open_listeners import OpenListeners, how_to_admit, lacks_login
 from tidegate_edge.listener_settings import ListenerSettings
 from tidegate_edge.settings import EdgeSettings
 from tidegate_runtime.address import Address
@@ -30,7 +31,7 @@ def where_devices_connect(installation: Installation) -> list[str]:
     settings = DesiredConfiguration(cast("EdgeSettings", installation.settings())).settings
     is_container = isinstance(installation, ContainerEdge)
     listeners = settings.all_listeners.values()
-    reachable = [one for one in listeners if not _is_loopback(Address.parse(one.listen).host)]
+    reachable = [one for one in listeners if not Address.parse(one.listen).is_loopback]
     lines = [_where(one, is_container=is_container) for one in reachable]
     if not reachable:
         everywhere = Address("0.0.0.0", Address.parse(settings.listen).port)
@@ -38,7 +39,7 @@ def where_devices_connect(installation: Installation) -> list[str]:
         if is_container:
             place, remedy = "in this container", f"start it with TIDEGATE_EDGE_LISTEN={everywhere}"
         lines.append(f"only programs {place} can connect, at mqtt://{settings.listen}; to admit devices, {remedy}")
-    return [*lines, _login(settings, reachable or list(listeners))]
+    return [*lines, *_logins(settings, reachable or list(listeners))]
 
 
 def _where(listener: ListenerSettings, *, is_container: bool) -> str:
@@ -54,27 +55,25 @@ def _where(listener: ListenerSettings, *, is_container: bool) -> str:
     return f"devices connect to {urls or f'port {address.port} ({scheme}), once this machine has a network address'}"
 
 
-def _login(settings: EdgeSettings, listeners: list[ListenerSettings]) -> str:
-    add = f"`tidegate device add {settings.id}/NAME` on the server"
+def _logins(settings: EdgeSettings, listeners: list[ListenerSettings]) -> list[str]:
     has_accounts = settings.central_accounts and StoredAccounts.read(settings.data_dir).access.requires_login
-    rules: list[ListenerSettings | EdgeSettings] = [
-        one if one.own_rules else settings for one in listeners if not one.require_certificate
-    ]
-    if not rules:
-        return "devices need a certificate; see `tidegate manual sites/device-certificates`"
-    if any(one.allow_anonymous for one in rules):
-        return "devices need no password, because allow_anonymous is set"
+    without_login = OpenListeners(settings, has_central_passwords=has_accounts)
+    add = f"`tidegate device add {settings.id}/NAME` on the server"
     if not settings.central_accounts:
         add = "`tidegate device password-file` for the edge's password_file"
-    if has_accounts or all(one.password_file for one in rules):
+
+    def login(listener: ListenerSettings) -> str:
+        if listener.require_certificate:
+            return "devices need a certificate; see `tidegate manual sites/device-certificates`"
+        if (listener if listener.own_rules else settings).allow_anonymous:
+            return "devices need no password, because allow_anonymous is set"
+        if listener in without_login.closed:
+            return f"devices need a login, and the edge has no account yet: {how_to_admit(settings, listener)}"
+        if lacks_login(settings, listener, has_central_passwords=has_accounts):
+            return f"devices need no password, so anyone who can connect may publish; to require passwords, run {add}"
         return f"devices need a user name and a password; to add a device, run {add}"
-    return f"devices need no password, so anyone who can connect may publish; to require passwords, run {add}"
 
-
-def _is_loopback(host: str) -> bool:
-    with suppress(ValueError):
-        return ipaddress.ip_address(host).is_loopback
-    return host == "localhost"
+    return list(dict.fromkeys(map(login, listeners)))
 
 
 def _ipv4_addresses() -> list[str]:
@@ -85,7 +84,7 @@ def _ipv4_addresses() -> list[str]:
             with suppress(OSError):  # the interface has no address
                 if struct.unpack_from("H", fcntl.ioctl(probe, _SIOCGIFFLAGS, request), 16)[0] & _IFF_RUNNING:
                     found.append(socket.inet_ntoa(fcntl.ioctl(probe, _SIOCGIFADDR, request)[20:24]))
-    return [host for host in found if not _is_loopback(host)]
+    return [host for host in found if not ipaddress.ip_address(host).is_loopback]
 
 
 def _ipv6_addresses() -> list[str]:

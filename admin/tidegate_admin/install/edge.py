@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -23,10 +23,13 @@ from tidegate_admin.observe.doctor.checks import check_server, make_plan, proxy_
 from tidegate_admin.observe.doctor.findings import CheckResult
 from tidegate_admin.settings.image_files import EDGE_LISTENS, beneath_installed_edge, installed_file
 from tidegate_admin.settings.loading import read_toml
-from tidegate_admin.trust.enrolment import digest, enrol, site_settings
+from tidegate_admin.trust.enrolment import Enrolment, digest, enrol, site_settings
 from tidegate_edge.configuration.accounts import FILE_NAMES as ACCOUNT_FILES
 from tidegate_edge.configuration.accounts import StoredAccounts
 from tidegate_edge.devices.central_access import CentralAccess
+from tidegate_edge.devices.open_listeners import encode_record
+from tidegate_edge.event_log.opening import may_exist
+from tidegate_edge.event_log.recovery.backup import KEPT_OPEN_NAME
 from tidegate_runtime.address import Address, MqttUrl
 from tidegate_runtime.enrolment.tokens import REPLACES, SiteToken
 from tidegate_runtime.files import replace_file
@@ -83,8 +86,8 @@ def join_site(
     proxy = proxy_in(settings)
     for address in () if proxy else (Address.parse(own["join"]), MqttUrl.parse(own["uplink"]).address):
         check_resolves(address.host)
-    may_inherit_ports = REPLACES in SiteToken.parse(token).statement.nonce
-    if has_ports and not may_inherit_ports:
+    is_replacement = REPLACES in SiteToken.parse(token).statement.nonce
+    if has_ports and not is_replacement:
         check_ports(installation, text)
     installation.link_state_to_its_disk()
     files = installation.state / NEXT_TLS if before else tls
@@ -94,16 +97,13 @@ def join_site(
     text = with_values(text, {"id": joined.site})
     if site != joined.site:
         text = with_inherited(installation, text, joined.settings, chosen, notify)
-    if has_ports and may_inherit_ports:
+    if has_ports and is_replacement:
         check_ports(installation, text, outcome="the token still works on this machine")
     if is_at_boot and joined.time_s and installation.root == Path("/"):
         _correct_clock(joined.time_s)
     if before and before["id"] != joined.site:
         notify(_leave_site(installation, before["id"], text, is_renamed=is_renamed))
-    # A container listens on every address, also if it lacks the password file of the edge that it replaces.
-    lacks_passwords = joined.settings.get("password_file", "") != "" and "password_file" not in chosen
-    if joined.requires_login or (container and lacks_passwords):
-        _require_login(installation.from_here(settings["data_dir"]))
+    _close_from_the_start(installation.from_here(settings["data_dir"]), joined, is_replacement=is_replacement)
     if before:
         files.rename(tls)
     installation.install(text)
@@ -142,13 +142,25 @@ def _correct_clock(bridge_time_s: float) -> None:
             time.clock_settime(time.CLOCK_REALTIME, bridge_time_s)
 
 
-def _require_login(data_dir: Path) -> None:
-    """Keep anonymous devices out until the site's accounts have arrived."""
-    files = [data_dir / name for name in ACCOUNT_FILES]
-    if not any(map(Path.exists, files)):
+def _close_from_the_start(data_dir: Path, joined: Enrolment, *, is_replacement: bool) -> None:
+    """Cover the two cases in which a login beyond loopback, which every new edge requires, is not enough.
+
+    If the site has passwords, they apply to loopback too, also before they have arrived. And a backup of a replaced
+    machine must not open this one, which may lack the old one's password file.
+    """
+    accounts, kept_open = [data_dir / name for name in ACCOUNT_FILES], data_dir / KEPT_OPEN_NAME
+    if joined.requires_login and not any(map(Path.exists, accounts)):
         data_dir.mkdir(parents=True, exist_ok=True)
         StoredAccounts(CentralAccess(requires_login=True)).write(data_dir)
-    for file in filter(Path.exists, files if os.geteuid() == 0 else ()):
+    if is_replacement and not may_exist(data_dir):
+        data_dir.mkdir(parents=True, exist_ok=True)
+        replace_file(kept_open, encode_record(set()), mode=0o600)
+    give_to_service(data_dir, filter(os.path.exists, (*accounts, kept_open)))
+
+
+def give_to_service(data_dir: Path, files: Iterable[Path]) -> None:
+    """Give the files that root has created to the owner of the data directory, as whom the edge runs."""
+    for file in files if os.geteuid() == 0 else ():
         os.chown(file, data_dir.stat().st_uid, data_dir.stat().st_gid, follow_symlinks=False)
 
 

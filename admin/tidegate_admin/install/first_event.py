@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 import time
 from typing import Final, cast
 
+from tidegate_admin.install.edge import give_to_service
 from tidegate_admin.install.installation import Installation
 from tidegate_admin.observe.doctor.running import FIRST_EVENT_TOPIC, forwards_everything
 from tidegate_edge.configuration.accounts import StoredAccounts
+from tidegate_edge.devices.open_listeners import OpenListeners
 from tidegate_edge.devices.router import Route, Router
 from tidegate_edge.event_log.event import Event
 from tidegate_edge.event_log.log import EventLog
-from tidegate_edge.event_log.opening import FILE_NAME
+from tidegate_edge.event_log.opening import FILE_NAME, prepare_directory
 from tidegate_edge.settings import EdgeSettings
 from tidegate_runtime.enrolment.tokens import REPLACES, SiteToken
 from tidegate_runtime.tasks import supervised
@@ -29,17 +30,23 @@ def store_first_event(installation: Installation, token: str) -> bool:
     settings = cast("EdgeSettings", installation.settings())
     folder = settings.data_dir
     is_new = REPLACES not in SiteToken.parse(token).statement.nonce and not (folder / FILE_NAME).exists()
-    if not (is_new and forwards_everything(dict(settings)) and StoredAccounts.read(folder).access.requires_login):
+    if not (is_new and forwards_everything(dict(settings)) and _needs_login(settings)):
         return False
+    prepare_directory(folder)
     before = set(folder.iterdir())
     try:
         asyncio.run(_append(settings))
     except TimeoutError:
         return False
     finally:
-        for path in set(folder.iterdir()) - before if os.geteuid() == 0 else ():  # the service has to open them
-            os.chown(path, folder.stat().st_uid, folder.stat().st_gid, follow_symlinks=False)
+        give_to_service(folder, set(folder.iterdir()) - before)
     return True
+
+
+def _needs_login(settings: EdgeSettings) -> bool:
+    has_passwords = StoredAccounts.read(settings.data_dir).access.requires_login
+    closed = OpenListeners(settings, has_central_passwords=has_passwords).closed
+    return has_passwords or settings.all_listeners["listen"] in closed
 
 
 @supervised()

@@ -26,8 +26,7 @@ def test_files_that_do_files_that_others_read_and_files_with_mistakes(tmp_path: 
     assert "acl, line 1" in broken.found
 
 
-def test_a_port_where_devices_log_in_is_not_warned_of(tmp_path: Path) -> None:
-    settings = {"listen": "0.0.0.0:0", "password_file": str(tmp_path / "passwords")}
-    for known, warnings in ((settings, 0), ({"listen": "0.0.0.0:0"}, 1)):
-        (port,) = [check for check in checks(make_plan("edge", known)) if check.doing.startswith("trying port")]
-        assert [finding.verdict for finding in port.run()].count(CheckResult.WARNING) == warnings
+def test_an_edges_port_beyond_loopback_is_not_warned_of_because_devices_must_log_in() -> None:
+    plan = make_plan("edge", {"listen": "0.0.0.0:0"})
+    (port,) = [check for check in checks(plan) if check.doing.startswith("trying port")]
+    assert [finding.verdict for finding in port.run()] == [CheckResult.OK]

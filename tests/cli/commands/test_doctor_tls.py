@@ -25,4 +25,4 @@ def test_a_certificate_that_is_bad_or_out_of_date_fails_and_one_that_ends_soon_w
 
 @pytest.mark.parametrize(("host", "warns"), [("127.0.0.1", False), ("::1", False), ("0.0.0.0", True), ("core-1", True)])
 def test_a_port_that_others_reach_without_tls_is_warned_of(host: str, warns: bool) -> None:
-    assert (judge_exposure(Address(host, 9092), component="core") is not None) == warns
+    assert (judge_exposure(Address(host, 9092)) is not None) == warns

@@ -12,10 +12,12 @@ from typing import Final
 
 from pydantic import BaseModel
 
+from tidegate_admin.install.container_edge.anonymous_volume import check_named_volume
 from tidegate_admin.install.container_edge.given_token import FILE_VARIABLE, VARIABLE, given_token
 from tidegate_admin.notices import Notice
 from tidegate_admin.settings.component_call import ComponentCall
 from tidegate_admin.settings.image_files import installed_file
+from tidegate_edge.event_log.opening import may_exist
 from tidegate_runtime.tasks import first_of
 from tidegate_wire.errors import ConfigError, TidegateError
 
@@ -36,6 +38,7 @@ class ContainerStart:
         """Return when the edge can run. Raises `TidegateError` or `OSError` if this container never will."""
         if not self._has_unused_token():
             self._check_has_site()
+            self._check_volume()
             return
         from tidegate_admin.install.container_edge.joining import join_container
         from tidegate_admin.install.container_edge.volume import ContainerEdge
@@ -83,6 +86,12 @@ class ContainerStart:
             token = given_token()
             return token is not None and not (installed_file("edge") and token.is_applied(self._root))
         return True
+
+    def _check_volume(self) -> None:
+        """Check an edge that runs without joining. One that has an event log already keeps running, wherever it is."""
+        settings = {} if installed_file("edge") else dict(self._call.gather().settings or ())
+        if settings and not (settings["allow_volatile_storage"] or may_exist(settings["data_dir"])):
+            check_named_volume(settings["data_dir"])
 
     def _check_has_site(self) -> None:
         if installed_file("edge") is None and not {"id", "uplink"} & (found := self._call.gather()).values.keys():

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import sqlite3
 import tomllib
 from collections.abc import Mapping
@@ -14,6 +13,7 @@ from typing import Any, Final
 
 from pydantic import BaseModel
 
+from tidegate_admin.install.container_edge.anonymous_volume import check_named_volume, mounts
 from tidegate_admin.install.container_edge.given_token import SITE_VARIABLE
 from tidegate_admin.install.installation import Installation
 from tidegate_admin.install.preflight import UNCHANGED
@@ -32,8 +32,6 @@ from tidegate_runtime.volatile_storage import why_writes_vanish
 from tidegate_wire.errors import ConfigError, RefusedError
 
 _HEADER: Final = "# These settings override the container's /etc/tidegate/edge.toml.\n"
-_UNNAMED_VOLUME: Final = r"(/[0-9a-f]{64}(/_data)?|/kubernetes\.io~empty-dir/\S+)"
-"""How the source of an anonymous volume or an emptyDir ends in /proc/self/mountinfo."""
 
 
 @dataclass(frozen=True)
@@ -127,8 +125,12 @@ class ContainerEdge(Installation):
         return site
 
     def check_durable(self, settings_text: str) -> None:
-        """Raise `RefusedError` if the key or the events can't be written, or would be lost with the container."""
+        """Raise `RefusedError` if the key or the events can't be written, or would be lost with the container.
+
+        A site that already lives on an anonymous volume may stay there, because its events are in it.
+        """
         settings = dict(self.parse(settings_text))
+        is_new = self.site_in_volume() is None
         mount = f"mount a volume, as in `-v edge:{self.root}`"
         for path in (self.root, self.config.parent, self.state, settings["data_dir"].absolute()):
             folder = next(one for one in (path, *path.parents) if os.access(one, os.F_OK))
@@ -141,10 +143,12 @@ class ContainerEdge(Installation):
                     hint=f"run `chown -R {user}:{group}` on the host's folder; in Kubernetes, set fsGroup: {group}",
                 )
             is_in_image = self.root == IMAGE_VOLUME and folder.stat().st_dev == Path("/").stat().st_dev
-            has_mount = any(f" {one} " in _mounts() for one in (folder, *folder.parents[:-1]))
+            has_mount = any(f" {one} " in mounts() for one in (folder, *folder.parents[:-1]))
             reason = f"{folder} is not on a volume" if is_in_image and not has_mount else why_writes_vanish(folder)
             if reason and not settings["allow_volatile_storage"]:
                 raise RefusedError(f"the edge would lose its key and events, because {reason}; {UNCHANGED}", hint=mount)
+            if is_new and path != self.root and not settings["allow_volatile_storage"]:
+                check_named_volume(folder)
 
     def warnings(self) -> list[Notice]:
         """Return what may surprise the operator of an edge that has just joined."""
@@ -153,18 +157,7 @@ class ContainerEdge(Installation):
             source = gathered.provenance.get(name)
             if source and source.origin is not Origin.FILE and str(gathered.values[name]) != str(value):
                 texts.append(f"{source.name} overrides the {name} that the edge has joined with")
-        if re.search(rf"{_UNNAMED_VOLUME} {re.escape(str(self.root))} ", _mounts()):
-            texts.append(
-                f"{self.root} is an anonymous volume, so a new container will lack the site's key and backlog; "
-                f"use a named one, as in `-v edge:{self.root}`, with a token from `tidegate site replace`"
-            )
         return [Notice("warning", text) for text in texts]
 
     def _text(self) -> str:
         return read_text(self.config) if os.access(self.config, os.F_OK) else _HEADER
-
-
-def _mounts() -> str:
-    with suppress(OSError):
-        return Path("/proc/self/mountinfo").read_text(encoding="utf-8", errors="replace")
-    return ""

@@ -315,17 +315,11 @@ def _central_accounts(plan: Plan) -> list[Finding]:
     return [ok("central accounts", f"{len(stored.access.users):,} from `tidegate device`")]
 
 
-def _requires_login(plan: Plan) -> bool:
-    stored = _stored_accounts(plan)
-    return plan.password_file is not None or (stored is not None and stored.access.requires_login)
-
-
 def _port(plan: Plan, setting: str, address: Address) -> list[Finding]:
     service = running_service(plan.component, plan.config)
     found = [judge_port(measure_port(setting, address), component=plan.component or "", service=service)]
-    # An edge has a separate TLS port, so its plain port counts as protected if devices must log in.
-    is_guarded = _requires_login(plan) if plan.component == "edge" else plan.tls is not None
-    exposure = None if is_guarded or setting != "listen" else judge_exposure(address, component=plan.component)
+    is_guarded = plan.component == "edge" or plan.tls is not None  # beyond loopback, an edge requires a login
+    exposure = None if is_guarded or setting != "listen" else judge_exposure(address)
     return found if exposure is None else [*found, exposure]
 
 

@@ -9,7 +9,6 @@ from typing import Any, Final
 from tidegate_admin.observe.doctor.checks import checks, make_plan
 from tidegate_admin.observe.doctor.findings import Finding, ok, skipped, warning
 from tidegate_admin.observe.doctor.running import Running, judge_card, judge_running
-from tidegate_admin.observe.doctor.tls import judge_exposure
 from tidegate_admin.units import size
 from tidegate_edge.diagnostics.doctor import EdgeState
 from tidegate_edge.former_defaults import describe_site_commits, read_kept_defaults
@@ -37,8 +36,6 @@ def run_checks(state: EdgeState) -> list[dict[str, Any]]:
             findings += check.run()
         except (OSError, TidegateError) as error:
             findings.append(skipped(check.doing, str(error)))
-    if state.settings.password_file is None and not state.accounts.access.requires_login:
-        findings += filter(None, [judge_exposure(plan.listens["listen"], component="edge")])
     findings += _running(state)
     return [finding.as_dict() | {"exit_code": finding.exit_code} for finding in findings]
 

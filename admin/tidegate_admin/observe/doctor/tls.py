@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ipaddress
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
@@ -61,20 +60,12 @@ def judge_identity(identity: TlsIdentity, *, renews_itself: bool = False) -> Fin
     return ok(check, f"valid for {days:.0f} days")
 
 
-def judge_exposure(address: Address, *, component: str | None) -> Finding | None:
-    """Warn if other machines can reach a listener that has neither TLS nor a login; otherwise return None."""
-    if _is_loopback(address.host):
+def judge_exposure(address: Address) -> Finding | None:
+    """Warn if other machines can reach a server's listener that has no TLS; otherwise return None."""
+    if address.is_loopback:
         return None
-    setting = "password_file, or use tls_listen" if component == "edge" else "tls_certificate"
     return warning(
         f"TLS at {address}",
         "none, and the port is open to other machines: anyone who can reach it can read and write",
-        f"set {setting}, or keep the port on an isolated network",
+        "set tls_certificate, or keep the port on an isolated network",
     )
-
-
-def _is_loopback(host: str) -> bool:
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"
