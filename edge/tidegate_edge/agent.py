@@ -21,7 +21,6 @@ from tidegate_edge.devices.central_access import CentralAccess
 from tidegate_edge.devices.open_listeners import Closed, OpenListeners, how_to_admit
 from tidegate_edge.devices.reserved_topics import RESERVED_TOPICS, may_read
 from tidegate_edge.devices.sparkplug_certificates import SparkplugCertificates
-from tidegate_edge.devices.stopped_topics import StoppedTopics
 from tidegate_edge.devices.sys_topics import publish_sys_topics
 from tidegate_edge.devices.table import DeviceTable
 from tidegate_edge.devices.uplink_topics import publish_uplink_topics
@@ -66,6 +65,7 @@ class Running:
     uplink: Uplink
     downlink: Downlink
     store: BrokerStore
+    status: EdgeStatus
     access: DeviceAccess | None
     """The edge's own rules, which are those of every listener without `own_rules`. None allows everything."""
     addresses: Mapping[str, Address]
@@ -89,6 +89,8 @@ class Agent:
         """The problem with the desired configuration, for status reports."""
         self.overridden_settings: tuple[str, ...] = ()
         """The local settings that the desired configuration overrides."""
+        self.unmatched_topics = ""
+        """Lists the topics that are still forwarded although `forward` no longer matches them."""
         self.on_topic: Callable[[str], bool] = lambda _topic: False
         """See `BrokerStore.on_topic`."""
         self.central_access = CentralAccess()
@@ -105,9 +107,8 @@ class Agent:
         self.handlers = dict(handlers or {})
         self._devices = DeviceTable()
         self.silence = SilenceWatch(settings)
-        self.stopped_topics = StoppedTopics(settings)
-        self._watches: list[asyncio.Task[None]] = []
-        """The tasks of `silence` and `stopped_topics`, which save their files before they end."""
+        self._watching: asyncio.Task[None] | None = None
+        """The task of `silence`, which saves its file before it ends."""
         self._held_duplicates = 0
         self._log: EventLog | None = None
         self._endpoint: MqttEndpoint | None = None
@@ -149,10 +150,9 @@ class Agent:
         downlink = Downlink(settings, self._log, self.handlers)
         await _unless_log_fails(downlink.load)
         store = BrokerStore(settings, self._log, self._devices, self._uplink_bytes_max, downlink)
-        store.on_left_out = self._note_left_out
+        store.on_left_out = self.silence.left_out
         self.silence.has_readings = lambda: store.has_readings
         store.on_topic = self.on_topic
-        await self.stopped_topics.find_in(self._log)
         endpoint, addresses = await self._serve_devices(store, rules, downlink, listeners.closed)
         self._chores.append(spawn(downlink.run(endpoint), name="downlink"))
         self._log_chores.append(spawn(_unless_log_fails(store.keep_recording_losses)))
@@ -172,8 +172,9 @@ class Agent:
             accounts=self.accounts_state,
             upgrade=self.upgrade_state,
             readings_trouble=lambda: self.silence.trouble,
-            stopped_topics=self.stopped_topics.report,
+            stopped_topics=lambda: self.unmatched_topics,
             overridden=lambda: self.overridden_settings,
+            open_listeners=open_addresses,
         )
         self.running = running = Running(
             log=self._log,
@@ -181,14 +182,14 @@ class Agent:
             uplink=self._start_uplink(endpoint, downlink),
             downlink=downlink,
             store=store,
+            status=self._status,
             access=rules[""],
             addresses=addresses,
         )
         self._chores.append(spawn(self._recovery.duplicates.keep_aging(lambda: running.uplink.is_up)))
-        self._watches = [
-            spawn(self.silence.run(endpoint.stats, self._log, lambda: running.uplink.condition.clock_offset_ms)),
-            spawn(self.stopped_topics.keep_saving()),
-        ]
+        self._watching = spawn(
+            self.silence.run(endpoint.stats, self._log, lambda: running.uplink.condition.clock_offset_ms)
+        )
         await self._recovery.duplicates.add(self._held_duplicates)
         return addresses["listen"]
 
@@ -223,16 +224,11 @@ class Agent:
         await self._stop_uplink()
         if self.running is not None:
             await self.running.downlink.close()
-        if self._watches:
+        if self._watching is not None:
             self.silence.stop()
-            self.stopped_topics.stop()
-            await asyncio.wait(self._watches)
+            await asyncio.wait([self._watching])
         if self._log is not None:
             await self._log.close()
-
-    def _note_left_out(self, topic: str) -> None:
-        self.silence.left_out(topic)
-        self.stopped_topics.left_out(topic)
 
     async def _release_resends(self, command: Command) -> bytes:
         assert self._log is not None
@@ -317,7 +313,7 @@ class Agent:
             log.warning("edge.listener_has_no_account", listen=one.listen, hint=how_to_admit(settings, one))
         self._endpoint = endpoint = MqttEndpoint(
             store,
-            limits=replace(settings.model_copy(update=former).endpoint_limits, reserved_topics=RESERVED_TOPICS[:1]),
+            limits=replace(settings.model_copy(update=former).endpoint_limits, reserved_topics=RESERVED_TOPICS),
             on_connect=downlink.look_at,
             on_subscribe=downlink.look_at,
             commit_interval_ms=settings.commit_interval_ms,

@@ -30,9 +30,11 @@ from tidegate_edge.devices.central_access import CentralAccess
 from tidegate_edge.devices.open_listeners import encode_record
 from tidegate_edge.event_log.opening import may_exist
 from tidegate_edge.event_log.recovery.backup import KEPT_OPEN_NAME
+from tidegate_edge.uplink.clock_trust import OwnClock, lacks_hardware_clock, takes_bridge_time
 from tidegate_runtime.address import Address, MqttUrl
 from tidegate_runtime.enrolment.tokens import REPLACES, SiteToken
 from tidegate_runtime.files import replace_file
+from tidegate_runtime.kernel_clock import is_clock_synchronized
 from tidegate_runtime.toml_text import with_values
 from tidegate_wire.errors import ConfigError
 
@@ -100,7 +102,7 @@ def join_site(
     if has_ports and is_replacement:
         check_ports(installation, text, outcome="the token still works on this machine")
     if is_at_boot and joined.time_s and installation.root == Path("/"):
-        _correct_clock(joined.time_s)
+        _correct_clock(joined.time_s, is_synchronized=joined.is_time_synchronized)
     if before and before["id"] != joined.site:
         notify(_leave_site(installation, before["id"], text, is_renamed=is_renamed))
     _close_from_the_start(installation.from_here(settings["data_dir"]), joined, is_replacement=is_replacement)
@@ -135,9 +137,11 @@ def site_of(installation: Installation) -> str | None:
     return str(values["id"]) if "id" in values and (installation.state / "tls/site.crt").exists() else None
 
 
-def _correct_clock(bridge_time_s: float) -> None:
+def _correct_clock(bridge_time_s: float, *, is_synchronized: bool) -> None:
     """With a wrong clock, the edge would reject the bridge's certificate. A site may have no time server."""
-    if abs(time.time() - bridge_time_s) > _CLOCK_ERROR_S_MAX:
+    own = OwnClock(time.time(), is_synchronized=is_clock_synchronized(), is_unset=lacks_hardware_clock())
+    is_off = abs(own.time_s - bridge_time_s) > _CLOCK_ERROR_S_MAX
+    if is_off and takes_bridge_time(own, bridge_time_s, is_bridge_synchronized=is_synchronized):
         with suppress(PermissionError):  # a container has its host's clock
             time.clock_settime(time.CLOCK_REALTIME, bridge_time_s)
 

@@ -53,6 +53,7 @@ from tidegate_runtime.enrolment.signing import (
 )
 from tidegate_runtime.enrolment.site_list import SERVERS, SiteRecord
 from tidegate_runtime.enrolment.tokens import REQUIRES_LOGIN
+from tidegate_runtime.kernel_clock import is_clock_synchronized
 from tidegate_runtime.tasks import spawn
 from tidegate_runtime.tls.acceptor import REVIEW_INTERVAL_S
 from tidegate_runtime.tls.certificates import REVOKED, Certificate, pem_blocks
@@ -357,7 +358,7 @@ class Sites:
                 self._spent_tokens.note(site, str(error), time.monotonic())
                 raise
             self._spent_tokens.settle(site)
-            if listed.claims.get(own) == record:
+            if record in (listed.claims.get(own), listed.applications.get(own)):
                 join = listed.joins.get((record.name, record.statement.starts_s))
                 if join is None or join.key != own:
                     return {"site": record.name, "is_waiting": True}
@@ -376,6 +377,7 @@ class Sites:
             "devices": self._device_cas(),
             "requires_login": token.nonce.endswith(REQUIRES_LOGIN) or self._list.listed.requires_login(site),
             "time_s": time.time(),
+            "is_time_synchronized": is_clock_synchronized(),
             "settings": self._list.listed.settings_for(token),
         }
 

@@ -27,8 +27,8 @@ from tidegate_broker.listeners.commits import Commits
 from tidegate_broker.listeners.layer import Layer
 from tidegate_broker.listeners.poller import Poller
 from tidegate_broker.listeners.refusal import explain_refusal
-from tidegate_broker.sessions.delivery import Delivery
-from tidegate_broker.sessions.session import Receipt, Session
+from tidegate_broker.sessions.delivery import Delivery, Receipt
+from tidegate_broker.sessions.session import Session
 from tidegate_broker.stats import EndpointStats
 from tidegate_broker.storage.clock import Boot
 from tidegate_broker.storage.host import Append, Host, MemoryHost
