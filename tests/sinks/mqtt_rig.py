@@ -7,10 +7,11 @@ from contextlib import asynccontextmanager, contextmanager
 from paho.mqtt.client import Client
 from paho.mqtt.enums import CallbackAPIVersion, MQTTProtocolVersion
 
-from tests.sinks.rig import DEADLINE_S
+from tests.sinks.rig import DEADLINE_S, batch_of, patiently
 from tests.support.peers import require_peer
 from tests.support.processes import mosquitto_broker
 from tests.support.waiting import wait_until
+from tidegate_sinks.mqtt import refusals
 from tidegate_sinks.mqtt.settings import MqttSettings
 from tidegate_sinks.mqtt.target import MqttTarget
 
@@ -40,9 +41,19 @@ def subscriber(port):
 
 @asynccontextmanager
 async def opened(port, **settings):
-    target = MqttTarget(MqttSettings(core=["127.0.0.1:1"], broker=f"mqtt://127.0.0.1:{port}", **settings))
+    target = MqttTarget(MqttSettings(**{"core": ["127.0.0.1:1"], "broker": f"mqtt://127.0.0.1:{port}", **settings}))
     try:
         await target.open()
         yield target
     finally:
         await target.close()
+
+
+async def write(target, events):
+    await patiently(target.write, batch_of(events))
+
+
+def shorten_pauses(monkeypatch):
+    """Keep the number of trials, and leave out the time between them."""
+    for name in ("PAUSES_S", "LOAD_PAUSES_S", "QUOTA_PAUSES_S"):
+        monkeypatch.setattr(refusals, name, (0.0,) * len(getattr(refusals, name)))

@@ -28,7 +28,7 @@ wraparound, I/O and internal errors. A TRIGGER fault hits only the statements th
 MQTT_FAULTS = [
     *LINK_FAULTS,
     *(f"CONNACK {code}" for code in ("80", "88", "89", "97", "9F")),
-    *(f"PUBACK {code}" for code in ("80", "83", "90", "91", "97", "99")),
+    *(f"PUBACK {code}" for code in ("80", "83", "87", "90", "91", "97", "99")),
     *(f"DISCONNECT {code}" for code in ("00", "80", "89", "8B", "95", "96", "97")),
 ]
 
@@ -224,9 +224,14 @@ class Mqtt(_LockStep):
         return _read_mqtt_packet(self.answers)
 
     def serve(self, request):
-        packet, _, code = self.server.plan.fault.partition(" ")
+        packet = self.server.plan.fault.partition(" ")[0]
         kinds = {"CONNACK": {1}, "PUBACK": {3}, "DISCONNECT": {3}}.get(packet, {1, 3})
         fault = self.server.plan.fault_for(is_possible=request[0] >> 4 in kinds)
+        return self.answer(request, fault)
+
+    def answer(self, request, fault):
+        """Returns whether the connection goes on."""
+        packet, _, code = fault.partition(" ")
         if not fault or fault in LINK_FAULTS:
             return self.pass_on(request, fault)
         if packet == "PUBACK":
@@ -237,3 +242,10 @@ class Mqtt(_LockStep):
         self.wfile.write(bytes.fromhex(f"2003 00 {code} 00" if packet == "CONNACK" else f"e001 {code}"))
         self.rfile.read()
         return False
+
+
+class OnlyMqtt311(Mqtt):
+    """Hangs up on a CONNECT of MQTT 5."""
+
+    def serve(self, request):
+        return b"MQTT\x05" not in request[:10] and super().serve(request)

@@ -19,7 +19,7 @@ from tests.support.processes import Process, TidegatePart
 from tests.support.waiting import wait_until
 from tidegate import Event, StreamPartition
 from tidegate_devtools.local import topology
-from tidegate_sinks.target import Batch, Source
+from tidegate_sinks.target import Batch, Source, TargetUnavailableError
 
 DEADLINE_S = 90
 SOURCES = {"events": Source("events", "cluster", "stream")}
@@ -70,6 +70,14 @@ def hostile_events():
 
 def batch_of(events):
     return Batch(events=events, sources=SOURCES, next_offsets={PARTITION: events[-1].offset + 1})
+
+
+async def patiently(call, *arguments, attempts=100):
+    """Repeat a call to a target as the runner does, without its pauses."""
+    for _ in range(attempts - 1):
+        with suppress(TargetUnavailableError):
+            return await call(*arguments)
+    return await call(*arguments)
 
 
 @contextmanager

@@ -7,27 +7,15 @@ from dataclasses import replace
 
 import pytest
 
-from tests.sinks.mqtt_rig import broker, opened, subscriber
+from tests.sinks.mqtt_rig import broker, opened, subscriber, write
 from tests.sinks.rig import DEADLINE_S, batch_of, event, hostile_events, sink, tidegate
 from tests.support.peers import require_peer
 from tests.support.relay import Relay
 from tests.support.waiting import until, wait_until
-from tidegate.errors import RefusedError
-from tidegate_sinks.target import NothingAcceptedError, TargetUnavailableError
+from tidegate_sinks.target import NothingAcceptedError
 from tidegate_wire.uplink.event import HEADER_CLOCK, HEADER_EXPIRY, HEADER_RECEIVED, HEADER_RETAIN
 
 pytestmark = pytest.mark.peer("mosquitto")
-
-
-async def write(target, events):
-    """Repeat the call as the runner does."""
-    batch = batch_of(events)
-    for _ in range(30):
-        try:
-            return await target.write(batch)
-        except TargetUnavailableError:
-            continue
-    pytest.fail("the batch is never written")
 
 
 async def test_any_payload_and_name_is_published_under_its_edge(tmp_path):
@@ -106,14 +94,13 @@ async def test_a_topic_that_the_acl_denies_blocks_nothing_and_causes_no_duplicat
     assert (target.counts.written, target.counts.rejected) == (200, 400)
 
 
-@pytest.mark.parametrize(("until_end", "error"), [(True, RefusedError), (False, NothingAcceptedError)])
-async def test_no_event_is_skipped_if_the_acl_denies_every_topic(tmp_path, until_end, error):
+async def test_no_event_is_skipped_if_the_acl_denies_every_topic(tmp_path):
     (tmp_path / "acl").write_text("topic readwrite other/#\n")
     with broker(tmp_path, acl_config(tmp_path)) as port:
-        async with opened(port, until_end=until_end) as target:
+        async with opened(port) as target:
             batch = batch_of([event(0), event(1, topic="u")])
             for _ in range(2):
-                with pytest.raises(error, match="does not allow the sink to publish to 'plant-7/t'"):
+                with pytest.raises(NothingAcceptedError, match="does not allow the sink to publish to 'plant-7/t'"):
                     await target.write(batch)
     assert target.counts.rejected == 0
 

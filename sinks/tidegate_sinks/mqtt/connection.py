@@ -5,7 +5,6 @@ from __future__ import annotations
 import secrets
 import ssl
 import time
-from contextlib import suppress
 from typing import Any, Final
 
 from paho.mqtt.client import Client
@@ -17,6 +16,7 @@ from paho.mqtt.reasoncodes import ReasonCode
 from tidegate.errors import RefusedError
 from tidegate_runtime.address import MqttUrl
 from tidegate_sinks.mqtt.messages import Message
+from tidegate_sinks.mqtt.refusals import Refusal
 from tidegate_sinks.mqtt.settings import MqttSettings
 from tidegate_sinks.settings import read_secret
 from tidegate_sinks.target import TargetUnavailableError
@@ -31,14 +31,22 @@ PACKET_BYTES_MAX: Final = 268_435_455
 
 _UNSUPPORTED_PROTOCOL: Final = 0x84
 _REFUSED_LOGINS: Final = frozenset({0x85, 0x86, 0x87, 0x8A, 0x8C})
-BROKER_TROUBLE: Final = frozenset({0x89, 0x8B, 0x8D, 0x8E, 0x91, 0x93, 0x96, 0x97, 0x98, 0x9C, 0x9D, 0x9F, 0xA0})
-"""The reasons in a PUBACK or DISCONNECT that are not about the message: busy, shutting down, a quota, a rate limit."""
+LOAD_REASONS: Final = frozenset({0x89, 0x8B, 0x8D, 0x8E, 0x91, 0x93, 0x96, 0x97, 0x98, 0x9C, 0x9D, 0x9F, 0xA0})
+"""The reasons in a PUBACK or DISCONNECT that blame the broker's state: busy, shutting down, a quota, a rate limit."""
 
 _HINT: Final = "check --broker, and that the broker is running"
 
 
-class ConnectionLostError(TargetUnavailableError):
-    """The broker closed the connection, or the network did. A message may have caused that."""
+class MessageRefusedError(TargetUnavailableError):
+    """The broker has not accepted a message. The message may be the cause, whatever the broker blames."""
+
+    def __init__(self, reason: str, *, blames_load: bool = False, hint: str = "") -> None:
+        super().__init__(reason, hint=hint)
+        self.refusal = Refusal(reason, blames_load)
+
+
+class ConnectionLostError(MessageRefusedError):
+    """The broker closed the connection, or the network did."""
 
 
 class ProtocolRefusedError(TargetUnavailableError):
@@ -106,9 +114,12 @@ class Connection:
 
     def _accept_connack(self) -> None:
         deadline_s = time.monotonic() + CONNECT_TIMEOUT_S
-        with suppress(ConnectionLostError):
+        try:
             while self._connack is None and time.monotonic() < deadline_s:
                 self.poll(0.1)
+        except ConnectionLostError as error:
+            if error.refusal.blames_load:
+                raise TargetUnavailableError(str(error), hint=_HINT) from error
         if self._connack is None or self._connack[0].value == _UNSUPPORTED_PROTOCOL:
             raise ProtocolRefusedError("the broker did not accept the MQTT connection", hint=_HINT)
         reason, properties = self._connack
@@ -152,10 +163,9 @@ class Connection:
             result = self._client.loop(timeout_s)
         except (ValueError, KeyError) as error:  # such as a reason code that the packet type does not allow
             raise ConnectionLostError(f"the broker sent a packet that is not valid MQTT: {error}") from error
-        if (code := self._client.disconnect_reason) in BROKER_TROUBLE:
-            raise TargetUnavailableError(
-                f"the broker disconnected: {ReasonCode(PacketTypes.DISCONNECT, identifier=code)}"
-            )
+        if (code := self._client.disconnect_reason) in LOAD_REASONS:
+            reason = ReasonCode(PacketTypes.DISCONNECT, identifier=code)
+            raise ConnectionLostError(f"the broker disconnected: {reason}", blames_load=True)
         if result == MQTTErrorCode.MQTT_ERR_KEEPALIVE:
             raise TargetUnavailableError("the broker stopped answering", hint=_HINT)
         if result != MQTTErrorCode.MQTT_ERR_SUCCESS or code is not None:

@@ -1,37 +1,45 @@
 """Recognizes the sink's own messages when an edge has turned them into events again. It does no I/O.
 
-- With MQTT 5, each sink adds its mark and passes on those of other sinks. So a copy is recognized on its first return.
-- MQTT 3.1.1 drops the mark, but each round puts the edge's id in front of the topic once more. That is weaker evidence,
-  because many devices name their site in their topics. So the rule allows a few rounds, and the sink must have
-  published that topic itself.
+With MQTT 5, each sink adds its mark and passes on those of other sinks. So a copy is recognized on its first return.
 
-Several edges that all get the messages multiply the copies in each round. So the ids of other edges count too, as far
-as the sink knows them.
+MQTT 3.1.1 drops the mark, so the sink remembers the topics and payloads that it has published. One match proves too
+little: a device at `plant-7` may publish `ON` both to `state` and to `plant-7/state`, and the sink publishes the first
+of these to `plant-7/state` too. So an event on a topic that the sink has published is published once more, to
+`plant-7/plant-7/state`, and only that message is remembered with its payload. If it comes back too, it is a copy.
+A sink without a loop therefore remembers hardly any payloads.
 """
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable
-from typing import Final
+import math
+from collections import OrderedDict
+from collections.abc import Iterator
+from typing import Final, NamedTuple
 
 from tidegate import Event
-from tidegate_wire.uplink.topics import EDGE_ID_MAX_LENGTH
 
 MARK_PROPERTY: Final = "tidegate-via"
 
-ROUNDS_MAX: Final = 3
-"""An event is a copy if this many levels of its topic are its edge's id, and the sink has published that topic."""
+REMEMBERED_MAX: Final = 200_000
+"""How many topics, and how many messages, a guard remembers."""
 
-ROUNDS_MAX_OF_ALL_EDGES: Final = 4
-"""The same for the ids of all known edges together."""
+RETURN_S_MAX: Final = 3_600.0
+"""A full guard keeps a message for this long, or until it has come back.
 
-ROUNDS_MAX_OF_ANY_TOPIC: Final = 8
-"""This many ids need no further evidence. Only this rule counts an id that occurs by chance, as in `knx/1/1/1`."""
+If each new message replaced the oldest one, a loop with more messages than the limit would never meet one of them.
+"""
 
-REMEMBERED_MAX: Final = 100_000
-"""How many ids of edges, and how many topics, a guard remembers."""
 _PREFIX_LEVELS_MAX: Final = 32
+
+
+class Publication(NamedTuple):
+    """A message that the sink has published."""
+
+    event_topic: str
+    topic: str
+    """Without the sink's prefix, which a bridge may remove."""
+    payload_hash: int
 
 
 def mark_of(sink: str, payload: bytes) -> str:
@@ -44,36 +52,49 @@ def mark_of(sink: str, payload: bytes) -> str:
     return digest.hexdigest()
 
 
+def has_mark(event: Event, sink: str) -> bool:
+    """Whether the event's user properties show that this sink has published its payload."""
+    marks = [value for name, value in event.user_properties if name == MARK_PROPERTY]
+    return bool(marks) and mark_of(sink, event.payload) in marks
+
+
 class LoopGuard:
-    """Judges each event that a sink is about to publish. After a restart, a loop without marks takes one more round."""
+    """What one sink has published, as hashes."""
 
-    def __init__(self, edges: Iterable[str] = ()) -> None:
-        self._edges = set(edges)
-        self._published: set[int] = set()  # hashes of the topics that have two ids or more
+    def __init__(self) -> None:
+        self._topics: OrderedDict[int, None] = OrderedDict()
+        self._messages: OrderedDict[int, float] = OrderedDict()  # until when each is kept, the earliest first
 
-    def evidence(self, event: Event, sink: str) -> str | None:
-        """Return why the event is a copy of a message of this sink, or None if it may be a device's own."""
-        edge, levels = event.edge, event.topic.split("/")
-        if len(self._edges) < REMEMBERED_MAX:
-            self._edges.add(edge[:EDGE_ID_MAX_LENGTH])
-        marks = [value for name, value in event.user_properties if name == MARK_PROPERTY]
-        if marks and mark_of(sink, event.payload) in marks:
-            return f"its property {MARK_PROPERTY} shows that this sink has published it before"
-        own = levels.count(edge) if edge else 0
-        known = sum(level in self._edges and not _is_common(level) for level in levels)
-        is_suspect = known >= ROUNDS_MAX_OF_ALL_EDGES or (own >= ROUNDS_MAX and not _is_common(edge))
-        if (rounds := max(own, known)) >= ROUNDS_MAX_OF_ANY_TOPIC or (is_suspect and self._has_published(levels)):
-            return f"{rounds} levels of its topic are ids of edges"
-        if rounds >= ROUNDS_MAX - 1:
-            if len(self._published) >= REMEMBERED_MAX:
-                self._published.clear()
-            self._published.add(hash((edge, *levels)))
-        return None
+    def remember(self, publication: Publication, now_s: float) -> None:
+        """Note a message that the broker has accepted."""
+        self._topics[topic := hash(publication.topic)] = None
+        self._topics.move_to_end(topic)
+        if len(self._topics) > REMEMBERED_MAX:
+            self._topics.popitem(last=False)
+        if not any(hash(ending) in self._topics for ending in _endings(publication.event_topic)):
+            return
+        key = hash((publication.topic, publication.payload_hash))
+        if key not in self._messages and len(self._messages) >= REMEMBERED_MAX:
+            if next(iter(self._messages.values())) > now_s:
+                return
+            self._messages.popitem(last=False)
+        self._messages[key] = now_s + RETURN_S_MAX
+        self._messages.move_to_end(key)
 
-    def _has_published(self, levels: list[str]) -> bool:
-        """The sink's prefix, or one that a bridge adds, may precede the topic."""
-        return any(hash(tuple(levels[at:])) in self._published for at in range(min(len(levels), _PREFIX_LEVELS_MAX)))
+    def is_copy(self, event: Event) -> bool:
+        """Whether the event is a message of the sink that has come back for the second time."""
+        for ending in _endings(event.topic) if self._messages else ():
+            if (key := hash((ending, hash(event.payload)))) in self._messages:
+                self._messages[key] = -math.inf  # it stays while there is room, because other edges may return it too
+                self._messages.move_to_end(key, last=False)
+                return True
+        return False
 
 
-def _is_common(edge: str) -> bool:
-    return edge.isdigit() or len(edge) <= 2
+def _endings(topic: str) -> Iterator[str]:
+    """Yield what the sink may have published, if its own prefix or that of a bridge precedes it in the topic."""
+    for _ in range(_PREFIX_LEVELS_MAX):
+        if "/" not in topic:
+            return
+        yield topic
+        topic = topic.partition("/")[2]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Literal, Self
+from typing import ClassVar, Literal, Self
 
 from pydantic import Field, field_validator, model_validator
 
@@ -14,6 +14,8 @@ from tidegate_sinks.settings import SinkSettings
 
 class MqttSettings(SinkSettings):
     """The broker, and how events are published there."""
+
+    deleted_settings: ClassVar = frozenset({"skip_looped"})
 
     broker: str = Field(
         repr=False,
@@ -57,11 +59,6 @@ class MqttSettings(SinkSettings):
     )
     start: Literal["earliest", "latest"] = Field(
         default="earliest", description="Whether the first run publishes the stream's history, or only new events."
-    )
-    skip_looped: bool = Field(
-        default=True,
-        description="Log, count and skip the sink's own messages when they come back as events. "
-        "False: publish them again, which is safe only if the broker forwards nothing to an edge.",
     )
     batch_events_max: int = Field(
         default=1_000,

@@ -3,11 +3,12 @@
 A batch counts as written when the broker has acknowledged all of it. After an outage the sink continues with the first
 event that was not acknowledged. The consumer group keeps the offsets.
 
-A broker often refuses a message by closing the connection, as it also does when it is in trouble. So the sink tests a
-refused event against a control, which is normally the last acknowledged event, published once more.
+A broker refuses one message in the same ways in which it refuses all of them when it is in trouble. So the sink tests a
+refused event against a control, which is normally the last acknowledged event, published once more. `refusals.py` says
+how often.
 
-A PUBACK that denies a topic leaves the connection open. The sink then goes on, and tests each newly denied topic once
-at the end of the batch, so a busy topic that the ACL denies costs neither time nor duplicates.
+A PUBACK that denies a topic leaves the connection open. The sink then goes on, and tests each newly denied topic at
+the end of the batch, so a busy topic that the ACL denies costs neither time nor duplicates.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from __future__ import annotations
 import random
 import threading
 import time
-from collections import deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -26,13 +27,15 @@ import structlog
 
 from tidegate import Event, StreamPartition
 from tidegate.checkpoint import Checkpoint
-from tidegate.errors import RefusedError
+from tidegate.errors import TidegateError
 from tidegate.sink_report import SinkNotice
 from tidegate_runtime.address import MqttUrl
 from tidegate_runtime.daemon_threads import on_daemon_thread
-from tidegate_sinks.mqtt.connection import BROKER_TROUBLE, Connection, ConnectionLostError, ProtocolRefusedError
-from tidegate_sinks.mqtt.loops import LoopGuard
+from tidegate_sinks.mqtt import history, refusals
+from tidegate_sinks.mqtt.connection import LOAD_REASONS, Connection, MessageRefusedError, ProtocolRefusedError
+from tidegate_sinks.mqtt.loops import MARK_PROPERTY, LoopGuard, Publication, has_mark
 from tidegate_sinks.mqtt.messages import Message, message_of, without_expired
+from tidegate_sinks.mqtt.refusals import Precedents, Refusal
 from tidegate_sinks.mqtt.settings import MqttSettings
 from tidegate_sinks.target import (
     Batch,
@@ -47,14 +50,17 @@ from tidegate_sinks.target import (
 ACKNOWLEDGEMENT_TIMEOUT_S: Final = 60.0
 """A broker that throttles a client may drop its messages, and still answer its pings."""
 
-TRIALS_MAX: Final = 2
-"""An event is skipped after this many attempts in a row in which the broker refused it and accepted the control."""
-
 LATER_CONTROL_EVERY: Final = 8
 """Without another control, every so many attempts use a later event. That is rare, because it overtakes the others."""
 
+LATER_CONTROL_FIRST: Final = 4
+"""Until the broker has accepted any event, this attempt does so too. It comes before `until_end` gives up."""
+
 WINDOW_BYTES: Final = 8 * 1024 * 1024
 """No further message is sent while the unacknowledged payloads have this size."""
+
+DENIALS_MIN: Final = 2
+"""A topic counts as denied after this many skipped events in a row. A single one may be denied for its payload."""
 
 DENIED_TOPICS_MAX: Final = 100_000
 """How many denied topics the sink remembers. It tests a forgotten one again."""
@@ -64,15 +70,12 @@ LOOPED_TOPICS_MAX: Final = 100_000
 
 
 _NOT_AUTHORIZED: Final = 0x87
+_TOO_LARGE: Final = "the message is larger than the broker allows"
 
 _log = structlog.get_logger()
 
 
-class _MessageRefusedError(TargetUnavailableError):
-    """A PUBACK reports a failure that the message may have caused."""
-
-
-class _TopicDeniedError(_MessageRefusedError):
+class _TopicDeniedError(MessageRefusedError):
     """A PUBACK reports that the sink may not publish to the topic."""
 
 
@@ -84,9 +87,16 @@ class _Denials:
     """The batch from the first of them on."""
     events: list[Event] = field(default_factory=list)
     is_followed_by_success: bool = False
+    accepted_topics: set[int] = field(default_factory=set)
+    """The topics that the broker has accepted since the first denial."""
 
 
-_REFUSALS: Final = (ConnectionLostError, _MessageRefusedError)
+@dataclass(slots=True)
+class _Trials:
+    """The trials in a row in which the broker has refused an event and accepted the control."""
+
+    count: int = 0
+    control_bytes: int = 0
 
 
 class MqttTarget:
@@ -104,10 +114,13 @@ class MqttTarget:
         self._unacknowledged: deque[Event] = deque()
         self._control: Event | None = None  # the last event that the broker accepted
         self._refusals = 0  # the attempts in which the broker refused the first unacknowledged event
-        self._trials = 0  # how many of the last of those showed that it accepts the control
+        self._trials = _Trials()
+        self._suspects = 0  # how many events were in flight at a refusal, and are still to be published one by one
+        self._precedents = Precedents()
         self._denials: _Denials | None = None
-        self._denied_topics: set[int] = set()  # hashes, because a topic can be long
+        self._denied_topics: Counter[int] = Counter()  # skipped events by hash, because a topic can be long
         self._loop_guard = LoopGuard()
+        self._has_history = False
         self._looped_topics: set[int] = set()
         self._sink_id = ""  # with the cluster's id, because two gateways may have the same name for their brokers
         self._closing = threading.Event()
@@ -143,11 +156,12 @@ class MqttTarget:
         if batch is not self._batch:
             cluster_id = next((source.cluster_id for source in batch.sources.values()), "")
             self._sink_id = f"{cluster_id}\0{self.identity}\0"
+            await self._recall_history(batch)
             self._batch, self._unacknowledged = batch, deque(self._without_looped(batch.events))
-            self._trials, self._denials = 0, None
+            self._trials, self._denials = _Trials(), None
         current, expired = without_expired(self._unacknowledged, self._retains)
         if expired:
-            self._unacknowledged, self._refusals, self._trials = deque(current), 0, 0
+            self._unacknowledged, self._refusals, self._trials = deque(current), 0, _Trials()
             self.counts.outdated += expired
         await on_daemon_thread(self._flush, "mqtt-flush")
         self._batch = None
@@ -162,10 +176,28 @@ class MqttTarget:
         if self._connection is not None:  # an attempt to connect may hang in a name lookup, and disconnects by itself
             await on_daemon_thread(self._flush, "mqtt-flush")
 
+    async def _recall_history(self, batch: Batch) -> None:
+        """Tell the loop guard what earlier runs have published, at the first event that may be a copy of that."""
+        if self._has_history or not any(map(history.may_need_history, batch.events)):
+            return
+        self._has_history = True
+        earlier: list[Publication] = []
+        try:
+            async for event in history.events_before(self._settings, history.first_offsets(batch)):
+                earlier.append(self._publication(event, self._message(event)))  # noqa: PERF401 # an error keeps these
+        except TidegateError as error:
+            _log.warning("sink_history_unread", reason=str(error), effect="a loop may take two more rounds")
+        for publication in sorted(earlier, key=lambda one: len(one.topic)):  # a copy is longer than its original
+            self._loop_guard.remember(publication, time.monotonic())
+
     def _without_looped(self, events: Sequence[Event]) -> Iterator[Event]:
         """Leave out the sink's own messages. Count each of them, and log the first on each topic."""
         for event in events:
-            if not self._settings.skip_looped or (reason := self._loop_guard.evidence(event, self._sink_id)) is None:
+            if has_mark(event, self._sink_id):
+                reason = f"its property {MARK_PROPERTY} shows that this sink has published it before"
+            elif self._loop_guard.is_copy(event):
+                reason = "this sink has published its topic and payload"
+            else:
                 yield event
                 continue
             self.counts.looped += 1
@@ -192,7 +224,7 @@ class MqttTarget:
             try:
                 self._connected().poll(0)
                 while self._unacknowledged and not self._closing.is_set():
-                    if self._refusals:
+                    if self._refusals or self._suspects:
                         self._publish_refused()
                     else:
                         self._publish_all()
@@ -228,96 +260,135 @@ class MqttTarget:
 
     def _publish_all(self) -> None:
         connection, events = self._connected(), self._unacknowledged
-        sent: deque[tuple[int | None, int]] = deque()  # packet id (None if too large) and size of the first events
+        sent: deque[tuple[int | None, Message]] = deque()  # of the first events; without an id if it is too large
         sent_bytes = 0
         while events and not self._closing.is_set():
             while len(sent) < min(connection.window, len(events)) and sent_bytes < WINDOW_BYTES:
                 message = self._message(events[len(sent)])
-                fits = message.fits(connection.packet_bytes_max)
-                sent.append((connection.publish(message) if fits else None, len(message.payload)))
+                sent.append(
+                    (connection.publish(message) if message.fits(connection.packet_bytes_max) else None, message)
+                )
                 sent_bytes += len(message.payload)
-            packet_id, size_bytes = sent.popleft()
-            sent_bytes -= size_bytes
+            packet_id, message = sent.popleft()
+            sent_bytes -= len(message.payload)
             if packet_id is None:
-                self._skip("the message is larger than the broker allows")
+                self._skip(_TOO_LARGE)
                 continue
             try:
-                self._await_acknowledgement(connection, packet_id, events[0])
+                self._await_acknowledgement(connection, packet_id, events[0], message)
             except _TopicDeniedError:
                 self._denials = self._denials or _Denials(events.copy())
-                self._denials.is_followed_by_success &= _topic_of(events[0]) in self._denied_topics
+                self._denials.is_followed_by_success &= self._denied_topics[_topic_of(events[0])] >= DENIALS_MIN
                 self._denials.events.append(events.popleft())
                 continue
-            except _REFUSALS:
-                self._refusals = 1
-                raise
+            except MessageRefusedError:
+                # A closed connection loses acknowledgements too, so any message in flight may be the refused one.
+                self._refusals, self._suspects = 1, len(sent) + 1
+                self._disconnect()
+                return
             self._count_written()
 
     def _settle(self, denials: _Denials) -> None:
-        """Skip the denied events if the broker denies their topics again after it has accepted another message."""
-        untested = {_topic_of(one): one for one in denials.events if _topic_of(one) not in self._denied_topics}
+        """Skip the denied events if the broker keeps denying them after it has accepted another message."""
+        untested = self._untested(denials)
         if untested and not denials.is_followed_by_success and (not self._control or self._refusal_of(self._control)):
             self._unacknowledged, self._denials = denials.since_first, None
-            error = RefusedError if self._settings.until_end else NothingAcceptedError
-            raise error(
+            raise NothingAcceptedError(
                 f"the broker does not allow the sink to publish to {self._message(denials.events[0]).topic[:200]!r}, "
                 "and accepts no other topic so far",
                 hint="allow the topic in the broker's ACL; the sink then continues with this event",
             )
         if len(self._denied_topics) > DENIED_TOPICS_MAX:
             self._denied_topics.clear()
-        for topic, event in untested.items():
-            with suppress(_TopicDeniedError):
-                self._publish_alone(event)
-                self._unacknowledged, self._denials = denials.since_first, None  # publishing again restores the order
-                raise TargetUnavailableError("the broker denied a topic for a moment")
-            self._denied_topics.add(topic)
+        for pause_s in refusals.PAUSES_S if untested else ():
+            self._closing.wait(pause_s)
+            for event in untested:
+                with suppress(_TopicDeniedError):
+                    self._publish_alone(event)
+                    # Publishing them all again restores the order.
+                    self._unacknowledged, self._denials = denials.since_first, None
+                    raise TargetUnavailableError("the broker denied a topic for a moment")
+        self._denied_topics.update(
+            topic for topic in map(_topic_of, denials.events) if topic not in denials.accepted_topics
+        )
         self._denials = None
         for event in denials.events:
             self._reject(event, f"the broker does not allow the topic {self._message(event).topic[:200]!r}")
 
+    def _untested(self, denials: _Denials) -> list[Event]:
+        """Return the events to test. The first and the last one stand for a topic of which the broker accepts none."""
+        by_topic = defaultdict(list)
+        for event in denials.events:
+            if self._denied_topics[topic := _topic_of(event)] < DENIALS_MIN:
+                by_topic[topic].append(event)
+        return [
+            event
+            for topic, events in by_topic.items()
+            for event in (events if topic in denials.accepted_topics else events[:1] + events[1:][-1:])
+        ]
+
     def _publish_refused(self) -> None:
         """Publish the first event alone. If the broker refuses it, publish the control, and then the event again.
 
-        The event goes first after the runner's pause, so the control can't take the one message that a rate limit has
-        allowed meanwhile.
+        The event goes first after each pause, so the control can't take the one message that a rate limit has allowed
+        meanwhile.
         """
-        event, trials, self._trials = self._unacknowledged[0], self._trials, 0
-        if (reason := self._refusal_of(event)) is not None:
+        event, trials = self._unacknowledged[0], self._trials
+        if not (message := self._message(event)).fits(self._connected().packet_bytes_max):
+            self._skip(_TOO_LARGE)
+            return
+        if (refusal := self._refusal_of(event)) is not None:
             self._refusals += 1
-            if not any(self._refusal_of(control) is None for control in self._controls()):
-                raise NothingAcceptedError(f"the broker accepts no message for now: {reason}")
-            reason = self._refusal_of(event)
-        if reason is None:
+            if (control := next((one for one in self._controls() if not self._refusal_of(one)), None)) is None:
+                self._trials = _Trials()
+                # A longer batch would start again with events that the broker has, and use up its quota.
+                error = TargetUnavailableError if refusal.blames_load and self._control else NothingAcceptedError
+                raise error(f"the broker accepts no message for now: {refusal.reason}")
+            trials.control_bytes += len(self._message(control).payload)
+            refusal = self._refusal_of(event)
+        if refusal is None:
             self._count_written()
-        elif trials + 1 < TRIALS_MAX:
-            self._trials = trials + 1
-            raise TargetUnavailableError(reason)
+            return
+        trials.count += 1
+        topic, size_bytes = _topic_of(event), len(message.payload)
+        if (
+            pause_s := self._precedents.pause_after(trials.count, topic, size_bytes, trials.control_bytes, refusal)
+        ) is None:
+            self._precedents.note_skipped(topic, size_bytes, refusal)
+            self._skip(refusal.reason)
         else:
-            self._skip(reason)
+            self._closing.wait(pause_s)
 
     def _controls(self) -> Iterator[Event]:
         if self._control is not None:
             yield self._control
         turn, rest = divmod(self._refusals, LATER_CONTROL_EVERY)
-        if not rest and len(self._unacknowledged) > 1:
+        is_due = not rest or (self._control is None and self._refusals == LATER_CONTROL_FIRST)
+        if is_due and len(self._unacknowledged) > 1:
             later = sorted(islice(self._unacknowledged, 1, None), key=lambda one: len(one.topic) + len(one.payload))
-            yield later[0] if turn == 1 else random.choice(later)
+            if turn == 0:
+                refused_topic = _topic_of(self._unacknowledged[0])
+                later.sort(key=lambda one: _topic_of(one) == refused_topic)
+            yield later[0] if turn <= 1 else random.choice(later)
 
-    def _refusal_of(self, event: Event) -> str | None:
-        """Publish one event alone. Return why the broker refused it, or None if it accepted it."""
+    def _refusal_of(self, event: Event) -> Refusal | None:
+        """Publish one event alone. Return how the broker refused it, or None if it accepted it."""
         if not self._message(event).fits(self._connected().packet_bytes_max):
-            return "the message is larger than the broker allows"
+            return Refusal(_TOO_LARGE, blames_load=False)
         try:
             self._publish_alone(event)
-        except _REFUSALS as error:
+        except MessageRefusedError as error:
             self._disconnect()
-            return str(error)
+            return error.refusal
         return None
 
     def _publish_alone(self, event: Event) -> None:
-        connection = self._connected()
-        self._await_acknowledgement(connection, connection.publish(self._message(event)), event)
+        connection, message = self._connected(), self._message(event)
+        self._await_acknowledgement(connection, connection.publish(message), event, message)
+
+    def _publication(self, event: Event, message: Message) -> Publication:
+        prefix = self._settings.topic_prefix
+        return Publication(event.topic, message.topic[len(prefix) + 1 if prefix else 0 :], hash(message.payload))
 
     def _message(self, event: Event) -> Message:
         prefix, decodes = self._settings.topic_prefix, self._settings.sparkplug == "json"
@@ -326,35 +397,44 @@ class MqttTarget:
     def _retains(self, event: Event) -> bool:
         return self._settings.retain or (self._settings.retain_as_published and event.retained)
 
-    def _await_acknowledgement(self, connection: Connection, packet_id: int, event: Event) -> None:
+    def _await_acknowledgement(self, connection: Connection, packet_id: int, event: Event, message: Message) -> None:
         deadline_s = time.monotonic() + ACKNOWLEDGEMENT_TIMEOUT_S
         while packet_id not in connection.acknowledgements:
-            if self._closing.is_set() or time.monotonic() > deadline_s:
-                raise TargetUnavailableError("the broker does not acknowledge a message")
+            if self._closing.is_set():
+                raise TargetUnavailableError("the sink is stopping")
+            if time.monotonic() > deadline_s:
+                raise MessageRefusedError("the broker does not acknowledge a message")
             connection.poll(0.1)
         reason = connection.acknowledgements.pop(packet_id)
         if reason.value == _NOT_AUTHORIZED:
-            raise _TopicDeniedError(f"the broker does not allow the topic {self._message(event).topic[:200]!r}")
+            raise _TopicDeniedError(f"the broker does not allow the topic {message.topic[:200]!r}")
         if reason.is_failure:
-            kind = TargetUnavailableError if reason.value in BROKER_TROUBLE else _MessageRefusedError
-            raise kind(f"the broker rejected a message: {reason}")
+            raise MessageRefusedError(
+                f"the broker rejected a message: {reason}", blames_load=reason.value in LOAD_REASONS
+            )
         self._control = event
+        self._precedents.note_accepted(len(message.payload))
+        self._loop_guard.remember(self._publication(event, message), time.monotonic())
         if self._denied_topics:
-            self._denied_topics.discard(_topic_of(event))
+            self._denied_topics.pop(_topic_of(event), None)
         if self._denials is not None:
             self._denials.is_followed_by_success = True
+            self._denials.accepted_topics.add(_topic_of(event))
 
     def _count_written(self) -> None:
-        self._unacknowledged.popleft()
-        self._refusals = 0
+        self._take_first()
         self.counts.written += 1
 
     def _skip(self, reason: str) -> None:
-        self._reject(self._unacknowledged.popleft(), reason)
-        self._refusals = 0
+        self._reject(self._take_first(), reason)
+
+    def _take_first(self) -> Event:
+        if self._refusals or self._suspects:
+            self._refusals, self._suspects, self._trials = 0, max(0, self._suspects - 1), _Trials()
+        return self._unacknowledged.popleft()
 
     def _reject(self, event: Event, reason: str) -> None:
-        _log.warning("sink_event_rejected", id=event.id, reason=reason)
+        _log.warning("sink_event_rejected", id=event.id, topic=event.topic[:200], reason=reason)
         self.counts.rejected += 1
 
 
