@@ -712,7 +712,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Edge {{ $labels.edge }} no longer forwards topics that devices still publish to"
+          summary: "Edge {{ $labels.edge }} has topics with readings that its setting forward no longer matches"
           description: >-
             The edge's status report shows this problem, and `tidegate status` gives the details. First:
             correct the setting forward, or add the topics to the setting local if they are meant to stay at the site. `tidegate status` lists them.
@@ -786,6 +786,20 @@ groups:
           description: >-
             The edge's status report shows this problem, and `tidegate status` gives the details. First:
             compare the stream's settings with the events that `tidegate tail` shows.
+
+      - alert: TidegateEdgeOpenToAnyone
+        expr: >-
+          max by (edge) (tidegate_bridge_edge_problem{cause="open"}) == 1
+          unless on (edge) tidegate_bridge_edge_refused == 1
+          unless on () tidegate:cloud_down
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Edge {{ $labels.edge }} admits clients without a login, as it did before its upgrade"
+          description: >-
+            The edge's status report shows this problem, and `tidegate status` gives the details. First:
+            give its devices accounts, or set allow_anonymous = true at the site; see `tidegate manual sites/devices#close-an-open-site`.
 
       - alert: TidegateEdgeUpgradeWaits
         expr: >-

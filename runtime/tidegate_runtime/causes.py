@@ -218,7 +218,7 @@ TOPICS_STOPPED: Final = Cause(
     _WARNING,
     ("EdgeTopicsStopped",),
     test=lambda report: report.stopped_topics,
-    summary="no longer forwards topics that devices still publish to",
+    summary="has topics with readings that its setting forward no longer matches",
     remedy="Correct the setting forward, or add the topics to the setting local if they are meant to stay at the "
     "site. `tidegate status` lists them.",
 )
@@ -270,6 +270,15 @@ POLICY_UNFIT: Final = Cause(
     remedy="Compare the stream's settings with the events that `tidegate tail` shows.",
 )
 NO_ACCOUNTS: Final = Cause("no accounts", _CRITICAL, ("EdgeLacksAccounts",))
+OPEN_TO_ANYONE: Final = Cause(
+    "open",
+    _WARNING,
+    ("EdgeOpenToAnyone",),
+    test=lambda report: report.open_listeners,
+    summary="admits clients without a login, as it did before its upgrade",
+    remedy="Give its devices accounts, or set allow_anonymous = true at the site; "
+    "see `tidegate manual sites/devices#close-an-open-site`.",
+)
 ACCOUNTS_DIFFER: Final = Cause("accounts differ", _WARNING)
 ACCOUNTS_NEWER: Final = Cause("accounts newer", _WARNING, ("SitesDiffer",))
 SITE_DIFFERS: Final = Cause("differs", _WARNING, ("SitesDiffer",))

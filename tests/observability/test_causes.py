@@ -49,6 +49,7 @@ CHANGES = {
     "EdgeStorageVolatile": {"volatile_storage": "/ is in RAM"},
     "EdgeBatchStuck": {"stuck_batches": (StuckBatch(stream="events", first_sequence=1, size_bytes=9),)},
     "EdgeReadingsStopped": {"readings_trouble": "no device has sent one for more than 6 days"},
+    "EdgeOpenToAnyone": {"open_listeners": "0.0.0.0:1883"},
     "EdgeTopicsStopped": {"stopped_topics": "plc/line/rpm"},
     "EdgePossibleDuplicates": {"possible_duplicates": 1},
     "EdgeRejectedSettings": {"settings_trouble": "no such setting"},
