@@ -44,6 +44,7 @@ async def send_backlog(own: EdgeSettings) -> None:
                 await agent.start()
                 assert agent.running is not None
                 await _until_empty(agent.running)
+                agent.running.status.is_retired = True
         finally:
             await agent.close()
         if not agent.running.log.stats.events:

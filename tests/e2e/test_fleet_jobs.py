@@ -165,7 +165,7 @@ def test_the_pages_work_as_printed(operator):
     contents = b"".join(file.read_bytes() for file in stored)
     assert contents.count(b"$7$") > 20
     assert not any(password.encode() in contents for password in ("wet and cold", meters["plant-7"]))
-    operator.check("tidegate site remove plant-8", 0, "removed")
+    operator.check("tidegate site remove plant-8 --yes", 0, "removed")
     assert "plant-8" not in operator.run("tidegate device list")[1] + operator.run("tidegate site label")[1]
 
 

@@ -257,14 +257,16 @@ def test_a_copy_that_is_refused_keeps_all_its_files(gateway, used_card, tmp_path
 
 @pytest.mark.parametrize("is_reusable", [True, False])
 def test_a_copy_replaces_its_own_site_with_the_data_and_a_new_key(gateway, tmp_path, is_reusable):
-    used = operate(gateway, "site", "add", site := f"spare-{is_reusable:d}").stdout
+    site = f"spare-{is_reusable:d}"
+    used = new_token(gateway) if is_reusable else operate(gateway, "site", "add", site).stdout
     old = card(tmp_path / "old", used, site, "a1")
     boot(old)
     (old / DATA / "event-log.db").write_text("the backlog")
     spare = copy_of(old, tmp_path / "spare")
-    assert f"a copy of the SD card of {site}" in boot(save(spare, used, serial="b2"))
+    refusal = f"site replace {site}" if is_reusable else f"a copy of the SD card of {site}"
+    assert refusal in boot(save(spare, used, serial="b2"))
     one_time = gateway.registry.open_replacement(site, hosts=[], hours=1)
-    assert boot(save(spare, new_token(gateway) if is_reusable else one_time)) == site
+    assert boot(save(spare, used if is_reusable else one_time)) == site
     assert (spare / DATA / "event-log.db").read_text() == "the backlog"
     assert key_of(spare) != key_of(old)
     assert is_admitted(gateway, spare)
@@ -366,21 +368,36 @@ def test_a_fresh_card_gets_everything_back_and_the_old_one_stays_out(gateway, tm
     assert "belongs to a site" in boot(card(tmp_path / "fourth", token, "mill"))
 
 
+def test_a_replacement_needs_the_sites_own_token_and_its_approval(gateway, tmp_path):
+    own, other = new_token(gateway, "--approve"), new_token(gateway)
+    old, new = card(tmp_path / "old", own, "weir"), card(tmp_path / "new", own, "weir")
+    boot(old)
+    operate(gateway, "site", "approve", "weir")
+    assert boot(old) == "weir"
+    assert "weir and approve it" in operate(gateway, "site", "replace", "weir", with_core=True).stderr
+    assert "has not joined with this token" in boot(card(tmp_path / "stranger", other, "weir"))
+    assert "site approve" in boot(new)
+    assert states(gateway)["weir"] == "waiting"
+    operate(gateway, "site", "approve", "weir")
+    assert (boot(new), states(gateway)["weir"]) == ("weir", "joined")
+    assert (is_admitted(gateway, new), is_admitted(gateway, old)) == (True, False)
+
+
 @pytest.mark.parametrize("way", ["add", "replace"])
 def test_a_password_that_is_newer_than_the_token_keeps_anonymous_devices_out(gateway, tmp_path, way):
     def requires_login(root, token):
         assert boot(card(root, token, site)) == site
         return StoredAccounts.read(root / "var/lib/tidegate/edge").access.requires_login
 
-    token = operate(gateway, "site", "add", site := f"late-{way}").stdout
+    site = f"late-{way}"
+    token = new_token(gateway) if way == "replace" else operate(gateway, "site", "add", site).stdout
     if way == "replace":
         assert not requires_login(tmp_path / "old", token)
         operate(gateway, "site", "replace", site, with_core=True)
-        token = new_token(gateway)
     done = operate(gateway, "device", "add", f"{site}/pump", "--wait", "0", with_core=True)
     assert f"{site}: queued" in done.stderr
     assert requires_login(tmp_path / "new", token)
-    operate(gateway, "site", "remove", site)
+    operate(gateway, "site", "remove", site, "--yes")
     assert not requires_login(tmp_path / "unrelated", operate(gateway, "site", "add", site).stdout)
 
 

@@ -78,13 +78,72 @@ def test_each_replacement_gets_the_join_options(server, tmp_path):
     second, _ = join(tmp_path / "second", token, metered="", keepalive_s="77")
     assert (second["listen"], second["default_stream"], "metered" in second) == ("127.0.0.2:0", "mill", False)
 
-    replace(server, "mill")
-    (tmp_path / "third/etc").mkdir(parents=True)
-    (tmp_path / "third/etc/hostname").write_text("mill\n")
-    third, _ = join(tmp_path / "third", server.must("site", "token").stdout.split()[-1])
+    third, _ = join(tmp_path / "third", replace(server, "mill")[0])
     assert (third["default_stream"], third["keepalive_s"], "metered" in third) == ("mill", 77, False)
     fourth, _ = join(tmp_path / "fourth", replace(server, "mill", "--fresh")[0], listen="127.0.0.1:0")
     assert "default_stream" not in fourth
+
+
+def test_a_replacement_with_the_reusable_token_gets_the_join_options(server, tmp_path):
+    token = server.must("site", "token").stdout.split()[-1]
+    for name in ("old", "new"):
+        (tmp_path / name / "etc").mkdir(parents=True)
+        (tmp_path / name / "etc/hostname").write_text("lock\n")
+    join(tmp_path / "old", token, listen="127.0.0.2:0", keepalive_s="77")
+    replace(server, "lock")
+    assert join(tmp_path / "new", token)[0]["keepalive_s"] == 77
+
+
+def test_site_remove_asks_unless_the_site_reports_an_empty_backlog(server, machine):
+    def state():
+        return json.loads(server.must("site", "list", "--json").stdout)["pier"]
+
+    def is_offline():
+        sites = json.loads(server.run("status", "--json").stdout)["sites"]
+        return [one["state"] for one in sites if one["name"] == "pier"] == ["offline"]
+
+    def refusal(*words):
+        done = server.run("site", *words, "pier")
+        assert (done.returncode, "add --yes" in done.stderr, state()) == (2, True, "joined"), done.stderr
+        return done.stderr
+
+    site = machine("site")
+    route_flow(site, "pier")
+    site.must(*site.edge_join(server.token("pier")))
+    settings = (site.etc / "edge.toml").read_text()
+    site.must("edge", "install", "--set=uplink=mqtts://127.0.0.1:1")
+    send(site, "a", "b")
+    wait_until(is_offline, PATIENCE_S, "the site is offline")
+    assert "its backlog is unknown, because it is offline" in refusal("remove")
+    (site.etc / "edge.toml").write_text(settings)
+    site.must("edge", "install", "--set=uplink_linger_ms=3600000")
+    stored(server, "pier", 2)
+    send(site, "c")
+    assert "events that it has not sent: 1" in refusal("remove")
+    assert "events that it has not sent: 1" in refusal("replace")
+    site.must("edge", "install", "--set=uplink_linger_ms=")
+    stored(server, "pier", 3)
+    server.must("site", "remove", "pier")
+    assert state() == "removed"
+
+
+def test_edge_install_stops_a_topic_with_readings_only_if_that_is_meant(server, machine):
+    site = machine("site")
+    route_flow(site, "ford")
+    site.must(*site.edge_join(server.token("ford")))
+    send(site, "a")
+    site.must("edge", "install")
+    settings, typo = (site.etc / "edge.toml").read_text(), '--set=forward=["flwo"]'
+    refused = site.run("edge", "install", typo)
+    assert (refused.returncode, "forward does not match flow" in refused.stderr) == (4, True), refused.stderr
+    assert (site.etc / "edge.toml").read_text() == settings
+    send(site, "b")
+    site.must("edge", "install", typo, "--may-stop-readings")
+    send(site, "meant to be dropped")
+    site.must("edge", "install", "--set=forward=")
+    send(site, "c")
+    assert [payload for payload, _ in stored(server, "ford", 3)] == ["a", "b", "c"]
+    site.must("edge", "install", typo, '--set=local=["flow"]')
 
 
 def test_a_replacement_needs_the_inherited_ports_and_not_the_default_ones(server, tmp_path, monkeypatch):

@@ -8,7 +8,7 @@ from tests.support.waiting import wait_until
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(300)]
 
 
-def test_a_typo_in_a_sites_own_forward_setting_is_reported_until_it_is_corrected(tmp_path):
+def test_a_forward_setting_that_matches_no_device_is_reported_until_it_is_corrected(tmp_path):
     def findings():
         return [one["text"] for one in gateway.status()["attention"] if one["kind"] == "no readings"]
 
@@ -21,10 +21,10 @@ def test_a_typo_in_a_sites_own_forward_setting_is_reported_until_it_is_corrected
     with Gateway(tmp_path) as gateway:
         gateway.start("core", "bridge")
         site = gateway.launch_site("mill")
-        site.deliver(3, "sensors/pump")
+        site.deliver(3, "sensor/pump")
         restart_with("sensor/#")
         wait_until(lambda: site.report().readings_trouble, 120, "the site reports it unasked")
         (text,) = findings()
         assert "Edge mill: it stores no readings: devices still publish to 'sensors/pump'" in text
-        restart_with("sensors/#")
+        restart_with("#")
         wait_until(lambda: not findings(), 30, "the finding ends")

@@ -5,24 +5,27 @@ import shutil
 import sqlite3
 import time
 from contextlib import closing
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
 
 from tests.edge.command_source import command_source, commanded_edge
 from tests.support.device import Device
+from tests.support.waiting import until
 from tidegate_edge.commands.downlink import _WriteRows
 from tidegate_edge.settings import CommandRule
 from tidegate_runtime import boot_clock
-from tidegate_wire.mqtt.packets import Puback, Publish, Suback, Subscribe, Subscription
+from tidegate_wire.mqtt.packets import ProtocolVersion, Puback, Publish, Suback, Subscribe, Subscription
+from tidegate_wire.mqtt.properties import Properties
 from tidegate_wire.uplink.commands import Command, Status
 from tidegate_wire.uplink.json_fields import UplinkMessageError
 
 YEAR_S = 365 * 86_400
 
 
-def subscribe(device, topic_filter):
-    device.connect()
+def subscribe(device, topic_filter, **connecting):
+    device.connect(**connecting)
     device.send(Subscribe(packet_id=1, subscriptions=(Subscription(topic_filter=topic_filter, qos=1),)))
     device.receive(Suback)
 
@@ -66,6 +69,62 @@ async def test_the_wall_clock_does_not_decide_whether_a_command_has_expired(tmp_
                 assert await asyncio.to_thread(take, device) == (b"second" if waited_s else b"first")
                 source.connect()
                 assert (await source.outcome(first)).status is (Status.EXPIRED if waited_s else Status.DELIVERED)
+
+
+def restart_before_the_puback(port, *, is_persistent):
+    """Play a board for one connection, and return the payload of its first command."""
+    with Device(port, "board") as board:
+        if not board.connect(clean_start=not is_persistent).session_present:
+            commands = Subscription(topic_filter="tidegate/commands/board/+", qos=1)
+            board.send(Subscribe(packet_id=1, subscriptions=(commands,)))
+            board.receive(Suback)
+        return board.receive(Publish).payload
+
+
+@pytest.mark.parametrize("is_persistent", [False, True])
+@pytest.mark.parametrize("attempts_per_start", [[4], [2, 2], [1, 1, 1, 1]])
+async def test_a_command_restarts_a_board_three_times_and_then_the_next_one_follows(
+    tmp_path, monkeypatch, is_persistent, attempts_per_start
+):
+    got, restart = [], None
+    async with command_source() as source:
+        for attempts in attempts_per_start:
+            async with commanded_edge(monkeypatch, source, tmp_path):
+                if restart is None:
+                    restart = source.send("board", payload=b"restart")
+                    await source.outcome(source.send("board", payload=b"next"), Status.ACCEPTED)
+                connection = partial(restart_before_the_puback, source.port, is_persistent=is_persistent)
+                got += [await asyncio.to_thread(connection) for _ in range(attempts)]
+                if len(got) == 4:
+                    outcome = await source.outcome(restart)
+    assert got == [b"restart"] * 3 + [b"next"]
+    assert (outcome.status, outcome.in_doubt) == (Status.REFUSED, True)
+    assert outcome.reason == "none of 3 attempts was acknowledged, but each may have been carried out"
+
+
+@pytest.mark.parametrize("is_persistent", [False, True])
+async def test_a_command_that_has_only_been_queued_uses_up_no_attempt(tmp_path, monkeypatch, is_persistent):
+    def fill_the_window(device):
+        """Connect with room for one message, which is the retained one, and never acknowledge it."""
+        device.connect(
+            clean_start=not is_persistent,
+            properties=Properties(receive_maximum=1, session_expiry_interval_s=60 * is_persistent),
+        )
+        filters = tuple(Subscription(topic_filter=one, qos=1) for one in ("news", "tidegate/commands/busy/+"))
+        device.send(Subscribe(packet_id=1, subscriptions=filters))
+
+    async with command_source() as source, commanded_edge(monkeypatch, source, tmp_path):
+        source.agent.running.endpoint.publish("news", b"retained", qos=1, retain=True)
+        command, mailbox = source.send("busy", payload=b"open"), source.agent.running.downlink.mailbox
+        for _ in range(4):
+            with Device(source.port, "busy", version=ProtocolVersion.V5) as device:
+                await asyncio.to_thread(fill_the_window, device)
+                await until(lambda: source.agent.running.endpoint.sessions["busy"]._receipts, "the command is queued")
+            await until(lambda: not mailbox.is_delivering, "the connection has ended")
+        with Device(source.port, "busy") as device:
+            await asyncio.to_thread(subscribe, device, "tidegate/commands/busy/+", clean_start=True)
+            assert await asyncio.to_thread(take, device) == b"open"
+            assert (await source.outcome(command)).status is Status.DELIVERED
 
 
 async def test_after_a_reboot_a_command_waits_until_a_bridge_tells_the_time(tmp_path, monkeypatch):

@@ -162,7 +162,7 @@ def test_the_only_server_is_destroyed_while_three_sites_publish_and_its_restore_
     assert server.run("systemctl is-active tidegate-backup.timer") == "active"
     for site in FURTHER_SITES:
         lab[site].destroy()
-        server.run(f"sudo tidegate site remove {site}")
+        server.run(f"sudo tidegate site remove {site} --yes")
 
 
 READ_ALL = """

@@ -643,7 +643,7 @@ def a_stream_is_deleted(gateway):
 def a_site_joins_and_never_starts(gateway):
     gateway.join("annex")
     yield lambda now: now("bridge_edge_never_reported")
-    gateway.do("site", "remove", "annex")
+    gateway.do("site", "remove", "annex", "--yes")
     del gateway.targets["annex"]
 
 

@@ -19,6 +19,7 @@ from tidegate_wire.mqtt.packets import (
     Puback,
     Publish,
 )
+from tidegate_wire.mqtt.properties import NO_PROPERTIES, Properties
 
 ANSWER_TIMEOUT_S: Final = 30.0
 
@@ -36,14 +37,16 @@ class Device:
         self._decoder = Decoder(version=version)
         self._received: list[Packet] = []
 
-    def connect(self) -> Connack:
-        """Open a connection, with Clean Session 0; what the old one had is forgotten."""
+    def connect(self, *, clean_start: bool = False, properties: Properties = NO_PROPERTIES) -> Connack:
+        """Open a connection, by default with Clean Session 0; what the old one had is forgotten."""
         self.drop()
         self._socket = socket.create_connection(("127.0.0.1", self._port), timeout=ANSWER_TIMEOUT_S)
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._decoder = Decoder(version=self._version)
         self._received = []
-        self.send(Connect(client_id=self.client_id, version=self._version, clean_start=False))
+        self.send(
+            Connect(client_id=self.client_id, version=self._version, clean_start=clean_start, properties=properties)
+        )
         return self.receive(Connack)
 
     def publish(

@@ -14,12 +14,12 @@ from operator import attrgetter
 from tidegate_broker.access import Access, Client
 from tidegate_broker.budget import Pool, filter_memory_bytes, session_memory_bytes
 from tidegate_broker.context import Context
-from tidegate_broker.sessions.delivery import Delivery
+from tidegate_broker.sessions.delivery import Delivery, Scan
 from tidegate_broker.sessions.fan_out import Run
 from tidegate_broker.sessions.offline_holders import OfflineHolders
 from tidegate_broker.sessions.queue_room import QueueRoom
 from tidegate_broker.sessions.retained import RetainedMessages
-from tidegate_broker.sessions.session import Qos2, Scan, Session
+from tidegate_broker.sessions.session import Qos2, Session
 from tidegate_broker.sessions.subscriptions import Grant, Subscriptions
 from tidegate_broker.sessions.wills import Wills
 from tidegate_broker.storage.journal import Kept, Row

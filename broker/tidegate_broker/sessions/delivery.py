@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from enum import Enum, auto
-from typing import Final
+from typing import Final, NamedTuple
 
 from tidegate_wire.mqtt.encode import publish_parts
 from tidegate_wire.mqtt.errors import ReasonCode
@@ -17,6 +17,14 @@ QUEUED_OVERHEAD_BYTES: Final = 300
 
 _V5: Final = ProtocolVersion.V5
 _U32_MAX: Final = 0xFFFF_FFFF
+
+
+class Scan(NamedTuple):
+    """How far a new subscription has got through the retained messages."""
+
+    start: str
+    serial_max: int | None
+    """Later messages reached the client when they were published. None if it may have missed some."""
 
 
 class Unconfirmed(Enum):

@@ -13,11 +13,11 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Sequence
 from enum import Enum, auto
 from itertools import compress
-from typing import Final, NamedTuple
+from typing import Final
 
 from tidegate_broker.access import Access, Client
 from tidegate_broker.context import Context
-from tidegate_broker.sessions.delivery import Delivery, Receipt, Unconfirmed
+from tidegate_broker.sessions.delivery import Delivery, Receipt, Scan, Unconfirmed
 from tidegate_broker.sessions.output import SessionOutput
 from tidegate_broker.sessions.queue_room import QueueRoom
 from tidegate_broker.sessions.subscriptions import Grant
@@ -45,14 +45,6 @@ class Qos2(Enum):
     """The message is not on disk yet, so PUBREC is not sent."""
     STORED = auto()
     """PUBREC is sent. A PUBLISH with this packet id is a duplicate."""
-
-
-class Scan(NamedTuple):
-    """How far a new subscription has got through the retained messages."""
-
-    start: str
-    serial_max: int | None
-    """Later messages reached the client when they were published. None if it may have missed some."""
 
 
 class Session:
