@@ -78,7 +78,7 @@ services:
     <<: *part
     profiles: *built-in
     build: {context: ., target: edge}
-    command: [edge, --id=plant-7, "--uplink=mqtt://broker:1883"]
+    command: [edge, --id=plant-7, "--uplink=mqtt://broker:1883", --allow-anonymous]
     ports: ["127.0.0.1:1883:1883"]
     volumes: ["edge:/var/lib/tidegate"]
 
@@ -167,7 +167,7 @@ services:
     <<: *part
     profiles: [kafka]
     build: {context: ., target: edge}
-    command: [edge, --id=plant-7, "--uplink=mqtt://bridge-kafka:1884"]
+    command: [edge, --id=plant-7, "--uplink=mqtt://bridge-kafka:1884", --allow-anonymous]
     ports: ["127.0.0.1:1883:1883"]
     volumes: ["edge-kafka:/var/lib/tidegate"]
 

@@ -19,7 +19,7 @@ from tidegate_edge.devices.broker_store import BrokerStore
 from tidegate_edge.devices.broker_tables import consumed
 from tidegate_edge.devices.central_access import CentralAccess
 from tidegate_edge.devices.open_listeners import Closed, OpenListeners, how_to_admit
-from tidegate_edge.devices.reserved_topics import RESERVED_TOPICS, may_read
+from tidegate_edge.devices.reserved_topics import RESERVED_TOPICS, ReservedTopics
 from tidegate_edge.devices.sparkplug_certificates import SparkplugCertificates
 from tidegate_edge.devices.sys_topics import publish_sys_topics
 from tidegate_edge.devices.table import DeviceTable
@@ -321,9 +321,9 @@ class Agent:
             qos0_pause_ms=commits.qos0_pause_ms,
             urgency=commits.urgency(settings.stream_policies, store.stream_of),
             rules={**rules, **refusals},
-            reserved_readers=partial(may_read, rules),
+            reserved_readers=ReservedTopics(rules).may_read,
         )
-        store.may_read = partial(_client_may_read, endpoint, rules)
+        store.may_read = partial(_may_read, endpoint)
         endpoint.restore({table: consumed(rows) for table, rows in kept.items()})
         store.on_arrivals = SparkplugCertificates(endpoint).take
         self._devices.restore(kept["devices"])
@@ -355,9 +355,9 @@ async def _unless_log_fails(work: Callable[..., Awaitable[None]], *arguments: ob
         await work(*arguments)
 
 
-def _client_may_read(endpoint: MqttEndpoint, rules: Mapping[str, DeviceAccess | None], client: str, topic: str) -> bool:
-    session = endpoint.sessions.get(client)
-    return session is not None and may_read(rules, session.client, session.rules, topic)
+def _may_read(endpoint: MqttEndpoint, client_id: str, topic: str) -> bool:
+    session = endpoint.sessions.get(client_id)
+    return session is not None and session.may_read_reserved(topic)
 
 
 def _closed_name(listener: ListenerSettings) -> str:

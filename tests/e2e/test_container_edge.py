@@ -10,7 +10,9 @@ from contextlib import contextmanager
 import pytest
 from paho.mqtt import publish
 
+from tests.support.commits import V0_6_0
 from tests.support.markdown import manual, programs_of
+from tests.support.ports import free_port
 from tests.support.server import PATIENCE_S, Machine
 from tests.support.waiting import wait_until
 
@@ -27,15 +29,16 @@ class Container(Machine):
         )
         self.env |= {"TIDEGATE_CONTAINER": "yes", "TIDEGATE_EDGE_CONFIG": str(self.mounted)}
 
-    def start(self, flags, variables):
+    def start(self, flags, variables, source=None):
         environment = self.env | {f"TIDEGATE_{name}": str(value) for name, value in variables.items()}
+        environment |= {"PYTHONPATH": source} if source else {}
         with self.log.open("w") as log:
             command = [sys.executable, "-m", "tidegate", "edge", *flags]
             self.process = subprocess.Popen(command, env=environment, stdout=log, stderr=log)
 
     @contextmanager
-    def running(self, *flags, **variables):
-        self.start(flags, variables)
+    def running(self, *flags, source=None, **variables):
+        self.start(flags, variables, source)
         try:
             yield
             self.process.terminate()
@@ -151,6 +154,35 @@ def test_a_site_whose_device_was_added_first_is_never_open_and_sends_its_first_e
         assert plant.admits("pump", password)
 
 
+def test_a_new_site_without_an_account_refuses_devices_and_says_what_to_do(server, tmp_path):
+    with Machine(tmp_path) as plant:
+        options = f"--set=listen=0.0.0.0:{plant.ports['devices']}", "--set=default_stream=plant-2"
+        printed = plant.must(*plant.edge_join(server.token("plant-2")), *options).stderr
+        assert "the edge has no account yet: run `tidegate device add plant-2/NAME` on the server" in printed
+        assert "`sudo tidegate edge install --set allow_anonymous=true`" in printed
+        assert "the first event has arrived in the core" in printed
+        assert not plant.admits()
+        password = server.must("device", "add", "plant-2/pump").stdout.strip()
+        assert (plant.admits("pump", password), plant.admits()) == (True, False)
+
+
+def test_an_open_container_stays_open_after_its_upgrade_and_status_lists_it_until_its_first_account(server, tmp_path):
+    def status():
+        return " ".join(server.run("status").stdout.split())
+
+    edge, listed = Container(tmp_path), "lock: it admits clients without a login"
+    listen = f"--listen=0.0.0.0:{edge.ports['devices']}"
+    with edge.running(listen, TOKEN=server.token("lock"), source=V0_6_0.python_path()):
+        edge.logs("uplink.connected")
+        assert edge.admits("anybody", "anything")
+    with edge.running(listen):
+        wait_until(lambda: listed in status(), PATIENCE_S, "status lists the site")
+        assert (edge.admits(), edge.admits("anybody", "anything")) == (True, True)
+        password = server.must("device", "add", "lock/pump").stdout.strip()
+        assert (edge.admits("pump", password), edge.admits()) == (True, False)
+        wait_until(lambda: is_online(server, "lock") and listed not in status(), PATIENCE_S, "the site is closed")
+
+
 def test_a_customers_reader_gets_only_their_own_sites_as_the_manual_shows(server, tmp_path):
     def tail(stream):
         return server.run("tail", stream, "--client-properties=acme.properties", "--from=earliest", "--count=1")
@@ -169,3 +201,26 @@ def test_a_customers_reader_gets_only_their_own_sites_as_the_manual_shows(server
     for stream in ("acme-foods.events", "tidegate.edges", "tidegate.mappings"):
         refused = tail(stream)
         assert (refused.stdout, "does not allow" in refused.stderr) == ("", True), stream
+
+
+@pytest.mark.peer
+def test_a_new_edge_refuses_an_anonymous_volume_and_one_that_lives_there_keeps_running(server, tmp_path):
+    require_root("a bind mount")
+    edge, token = Container(tmp_path), server.token("shed")
+    (source := tmp_path / (64 * "a") / "_data").mkdir(parents=True)
+    edge.root.mkdir(exist_ok=True)
+    edge.mounted.write_text(edge.mounted.read_text().replace("allow_volatile_storage = true\n", ""))
+    subprocess.run(["mount", "--bind", source, edge.root], check=True)
+    try:
+        by_hand = {"EDGE_ID": "shed", "EDGE_UPLINK": f"mqtt://127.0.0.1:{free_port()}"}
+        for variables in ({"TOKEN": token}, by_hand):
+            assert f"mount a named volume, as in `-v edge:{edge.root}`" in edge.refusal(**variables)
+            assert list(source.iterdir()) == []
+        with edge.running(**by_hand, source=V0_6_0.python_path()):
+            edge.logs("edge.ready")
+        with edge.running(**by_hand):
+            edge.logs("edge.ready")
+        with edge.running(TOKEN=token):
+            edge.logs("uplink.connected")
+    finally:
+        subprocess.run(["umount", edge.root], check=True)

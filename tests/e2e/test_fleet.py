@@ -241,7 +241,8 @@ def the_gateway_has_grown(operator):
 
 def sites_run(operator):
     for site in STAYING:
-        operator.fleet.must(f"ssh {site} $(ssh server tidegate site add {site}) --set listen=0.0.0.0:1883")
+        options = "--set listen=0.0.0.0:1883 --set allow_anonymous=true"
+        operator.fleet.must(f"ssh {site} $(ssh server tidegate site add {site}) {options}")
     assert operator.fleet.must("tidegate site list", "server").count("joined") == len(STAYING) + 2
     state = "var/lib/tidegate/edge/tls"
     stolen = f"--tls-certificate {state}/site.crt --tls-key {state}/site.key --tls-authorities {state}/authority.crt"

@@ -87,9 +87,8 @@ async def commanded_edge(monkeypatch, source, data_dir, **more_settings):
     with socket.socket() as refusing:
         refusing.bind(("127.0.0.1", 0))
         uplink = f"mqtt://127.0.0.1:{refusing.getsockname()[1]}"
-        settings = EdgeSettings(
-            id=EDGE, listen="127.0.0.1:0", uplink=uplink, data_dir=data_dir, disk_free_bytes_min=0, **more_settings
-        )
+        given = {"listen": "127.0.0.1:0"} | more_settings
+        settings = EdgeSettings(id=EDGE, uplink=uplink, data_dir=data_dir, disk_free_bytes_min=0, **given)
         starts, source.task = source.starts, asyncio.create_task(service.run(settings))
         try:
             await until(lambda: source.starts > starts or source.task.done(), "the edge has started")

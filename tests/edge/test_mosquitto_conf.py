@@ -12,6 +12,7 @@ import pytest
 from tests.support.certificates import Authority
 from tidegate_broker.password_file import PasswordHash
 from tidegate_edge.devices.access import device_access
+from tidegate_edge.devices.open_listeners import OpenListeners
 from tidegate_edge.mosquitto_import import conf_file, directives
 from tidegate_edge.mosquitto_import.converter import convert
 from tidegate_edge.settings import EdgeSettings
@@ -166,6 +167,23 @@ def test_a_listener_without_a_host_is_in_ipv6_too_under_the_same_rules(imported,
     old, new = settings.listeners
     assert (old.listen, old.own_rules) == ("0.0.0.0:2", True)
     assert new.model_dump() == old.model_dump() | {"listen": "[::]:2"}
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        (OPEN, [True]),
+        ("listener 1883\npassword_file {passwords}\n", [False]),
+        ("listener 1883\npassword_file {passwords}\nallow_anonymous true\n", [True]),
+        ("per_listener_settings true\nlistener 1\npassword_file {passwords}\nlistener 2\nallow_anonymous true\n",
+         [False, True]),
+    ],
+)  # fmt: skip
+def test_each_listener_admits_clients_without_a_login_exactly_if_its_file_says_so(imported, text, expected):
+    settings = imported(text).settings
+    listeners = settings.all_listeners.values()
+    assert [(one if one.own_rules else settings).allow_anonymous for one in listeners] == expected
+    assert OpenListeners(settings, has_central_passwords=False).closed == []
 
 
 def test_listener_allow_anonymous_overrides_the_global_setting(imported):

@@ -146,6 +146,10 @@ def _settings_rejected(cause: Cause, own: StatusReport) -> EdgeProblem:
     return EdgeProblem(cause, f"its desired configuration was not applied: {own.settings_trouble.rstrip('.')}.", hint)
 
 
+def _open_to_anyone(cause: Cause, own: StatusReport) -> EdgeProblem:
+    return EdgeProblem(cause, f"it {cause.summary}, at {own.open_listeners}.", cause.remedy)
+
+
 def _policy_unfit(cause: Cause, own: StatusReport) -> EdgeProblem:
     return EdgeProblem(cause, f"its stream settings do not fit its events: {own.policy_trouble}")
 
@@ -179,6 +183,7 @@ _WORDINGS: Final[Mapping[Cause, Callable[[Cause, StatusReport], EdgeProblem]]] =
     causes.POSSIBLE_DUPLICATES: _possible_duplicates,
     causes.EVICTED_SESSIONS: _evicted_sessions,
     causes.SETTINGS_REJECTED: _settings_rejected,
+    causes.OPEN_TO_ANYONE: _open_to_anyone,
     causes.POLICY_UNFIT: _policy_unfit,
     causes.UPGRADE_FAILED: _upgrade_failed,
     causes.UPGRADE_WAITS: _upgrade_waits,
