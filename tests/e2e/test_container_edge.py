@@ -1,6 +1,7 @@
 """An edge runs with its image's variables and a folder as its volume, and joins a real gateway."""
 
 import json
+import os
 import shlex
 import socket
 import subprocess
@@ -203,9 +204,8 @@ def test_a_customers_reader_gets_only_their_own_sites_as_the_manual_shows(server
         assert (refused.stdout, "does not allow" in refused.stderr) == ("", True), stream
 
 
-@pytest.mark.peer
+@pytest.mark.skipif(os.geteuid() != 0, reason="a bind mount needs root")
 def test_a_new_edge_refuses_an_anonymous_volume_and_one_that_lives_there_keeps_running(server, tmp_path):
-    require_root("a bind mount")
     edge, token = Container(tmp_path), server.token("shed")
     (source := tmp_path / (64 * "a") / "_data").mkdir(parents=True)
     edge.root.mkdir(exist_ok=True)

@@ -12,7 +12,7 @@ from tests.support.device import ANSWER_TIMEOUT_S, Device
 from tidegate_broker.password_file import PasswordHash
 from tidegate_runtime.address import Address
 from tidegate_wire.mqtt.decode import Decoder
-from tidegate_wire.mqtt.packets import Connack, Connect, Pingreq, Pingresp, Publish, Subscribe, Subscription
+from tidegate_wire.mqtt.packets import Connack, Connect, Puback, Publish, Subscribe, Subscription
 from tidegate_wire.uplink.device_accounts import Account
 
 PASSWORD = b"wet and cold"
@@ -37,12 +37,19 @@ class LoginDevice(Device):
         self.send(Subscribe(packet_id=1, subscriptions=tuple(Subscription(topic_filter=one, qos=1) for one in filters)))
 
     def messages(self):
-        """Return the topics and payloads that have come so far. None of them is acknowledged."""
-        found = []
-        for _ in range(2):  # the first answer may overtake the retained messages of the same turn
-            self.send(Pingreq())
-            while not isinstance(packet := self.receive(object), Pingresp):
-                found += [(packet.topic, bytes(packet.payload))] if isinstance(packet, Publish) else []
+        """Return the topics and payloads that come before a message to the device itself. None is acknowledged."""
+        found, mark = [], f"$mark/{self.client_id}"  # no wildcard of another client matches it
+        self.subscribe(mark)
+        self.send(Publish(topic=mark, payload=b"", qos=1, packet_id=2))
+        has_mark = has_puback = False
+        while not (has_mark and has_puback):
+            packet = self.receive(object)
+            has_puback |= isinstance(packet, Puback)
+            if isinstance(packet, Publish) and packet.topic == mark:
+                self.send(Puback(packet_id=packet.packet_id))
+                has_mark |= not packet.dup
+            elif isinstance(packet, Publish):
+                found.append((packet.topic, bytes(packet.payload)))
         return found
 
 

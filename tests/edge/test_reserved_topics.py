@@ -28,7 +28,7 @@ ACCOUNTS = {
     "meters": account(shared=True),
     "lamps": account(shared=True, subscribe=("lamps/#",)),
     "dashboard": account(subscribe=("#", "+/settings/+")),
-    "hub": account(subscribe=("tidegate/settings/+",)),
+    "hub": account(publish=("$mark/#",), subscribe=("$mark/#", "tidegate/settings/+")),
     "camera": Account(),
 }
 ACL = "pattern read tidegate/settings/%c\nuser all\ntopic #\nuser logger\ntopic read tidegate/#\n"

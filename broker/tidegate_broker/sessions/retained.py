@@ -13,8 +13,8 @@ from typing import Final
 
 from tidegate_broker.budget import retained_index_bytes
 from tidegate_broker.context import Context
-from tidegate_broker.sessions.delivery import Delivery
-from tidegate_broker.sessions.session import Scan, Session
+from tidegate_broker.sessions.delivery import Delivery, Scan
+from tidegate_broker.sessions.session import Session
 from tidegate_broker.sessions.sorted_topics import SortedTopics, just_after
 from tidegate_broker.storage.journal import Row
 from tidegate_wire.mqtt.messages import ReceivedMessage
