@@ -172,7 +172,7 @@ async def test_a_role_that_may_not_delete_is_reported_before_any_row_is_overdue(
     query(dsn, f"CREATE USER no_deleter PASSWORD '{PASSWORD}'")
     query(dsn, Schema("readings").script(writer="no_deleter", readers=(), deletes_events=False))
     limited = dsn.replace("tidegate:", "no_deleter:")
-    await store(limited, history([0]))
+    await store(limited, history([0]), **ALL_TEN)
     assert "--events-retention`" in (await run_sink(limited, **ALL_TEN))["retention_fails", "events"]
 
 

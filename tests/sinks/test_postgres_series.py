@@ -23,6 +23,7 @@ from tests.support.postgres import query, row_count
 from tidegate import StreamPartition
 from tidegate.mappings import TopicMapping
 from tidegate_sinks.postgres.database import transaction
+from tidegate_sinks.postgres.erasing.ledger import Ledger
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.value_rows import digest
@@ -88,7 +89,7 @@ async def test_a_second_source_renames_no_series_and_shares_none(dsn, is_one_bat
 
 
 async def test_what_a_writer_remembers_from_a_rollback_does_not_mislabel_a_value(dsn):
-    writer = ValueWriter(Schema("readings"), PostgresSettings(core=["127.0.0.1:1"], dsn=dsn))
+    writer = ValueWriter(schema := Schema("readings"), PostgresSettings(core=["127.0.0.1:1"], dsn=dsn), Ledger(schema))
     async with opened(dsn) as target, connected(dsn) as connection:
         async with transaction(connection, rolls_back=True):
             await writer.write(connection, [energy(0, 1, "Wh")], expects_duplicates=False)

@@ -12,10 +12,14 @@ from tidegate_admin.units import parse_time
 from tidegate_cli.commands.confirmation import confirm
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.terminal import printable, progress_shown
+from tidegate_runtime.writes import Write, note_write
+from tidegate_sinks.postgres.erasing.core_copy import ERASURES_STREAM
 from tidegate_sinks.postgres.erasing.erase import erase, preview
+from tidegate_sinks.postgres.erasing.restoring import copy_to_core
 from tidegate_sinks.postgres.erasing.scope import Scope
 from tidegate_sinks.postgres.erasing.survey import Survey
 from tidegate_sinks.postgres.settings import PostgresSettings
+from tidegate_sinks.postgres.writing.target import PostgresTarget
 from tidegate_wire.errors import ConfigError, TidegateError
 
 _NAMED_DEVICES_MAX = 5
@@ -45,17 +49,34 @@ def erase_readings(settings: PostgresSettings, scope: Scope, *, yes: bool, is_dr
     if found.is_empty or is_dry_run:
         ending = "There is nothing to erase." if found.is_empty else "This was a dry run, so nothing was changed."
         typer.echo("\n".join(map(printable, [*lines, ending])))
+        if not is_dry_run:
+            _copy_to_core(settings)
         return
     confirm(lines, "Erase these readings?", yes=yes)
     try:
         with progress_shown("rows") as show:
             erased = asyncio.run(erase(settings, scope, found, show))
     except (TidegateError, KeyboardInterrupt):
+        note_write(Write.NOT_REPEATED)
         say("warning: some of the readings may be erased already. To erase the rest, run this command again.")
         raise
     typer.echo(
         f"Raw events erased: {erased.events:,}. Rejected events: {erased.rejected:,}. Values: {erased.values:,}."
     )
+    _copy_to_core(settings)
+
+
+def _copy_to_core(settings: PostgresSettings) -> None:
+    """The tables' own record is enough until they are restored, so a failure here is only a warning."""
+    try:
+        asyncio.run(copy_to_core(settings, PostgresTarget(settings).identity))
+    except TidegateError as error:
+        note_write(Write.NOT_REPEATED)
+        say(
+            printable(f"warning: the erase is not recorded in the core: {error}. ")
+            + "Until it is, a restore of the database brings the readings back. Run this command again when the core "
+            f"answers, with an operator's context, and with a sink's login that may read {ERASURES_STREAM}."
+        )
 
 
 def _time(option: str, text: str, now: datetime) -> datetime:
@@ -79,6 +100,8 @@ def _consequences(table: str, scope: Scope, found: Survey) -> Iterator[str]:
         yield f"  Values to delete: {found.values:,}. Series that become empty are deleted too."
         yield f"  Hourly summaries to delete: {found.summaries:,}. To compute again: {found.summaries_corrected:,}."
         yield f"  Last events to replace or delete: {found.last:,}. Problems to delete: {found.problems:,}."
+    if found.has_site_name:
+        yield "  The site's gaps and complete times are deleted too."
     if found.summaries_kept:
         yield (
             f"Hourly summaries that can't be corrected: {found.summaries_kept:,}. The period covers a part of their "
@@ -88,7 +111,7 @@ def _consequences(table: str, scope: Scope, found: Survey) -> Iterator[str]:
     if found.values_of_other_events:
         yield (
             f"Values to delete whose raw events are not selected: {found.values_of_other_events:,}. If those events "
-            f"are in {table} under another device or time, `remap` brings the values back."
+            f"are in {table} under another device or time, they stay there."
         )
     if found.other_values:
         names = ", ".join(f'"{name}"' for name in found.other_devices[:_NAMED_DEVICES_MAX])
@@ -100,7 +123,4 @@ def _consequences(table: str, scope: Scope, found: Survey) -> Iterator[str]:
     if not found.is_empty:
         for name in found.cascades:
             yield f"A foreign key of your table {name} deletes or changes its rows that refer to deleted rows."
-        yield (
-            "The stream, Parquet files and backups keep their copies of the events. "
-            "While the stream has the events, `reload` brings them back."
-        )
+        yield "This can't be undone. The stream, Parquet files and backups keep their copies of the events."

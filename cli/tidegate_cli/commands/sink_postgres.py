@@ -60,7 +60,8 @@ Examples:
 Delete the raw events and the values of a site or a device for a period, and correct the summaries. The command says
 what it will delete, and asks. Each event and each value is selected by its own device and time. Give it the sink's
 settings, except for --topic and --stream. The sink may keep running, and you may interrupt and repeat the command.
-The stream keeps the events.
+The stream keeps the events, but no resend, restore, `reload` or `remap` brings them back into the tables. Readings
+that the site receives later are stored.
 """
 
 RETENTION_HELP: Final = """\b

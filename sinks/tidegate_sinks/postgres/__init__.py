@@ -7,7 +7,7 @@ The sink's interface is at the top, and the rest is grouped by subject:
 - `values/` gives each value its series. `values/spans.py` closes the changed hours, and `values/packing.py` packs them.
 - `losses/` records gaps and completeness.
 - Values are derived, so they can be derived again. `remapping/remap.py` does that for stored events.
-- `erasing/` deletes the readings of a device or a site.
+- `erasing/` deletes the readings of a device or a site, and keeps them from coming back.
 - Before history is deleted, `retention/guard.py` decides which retention is in force, and whether it works.
 """
 

@@ -174,6 +174,17 @@ class Database:
 
 
 @asynccontextmanager
+async def connected(settings: PostgresSettings) -> AsyncIterator[Connection]:
+    """Yield a connection for one job, and close it afterwards. Raises what `Database.connection` raises."""
+    database = Database(settings)
+    try:
+        async with database.connection() as connection:
+            yield connection
+    finally:
+        await database.close()
+
+
+@asynccontextmanager
 async def transaction(
     connection: Connection, *, rolls_back: bool = False, is_long: bool = False
 ) -> AsyncIterator[None]:

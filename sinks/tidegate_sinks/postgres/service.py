@@ -16,6 +16,7 @@ from tidegate_runtime.writes import Write, note_write
 from tidegate_sinks.disk_watch import DiskWatch
 from tidegate_sinks.postgres.database import Connection, transaction
 from tidegate_sinks.postgres.default_streams import copies_all_streams
+from tidegate_sinks.postgres.erasing.restoring import keep_exchanging, reconcile
 from tidegate_sinks.postgres.lease import Lease
 from tidegate_sinks.postgres.losses.completeness import CompleteTable
 from tidegate_sinks.postgres.remapping.remap import Progress, RemapCounts, replace_values
@@ -39,7 +40,7 @@ def make_target(settings: PostgresSettings) -> Target:
 
 async def run(settings: PostgresSettings) -> None:
     """Copy events until cancelled. Raises what `Runner.run` raises."""
-    await _copy(settings, PostgresTarget(settings))
+    await _copy(settings, PostgresTarget(settings, reconcile))
 
 
 async def reload(settings: PostgresSettings, *, accepts_loss: bool) -> Counts | None:
@@ -49,7 +50,7 @@ async def reload(settings: PostgresSettings, *, accepts_loss: bool) -> Counts | 
         What all sinks did meanwhile. None if another sink took part, and the tables are too old to count its share.
     """
     note_write(Write.NOT_REPEATED)
-    target, lease = PostgresTarget(settings), Lease(settings, "reload")
+    target, lease = PostgresTarget(settings, reconcile), Lease(settings, "reload")
 
     async def can_count(_: Connection, schema: Schema) -> bool:
         return schema.has.repairs
@@ -123,7 +124,7 @@ async def retry(settings: PostgresSettings) -> Counts:
         TidegateError: the database or the core does not answer, or refuses the sink.
     """
     note_write(Write.NOT_REPEATED)
-    target = PostgresTarget(settings)
+    target = PostgresTarget(settings, reconcile)
     try:
         await target.retry_rejected(await read_mappings(",".join(settings.core), settings.login()))
     finally:
@@ -149,7 +150,8 @@ async def _copy(settings: PostgresSettings, target: PostgresTarget) -> Mapping[s
     async with aclosing(runner.selection), aclosing(complete_table), aclosing(upkeep), aclosing(storage):
         # The tracker has to see the streams' ends before a consumer that stops at them.
         copying = runner.run(before_reading=complete_table.update if settings.until_end else None)
-        await first_of(copying, complete_table.keep_updated(lambda: target.partitions), upkeep.keep_running())
+        completing = complete_table.keep_updated(lambda: target.partitions)
+        await first_of(copying, completing, upkeep.keep_running(), keep_exchanging(settings, target.identity))
         await upkeep.aclose()  # its last statement may have been cancelled
         await upkeep.run_once()
         await complete_table.update()

@@ -14,18 +14,25 @@ from typing import Any, Final
 import structlog
 from psycopg import errors
 
-from tidegate.errors import TidegateError
+from tidegate.errors import RefusedError, TidegateError
 from tidegate.mapping_store import read_mappings
 from tidegate.mappings import TopicMappings
 from tidegate_sinks.disk_watch import DiskWatch
 from tidegate_sinks.postgres.database import Connection, Database, fetch, transaction
+from tidegate_sinks.postgres.erasing.ledger import Ledger
 from tidegate_sinks.postgres.partitions.partitioner import Partitioner, retention_days_of
 from tidegate_sinks.postgres.retention.compaction import Compaction
 from tidegate_sinks.postgres.retention.enforcement import Retention
 from tidegate_sinks.postgres.retention.rows import IS_BEHIND
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.stored_event import STORED_COLUMNS, StoredEvent
-from tidegate_sinks.postgres.tables.definitions import TRIGGER, TRIGGER_NAME, VIEWS
+from tidegate_sinks.postgres.tables.definitions import (
+    HAS_PUBLIC_FUNCTION,
+    RESTRICT_FUNCTIONS,
+    TRIGGER,
+    TRIGGER_NAME,
+    VIEWS,
+)
 from tidegate_sinks.postgres.tables.marker import Marker
 from tidegate_sinks.postgres.tables.schema import SET_REPLICA_IDENTITIES, Schema
 from tidegate_sinks.postgres.turns import turn
@@ -104,7 +111,8 @@ class Upkeep:
         self._database = Database(settings)
         self._schema = Schema(settings.table)
         self._statement = self._schema.statement
-        self._values = ValueWriter(self._schema, settings)
+        self._ledger = Ledger(self._schema)
+        self._values = ValueWriter(self._schema, settings, self._ledger)
         self._partitioner = Partitioner(self._schema, settings)
         days = retention_days_of(settings)
         self._retention = retention or Retention(settings)
@@ -142,7 +150,7 @@ class Upkeep:
         """Do all that is due. Return False if the tables can't be used yet."""
         if await self._attempt(self._upgrade) is None:
             return False
-        steps = [self._add_trigger, self._set_replica_identities, self._add_values]
+        steps = [self._add_trigger, self._restrict_functions, self._set_replica_identities, self._add_values]
         steps.append(self._summarize if summarizes else self._follow_gaps)
         for step in (*steps, self._replace_views, self._review_problems):
             await self._attempt(step)
@@ -207,6 +215,16 @@ class Upkeep:
             if not await fetch(connection, self._statement(_HAS_TRIGGER), TRIGGER_NAME):
                 await connection.execute(self._statement(TRIGGER))
                 await connection.execute(self._statement(RESTART_SCAN))
+
+    async def _restrict_functions(self, connection: Connection) -> None:
+        """PUBLIC may execute the functions that an earlier version has created, and those of a dump without grants."""
+        async with turn(connection, self._schema):
+            await connection.execute(self._statement(RESTRICT_FUNCTIONS))
+            if await fetch(connection, self._statement(HAS_PUBLIC_FUNCTION)):
+                raise RefusedError(
+                    "every role may execute the sink's functions, and only their owner can change that",
+                    hint="have the owner run the SQL that `tidegate sink postgres schema --writer ROLE` prints",
+                )
 
     async def _replace_views(self, connection: Connection) -> None:
         """An earlier view stays until the values are complete. Replacing it keeps its grants and the views on it."""
@@ -287,6 +305,7 @@ class Upkeep:
         rows = await fetch(connection, self._statement(template), PAGE_EVENTS, *position)
         await connection.execute("SET LOCAL lock_timeout = '30s'")  # a writer may hold an hour
         events = [StoredEvent.from_row(row, self._mappings) for row in rows]
+        await self._ledger.refresh(connection)
         await self._values.write(connection, events, expects_duplicates=True)
         return rows
 

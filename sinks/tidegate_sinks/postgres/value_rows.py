@@ -7,7 +7,7 @@ import math
 import struct
 import time
 from collections import defaultdict
-from collections.abc import Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import repeat
 from operator import itemgetter
@@ -22,6 +22,7 @@ from tidegate.sensors.sender import Sender, Sensor, runs_of
 from tidegate.values import PayloadValues, Problem, Value
 from tidegate.values.clocks import Clocks
 from tidegate.values.model import Elements, Source
+from tidegate_sinks.postgres.erasing.erasure import Erasures
 from tidegate_sinks.postgres.parsed_events import ParsedEvents
 from tidegate_sinks.postgres.rows import NULL, POSTGRES_EPOCH_US, encoded, text_field, time_field
 from tidegate_sinks.postgres.stored_event import StoredEvent
@@ -240,6 +241,7 @@ class Memory(NamedTuple):
     senders: Senders
     clocks: Clocks
     advisor: Advisor
+    erasures: Erasures
 
 
 class ValueEncoder:
@@ -260,7 +262,7 @@ class ValueEncoder:
         self._unadvised: list[tuple[Sent, Event, PayloadValues, tuple[int, int]]] = []
         """The advisor gets these events only after it has seen the series of their topics."""
         self._by_hour: defaultdict[int, list[Series]] = defaultdict(list)
-        self._known, self._only_words, self._senders, self._clocks, self._advisor = memory
+        self._known, self._only_words, self._senders, self._clocks, self._advisor, self._erasures = memory
         self._streams = streams
         self._by_event: dict[SenderKey, tuple[Sent, dict[str, Series], bool]] = {}
         """A sender, its series by name, and whether the advisor can take its events at once."""
@@ -271,7 +273,7 @@ class ValueEncoder:
         self, events: Iterable[Event], parsed: ParsedEvents, step_values: int, values_max: float = math.inf
     ) -> Iterator[None]:
         """Encode events, and yield after every `step_values`. It takes no more events once it has `values_max`."""
-        count, step_end = 0, step_values
+        count, step_end, erased_of = 0, step_values, self._erasures.of_values if self._erasures else None
         for event in events:
             self.events.append(event)
             read, (origin, position), _ = parsed.take(event)
@@ -287,7 +289,10 @@ class ValueEncoder:
                 elif doubts := self._advisor.note(sent.sensor, event, read, (receive_ms, sequence or 0)):
                     self.advice += [(event, one) for one in doubts]
                 stamp = _key(event, sent.origin[0], receive_ms, sequence), receive_ms, receive_field
-                count += self._add_values(sent, fields, event, values, stamp, is_mapped=read.is_mapped)
+                is_erased = erased_of and erased_of(event, sent.sender, sent.origin[3])
+                count += self._add_values(
+                    sent, fields, event, values, stamp, is_mapped=read.is_mapped, is_erased=is_erased
+                )
             if sent.origin[3].startswith("spBv1.0/"):
                 self.sparkplug_keys.append(b"\0\2" + time_field(event.event_time_ms) + text_field(event.id))
             clock = self._clocks.note(event, read) if read.lag_ms else None
@@ -322,6 +327,7 @@ class ValueEncoder:
         stamp: tuple[int, int, bytes],
         *,
         is_mapped: bool,
+        is_erased: Callable[[int], bool] | None,
     ) -> int:
         event_id, receive_ms, receive_field = stamp
         good_end, count, last_ms = receive_field + _NO_QUALITY_OR_TEXT, 0, None
@@ -350,6 +356,8 @@ class ValueEncoder:
                 value_id = (event_id + series.repeats) & _ID_MASK
             else:
                 series.event, series.repeats, value_id = event, 0, event_id
+            if is_erased and is_erased(time_ms):  # only now, so that the event's other values keep their ids
+                continue
             if unit != series.unit:
                 series = self._with_unit(series, unit, event)
             if is_mapped and series.meanings.get(meaning, -1) < time_ms:

@@ -1,18 +1,22 @@
 """Deletes the rows that a `Scope` selects, in short transactions. Sinks wait while one of them changes rows.
 
-The events go first, so that the sink can't add values from them afterwards. An hour's values and its summaries change
-in one transaction. So an interrupted erase leaves no wrong summary.
+The erasure is stored first, so that no sink writes the rows again. The events go next. An hour's values and its
+summaries change in one transaction. So an interrupted erase leaves no wrong summary.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
-from tidegate_runtime.writes import Write, note_write
-from tidegate_sinks.postgres.database import Connection, Database, fetch, transaction
+import structlog
+
+from tidegate_sinks.postgres.database import Connection, connected, fetch, transaction
+from tidegate_sinks.postgres.erasing.describing import describe, extended, scope_of
+from tidegate_sinks.postgres.erasing.erasure import Erasure, Erasures
+from tidegate_sinks.postgres.erasing.ledger import note_applied, read_pending, store_erasure
 from tidegate_sinks.postgres.erasing.scope import (
     END,
     IN_PERIOD,
@@ -22,7 +26,16 @@ from tidegate_sinks.postgres.erasing.scope import (
     Scope,
     in_whole_hour,
 )
-from tidegate_sinks.postgres.erasing.survey import Survey, check_alone, series_by_field, survey
+from tidegate_sinks.postgres.erasing.site_names import forget_last_events, forget_site
+from tidegate_sinks.postgres.erasing.survey import (
+    Survey,
+    check_alone,
+    check_erasable,
+    check_not_lost,
+    check_upgraded,
+    series_by_field,
+    survey,
+)
 from tidegate_sinks.postgres.remapping.remap_scans import chunks
 from tidegate_sinks.postgres.retention.rows import referring_keys
 from tidegate_sinks.postgres.settings import PostgresSettings
@@ -131,6 +144,8 @@ _WITHOUT_SPANS: Final = """
 Progress = Callable[[str, int, int | None], None]
 """Receives the current activity, the number of rows done, and their total if it is known."""
 
+_log = structlog.get_logger()
+
 
 @dataclass(slots=True)
 class Erased:
@@ -143,40 +158,76 @@ class Erased:
 
 async def preview(settings: PostgresSettings, scope: Scope) -> Survey:
     """Count what `erase` would delete. Raises `TidegateError` if the database fails, or if `erase` would."""
-    async with _connected(settings) as connection:
+    async with connected(settings) as connection:
         return await survey(connection, Schema(settings.table), scope)
 
 
 async def erase(settings: PostgresSettings, scope: Scope, expected: Survey, show: Progress) -> Erased:
     """Delete the selected rows, and correct the summaries. Raises `TidegateError` if the database fails."""
-    note_write(Write.NOT_REPEATED)
-    async with _connected(settings) as connection:
-        return await _Eraser(connection, Schema(settings.table), scope, expected, show).run()
+    schema, totals = Schema(settings.table), {"Erasing events": expected.events, "Erasing values": expected.values}
+    async with connected(settings) as connection:
+        eraser = _Eraser(connection, schema, scope, check_alone, lambda what, done: show(what, done, totals.get(what)))
+        async with transaction(connection, is_long=True):
+            await schema.notice_layout(connection)
+            erasure = await describe(connection, schema, scope)
+        async with eraser.turn():
+            await store_erasure(connection, schema, erasure)
+        erased = await eraser.run()
+        async with eraser.turn():
+            await store_erasure(connection, schema, erasure := await extended(connection, schema, scope, erasure))
+            await eraser.forget_name(erasure)
+        return erased
 
 
-@asynccontextmanager
-async def _connected(settings: PostgresSettings) -> AsyncIterator[Connection]:
-    database = Database(settings)
-    try:
-        async with database.connection() as connection:
-            yield connection
-    finally:
-        await database.close()
+async def erase_again(settings: PostgresSettings, erasure: Erasure) -> None:
+    """Delete the rows of a pending erasure from restored tables. Raises `TidegateError` if that fails."""
+
+    async def check_pending(connection: Connection, schema: Schema) -> None:
+        if erasure.key not in await read_pending(connection, schema):
+            raise _AppliedError
+
+    schema = Schema(settings.table)
+    async with connected(settings) as connection:
+        async with transaction(connection, is_long=True):
+            await check_upgraded(connection, schema)
+            if scope := await scope_of(connection, schema, erasure):
+                await check_erasable(connection, schema, scope)
+        if scope:
+            eraser = _Eraser(connection, schema, scope, check_pending, lambda *_: None)
+            with suppress(_AppliedError):
+                erased = await eraser.run()
+                async with eraser.turn():
+                    await eraser.forget_name(erasure)
+                _log.info("sink_erased_again", events=erased.events, rejected=erased.rejected, values=erased.values)
+        async with transaction(connection):
+            await note_applied(connection, schema, erasure)
+
+
+class _AppliedError(Exception):
+    """Another sink has applied the erasure, and may be writing later readings by now."""
 
 
 class _Eraser:
-    def __init__(self, connection: Connection, schema: Schema, scope: Scope, expected: Survey, show: Progress) -> None:
+    def __init__(
+        self,
+        connection: Connection,
+        schema: Schema,
+        scope: Scope,
+        check: Callable[[Connection, Schema], Awaitable[None]],
+        show: Callable[[str, int], None],
+    ) -> None:
+        """`check` begins each transaction that changes rows, and may raise."""
         self._connection = connection
         self._schema = schema
         self._scope = scope
-        self._expected = expected
+        self._check = check
         self._show = show
         self._erased = Erased()
 
     async def run(self) -> Erased:
         parameters = self._scope.parameters
         await self._delete_events()
-        async with self._turn():
+        async with self.turn():
             self._erased.rejected = await self._change(_DELETE_REJECTED, *parameters)
             await copy_gaps(self._connection, self._schema)  # each rejected event was a gap
         await self._replace_last()
@@ -186,17 +237,26 @@ class _Eraser:
             ids = [one for field in page for one in field]
             await self._delete_partial_hours(ids)
             await self._delete_whole_hours(ids)
-        async with self._turn():
+        async with self.turn():
             await self._change(_DELETE_PROBLEMS, *parameters)
         return self._erased
 
+    async def forget_name(self, erasure: Erasure) -> None:
+        """If the whole site is selected, delete the other rows with its name. The caller has a turn."""
+        if self._scope.is_whole_site:
+            connection, schema, site = self._connection, self._schema, self._scope.parameters[0]
+            await forget_site(connection, schema, site)
+            await forget_last_events(connection, schema, Erasures([erasure]), [site])
+            await copy_gaps(connection, schema)
+
     @asynccontextmanager
-    async def _turn(self) -> AsyncIterator[None]:
+    async def turn(self) -> AsyncIterator[None]:
         """A transaction that no sink overlaps. It has no timeout, because one hour can have any number of values."""
         async with transaction(self._connection, is_long=True):
             await self._connection.execute(self._schema.statement(TAKE_ALL_TURNS))
             await self._schema.notice_layout(self._connection)
-            await check_alone(self._connection, self._schema)
+            await self._check(self._connection, self._schema)
+            await check_not_lost(self._connection, self._schema)
             yield
 
     async def _fetch(self, template: str, *parameters: object) -> list[tuple[Any, ...]]:
@@ -214,12 +274,12 @@ class _Eraser:
         while page := await self._read(_NEXT_EVENTS, *position, PAGE_EVENTS):
             ((*end, has_selected),) = page
             if has_selected:
-                async with self._turn():
+                async with self.turn():
                     ((count,),) = await self._fetch(_DELETE_EVENTS, *self._scope.parameters, *position, *end)
                     await self._change(CHOOSE_ANOTHER)
                 self._erased.events += count
             position = end
-            self._show("Erasing events", self._erased.events, self._expected.events)
+            self._show("Erasing events", self._erased.events)
 
     async def _replace_last(self) -> None:
         """Read the events from the newest one back, until each selected last event has a successor."""
@@ -229,15 +289,15 @@ class _Eraser:
                 break
             ((*end, has_successor),) = page
             if has_successor:
-                async with self._turn():
+                async with self.turn():
                     await self._change(_REPLACE_LAST, *self._scope.parameters, *position, *end)
             position = end
-            self._show("Finding the newest remaining events", done := done + PAGE_EVENTS, None)
-        async with self._turn():
+            self._show("Finding the newest remaining events", done := done + PAGE_EVENTS)
+        async with self.turn():
             await self._change(_DELETE_LAST, *self._scope.parameters)
 
     async def _delete_partial_hours(self, ids: list[int]) -> None:
-        async with self._turn():
+        async with self.turn():
             rows = await self._fetch(PARTIAL_HOURS, *self._scope.parameters, ids)
             await open_hours(self._connection, self._schema, [row[:2] for row in rows])
             for hour in {row[1] for row in rows}:
@@ -248,14 +308,14 @@ class _Eraser:
     async def _delete_whole_hours(self, ids: list[int]) -> None:
         start, end = self._scope.parameters[2:]
         while start:
-            async with self._turn():
+            async with self.turn():
                 ((page_end,),) = await self._fetch(_PAGE_END, ids, start, end, PAGE_ROWS)
                 for table, template in _DELETE_WHOLE_HOURS.items():
                     if table != "packed" or self._schema.is_packed:
                         self._erased.values += (await self._fetch(template, ids, start, page_end or end))[0][0]
                 await self._delete_empty_series(ids)
             start = page_end
-            self._show("Erasing values", self._erased.values, self._expected.values)
+            self._show("Erasing values", self._erased.values)
 
     async def _delete_empty_series(self, ids: list[int]) -> None:
         """A series that a row of the user's refers to stays."""

@@ -28,6 +28,11 @@ class Scope:
     """The first time after the period."""
 
     @property
+    def is_whole_site(self) -> bool:
+        """Whether it selects all readings of the site."""
+        return (self.device, self.start, self.end) == (None, None, None)
+
+    @property
     def parameters(self) -> tuple[str, str | None, str, str]:
         """The site, the device, the start and the end."""
         device = None if self.device is None else storable_text(self.device)

@@ -7,6 +7,8 @@ from typing import Final
 
 from tidegate.errors import RefusedError
 from tidegate_sinks.postgres.database import Connection, fetch, transaction
+from tidegate_sinks.postgres.erasing.erasure import digest_of
+from tidegate_sinks.postgres.erasing.ledger import read_erasures
 from tidegate_sinks.postgres.erasing.scope import (
     END,
     HAS_NAME,
@@ -42,6 +44,9 @@ _READ_CASCADES: Final = """
 """
 _IS_KNOWN: Final = " UNION ALL ".join(
     f"(SELECT FROM {{{table}}} WHERE {HAS_NAME} LIMIT 1)" for table in ("last", "series", "rejected")
+)
+_HAS_SITE_NAME: Final = " UNION ALL ".join(
+    f"(SELECT FROM {{{table}}} WHERE edge = $1::text LIMIT 1)" for table in ("seen", "complete", "progress", "losses")
 )
 _READ_SERIES: Final = f"SELECT array_agg(id) FROM {{series}} WHERE {HAS_NAME} GROUP BY device, field"
 
@@ -110,12 +115,16 @@ class Survey:
     """They include selected values, and can't be corrected."""
     cascades: list[str]
     """The user's tables whose rows a foreign key may delete or change."""
+    has_site_name: bool
+    """Whether a whole site is selected, and has gaps, complete times or a last event that the sink has read."""
 
     @property
     def is_empty(self) -> bool:
         """Whether an erase would change nothing."""
         events = self.events + self.rejected + self.last
-        return not events + self.values + self.summaries + self.summaries_corrected + self.problems
+        return not (
+            events + self.values + self.summaries + self.summaries_corrected + self.problems or self.has_site_name
+        )
 
 
 async def survey(connection: Connection, schema: Schema, scope: Scope) -> Survey:
@@ -126,17 +135,17 @@ async def survey(connection: Connection, schema: Schema, scope: Scope) -> Survey
     """
     statement, parameters = schema.statement, scope.parameters
     async with transaction(connection, is_long=True):
-        await _check_tables(connection, schema)
+        await check_erasable(connection, schema, scope)
         await check_alone(connection, schema)
-        await _check_keys(connection, schema, scope)
         (counts,) = await fetch(connection, statement(_COUNT), *parameters)
         ids = [one for field in await series_by_field(connection, schema, scope) for one in field]
         partial = await fetch(connection, statement(PARTIAL_HOURS), *parameters, ids)
         kept = [is_kept for _, _, is_kept, is_affected in partial if is_affected]
         names = [schema.quoted(relation) for relation in (*_CHANGED_ROWS, "series")]
         cascades = [row[0] for row in await fetch(connection, statement(_READ_CASCADES), names)]
-        found = Survey(*counts, summaries_corrected=kept.count(False), summaries_kept=sum(kept), cascades=cascades)  # type: ignore[misc]
-        if found.is_empty and not await fetch(connection, statement(_IS_KNOWN), *parameters[:2]):
+        has_name = scope.is_whole_site and bool(await fetch(connection, statement(_HAS_SITE_NAME), parameters[0]))
+        found = Survey(*counts, kept.count(False), sum(kept), cascades, has_name)  # type: ignore[call-arg]
+        if found.is_empty and not await _is_known(connection, schema, scope):
             raise RefusedError(
                 f"the tables of {schema.table} have no readings of this {'device' if scope.device else 'site'}",
                 hint=f"compare --site and --device with the columns edge and device of {schema.table}_last and "
@@ -145,23 +154,43 @@ async def survey(connection: Connection, schema: Schema, scope: Scope) -> Survey
         return found
 
 
+async def _is_known(connection: Connection, schema: Schema, scope: Scope) -> bool:
+    """Names that were erased are no typo. The command is repeated if the core did not get the record."""
+    names = digest_of(scope.site), scope.device and digest_of(scope.device)
+    is_erased = any((one.site, one.device) == names for one in await read_erasures(connection, schema))
+    return is_erased or bool(await fetch(connection, schema.statement(_IS_KNOWN), *scope.parameters[:2]))
+
+
 async def series_by_field(connection: Connection, schema: Schema, scope: Scope) -> list[list[int]]:
     """Return the ids of the selected series. All series of a sensor are in one list."""
     return [row[0] for row in await fetch(connection, schema.statement(_READ_SERIES), *scope.parameters[:2])]
 
 
 async def check_alone(connection: Connection, schema: Schema) -> None:
-    """Raise if a running command would write erased readings again, or if erasing would hide a lost table."""
+    """Raise if a running command would write erased readings again."""
     for (command,) in await fetch(connection, schema.statement(_READ_REPAIRS)):
         raise RefusedError(
             f"a {command} is running on {schema.table}, and could bring erased readings back",
             hint="run this command again after it; one that was killed counts as running for 10 minutes",
         )
+
+
+async def check_erasable(connection: Connection, schema: Schema, scope: Scope) -> None:
+    """Raise `TidegateError` if the selected rows can't be deleted."""
+    await check_upgraded(connection, schema)
+    await _check_rights(connection, schema)
+    await check_not_lost(connection, schema)
+    await _check_keys(connection, schema, scope)
+
+
+async def check_not_lost(connection: Connection, schema: Schema) -> None:
+    """Raise if erasing would hide that the table has lost its rows."""
     if await Marker(schema).is_lost(connection):
         raise TableLostError(schema.table)
 
 
-async def _check_tables(connection: Connection, schema: Schema) -> None:
+async def check_upgraded(connection: Connection, schema: Schema) -> None:
+    """Raise `RefusedError` unless the role can use the tables of this version."""
     await schema.is_current(connection)
     if schema.missing_right:
         raise RefusedError(
@@ -173,6 +202,9 @@ async def _check_tables(connection: Connection, schema: Schema) -> None:
             f"nothing was erased, because the tables of {schema.table} are missing, or are those of an earlier version",
             hint="check --table, and start this version's sink first, which upgrades them or logs why it can't",
         )
+
+
+async def _check_rights(connection: Connection, schema: Schema) -> None:
     names = [schema.quoted(name) for name in ("events", "last", *(["packed"] if schema.is_packed else []))]
     if missing := await fetch(connection, schema.statement(_READ_MISSING_RIGHTS), names):
         tables, role = ", ".join(row[0] for row in missing), missing[0][1]

@@ -27,10 +27,13 @@ from tidegate.kafka_admin import KafkaAdmin
 from tidegate_admin.cluster.stream_selection import StreamSelection
 from tidegate_runtime.failures import detached
 from tidegate_sinks.postgres.database import Connection, Database, fetch, transaction
+from tidegate_sinks.postgres.erasing.ledger import Ledger
+from tidegate_sinks.postgres.erasing.site_names import forgotten
 from tidegate_sinks.postgres.losses.core_losses import recreated_streams, store_unknown_periods
 from tidegate_sinks.postgres.losses.gaps import LossCopier
 from tidegate_sinks.postgres.losses.pacing import Pacing, StoredTime
 from tidegate_sinks.postgres.settings import PostgresSettings
+from tidegate_sinks.postgres.tables.locks import LOCK_COMPLETE
 from tidegate_sinks.postgres.tables.marker import Marker
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.target import Source, TargetUnavailableError
@@ -59,7 +62,6 @@ _STORE_TIMES: Final = """
     ON CONFLICT (edge, streams) DO UPDATE SET complete_up_to = excluded.complete_up_to
     WHERE excluded.complete_up_to > old.complete_up_to
 """
-_LOCK: Final = "SELECT pg_advisory_xact_lock(hashtext('tidegate sink: complete'), hashtext({events_name}))"
 # A sink of an earlier version writes only the table `complete`, with one row for each set of streams.
 _STORE_PROGRESS: Final = """
     WITH changed AS (
@@ -104,7 +106,7 @@ _log = structlog.get_logger()
 
 async def withdraw_times(connection: Connection, schema: Schema) -> None:
     """Call nothing complete any more. The caller opens a transaction."""
-    await connection.execute(schema.statement(f"{_LOCK}; DELETE FROM {{complete}}; DELETE FROM {{progress}}"))
+    await connection.execute(schema.statement(f"{LOCK_COMPLETE}; DELETE FROM {{complete}}; DELETE FROM {{progress}}"))
 
 
 class CompleteTable:
@@ -119,6 +121,7 @@ class CompleteTable:
         self._sources = sources
         self._database = Database(settings)
         self._schema = Schema(settings.table)
+        self._ledger = Ledger(self._schema)
         self._tracker: CompletenessTracker | None = None
         self._losses: LossCopier
         self._pacing = Pacing()
@@ -205,7 +208,7 @@ class CompleteTable:
             if is_current:
                 await self._losses.copy(connection, offsets)
             async with transaction(connection):  # through a pooler, this may be another server since a failover
-                await connection.execute(statement(_LOCK))
+                await connection.execute(statement(LOCK_COMPLETE))
                 current = await self._read_offsets(connection, sources)
                 if any(current.get(partition, 0) < offset for partition, offset in offsets.items()):
                     return
@@ -214,8 +217,11 @@ class CompleteTable:
                 elif not await Marker(self._schema).is_lost(connection):
                     if deleted:
                         await connection.execute(statement(_STORE_DELETED), [sorted(deleted)])
-                    await store_unknown_periods(connection, self._schema, tracker, times.keys(), self._streams)
-                    await self._store_progress(connection, known, streams)
+                    await self._ledger.refresh(connection)
+                    named = {*times, *(one.edge for one in tracker.unknown_periods())}
+                    gone = await forgotten(connection, self._schema, self._ledger.erasures, named)
+                    await store_unknown_periods(connection, self._schema, tracker, times, self._streams, erased=gone)
+                    await self._store_progress(connection, {one: known[one] for one in known.keys() - gone}, streams)
         self._logged_reason = ""
 
     async def _store_progress(self, connection: Connection, times: Mapping[str, datetime], streams: list[str]) -> None:

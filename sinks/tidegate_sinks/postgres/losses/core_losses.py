@@ -227,10 +227,20 @@ async def recreated_streams(connection: Connection, schema: Schema, sources: Map
 
 
 async def store_unknown_periods(
-    connection: Connection, schema: Schema, tracker: CompletenessTracker, edges: Collection[str], streams: Sequence[str]
+    connection: Connection,
+    schema: Schema,
+    tracker: CompletenessTracker,
+    edges: Collection[str],
+    streams: Sequence[str],
+    *,
+    erased: Collection[str] = (),
 ) -> None:
-    """Store the periods that the tracker's `edges` don't account for. Call it before their complete times advance."""
+    """Store the periods that the tracker's `edges` don't account for. Call it before their complete times advance.
+
+    The sites in `erased` get no row.
+    """
     unknown, names = tracker.unknown_periods(), [edge for edge in edges if "\0" not in edge]
+    unknown, names = [one for one in unknown if one.edge not in erased], [one for one in names if one not in erased]
     restores = [lost for lost in tracker.lost_periods() if not lost.stream]
     for lost in tracker.lost_periods():
         what = "the stream was deleted" if lost.stream else "the core was restored from a backup"

@@ -20,6 +20,7 @@ from tidegate_admin.observe.state.reports import decode_loss
 from tidegate_runtime.kafka_client.rights import Right, grant_hint
 from tidegate_sinks.new_gaps import gaps_before
 from tidegate_sinks.postgres.database import Connection, fetch, transaction
+from tidegate_sinks.postgres.erasing.ledger import Ledger
 from tidegate_sinks.postgres.losses.core_losses import CoreLosses
 from tidegate_sinks.postgres.losses.holes import note_sequences, source_key
 from tidegate_sinks.postgres.rows import storable_text
@@ -113,6 +114,7 @@ class LossCopier:
         self._settings = settings
         self._statement = schema.statement
         self._admin = admin
+        self._ledger = Ledger(schema)
         self._ends: dict[int, int] | None = None
         self._checkpoints: dict[int, str] = {}
         self._last_ids: dict[bool, str] = {}  # of a loss at an edge, and of one in the core
@@ -168,6 +170,8 @@ class LossCopier:
         return ends
 
     async def _read(self, connection: Connection) -> None:
+        async with transaction(connection):
+            await self._ledger.refresh(connection)
         core, login = ",".join(self._settings.core), self._settings.login()
         consumer = Consumer(
             LOSS_STREAM,
@@ -198,6 +202,8 @@ class LossCopier:
         """Return the id and the content of a loss record, with texts that PostgreSQL can store."""
         loss = decode_loss(event.payload, event.event_time_ms)
         if loss is None or not self._is_copied(loss.stream):
+            return None
+        if self._ledger.erasures.has_loss(loss.edge, loss.stream, loss.last_sequence, loss.at_ms):
             return None
         key, edge, stream, reason = (
             storable_text(text)[:_TEXT_CHARS_MAX] for text in (event.id, loss.edge, loss.stream, loss.reason)

@@ -25,6 +25,7 @@ from tidegate.mappings import TopicMappings
 from tidegate.sensors.sender import Sender
 from tidegate.values import read_values
 from tidegate_sinks.postgres.database import Connection, Database, fetch, transaction
+from tidegate_sinks.postgres.erasing.ledger import Ledger
 from tidegate_sinks.postgres.lease import NOTE_FINISHED, NOTE_UNFINISHED, Lease
 from tidegate_sinks.postgres.remapping.content_type import (
     StoredValue,
@@ -182,7 +183,8 @@ class _Round:
         self._lease = lease
         self._show = show
         self._scans = Scans(connection, schema, selection)
-        self._writer = ValueWriter(schema, settings)
+        self._ledger = Ledger(schema)
+        self._writer = ValueWriter(schema, settings, self._ledger)
         self._counts = RemapCounts()
         self._unfinished: dict[int, tuple[str, str]] = {}  # the edge and topic of the last event, by its place
 
@@ -253,6 +255,7 @@ class _Round:
         async with transaction(self._connection, rolls_back=self._lease is None):
             await self._connection.execute(self._schema.statement(TAKE_ALL_TURNS))
             await self._schema.notice_layout(self._connection)
+            await self._ledger.refresh(self._connection)
             if self._lease is not None:
                 await self._lease.check(self._connection)
             yield

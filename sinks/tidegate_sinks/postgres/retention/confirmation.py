@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from typing import NamedTuple
 
 from tidegate.errors import RefusedError
-from tidegate_sinks.postgres.database import Connection, Database, fetch, transaction
+from tidegate_sinks.postgres.database import Connection, connected, fetch, transaction
 from tidegate_sinks.postgres.retention import guard
 from tidegate_sinks.postgres.retention.expired import count_expired, read_clock
 from tidegate_sinks.postgres.retention.records import read_records, store_answer
@@ -68,9 +68,5 @@ async def store_answers(settings: PostgresSettings, retentions: Mapping[str, flo
 
 @asynccontextmanager
 async def _transaction(settings: PostgresSettings) -> AsyncIterator[tuple[Connection, Schema]]:
-    database = Database(settings)
-    try:
-        async with database.connection() as connection, transaction(connection):
-            yield connection, Schema(settings.table)
-    finally:
-        await database.close()
+    async with connected(settings) as connection, transaction(connection):
+        yield connection, Schema(settings.table)

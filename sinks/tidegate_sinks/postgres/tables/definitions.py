@@ -288,6 +288,40 @@ ADD_FUNCTIONS: Final = [
     "\nDO {give_functions_to_owner}",
 ]
 
+# A trigger's function needs no right to fire, so only the others are granted to a sink.
+_OWN_FUNCTIONS: Final = f"""(
+            SELECT p.oid, proowner, prorettype <> 'trigger'::regtype AS is_called
+            FROM unnest(ARRAY[{", ".join(f"{{{name}_name}}" for name in (*FUNCTIONS, "queue", "changes", "editing"))}])
+                AS name JOIN pg_proc AS p ON p.oid = to_regproc(name) WHERE prosecdef
+        ) AS functions"""
+HAS_PUBLIC_FUNCTION: Final = f"SELECT FROM {_OWN_FUNCTIONS} WHERE has_function_privilege('public', oid, 'EXECUTE')"
+RESTRICT_FUNCTIONS: Final = "\nDO {restrict_functions}"
+"""Takes the functions that run with their owner's rights away from PUBLIC, as far as the current role owns them."""
+
+# The tables' owner needs the triggers' functions, to copy a trigger to a new partition. A sink is a role that may
+# update the state. The roles in that table's ACL come first, so that their members need no grant of their own.
+_RESTRICT_FUNCTIONS: Final = f"""
+DECLARE
+    one record;
+    role oid;
+BEGIN
+    FOR one IN SELECT * FROM {_OWN_FUNCTIONS} WHERE pg_has_role(proowner, 'USAGE') LOOP
+        IF has_function_privilege('public', one.oid, 'EXECUTE') THEN
+            EXECUTE format('REVOKE EXECUTE ON FUNCTION %s FROM PUBLIC', one.oid::regprocedure);
+        END IF;
+        FOR role IN
+            SELECT r.oid FROM pg_roles AS r, pg_class AS c WHERE c.oid = to_regclass({{state_name}}) AND (
+                r.oid IN (SELECT relowner FROM pg_class WHERE oid IN (c.oid, to_regclass({{events_name}})))
+                OR one.is_called AND rolname !~ '^pg_' AND has_table_privilege(r.oid, c.oid, 'UPDATE')
+            ) ORDER BY r.oid IN (SELECT grantee FROM aclexplode(relacl)) DESC
+        LOOP
+            IF NOT has_function_privilege(role, one.oid, 'EXECUTE') THEN
+                EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO %s', one.oid::regprocedure, role::regrole);
+            END IF;
+        END LOOP;
+    END LOOP;
+END"""
+
 _MAKE_HYPERTABLE: Final = """
 DECLARE
     home regnamespace := (SELECT extnamespace FROM pg_extension WHERE extname = 'timescaledb');
@@ -317,6 +351,7 @@ BEGIN
         );
     END LOOP;
 END""",
+    "restrict_functions": _RESTRICT_FUNCTIONS,
     "queue_body": """
 BEGIN
     INSERT INTO {pending} VALUES (new.event_time, new.id) ON CONFLICT DO NOTHING;

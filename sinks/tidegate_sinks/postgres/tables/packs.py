@@ -84,10 +84,12 @@ def packs_of(series: str, start: str = "", end: str = "", nearest: Literal["", "
     return f"(SELECT * FROM {{packed}} AS pk WHERE {' AND '.join(conditions)}{order})"
 
 
-def values_of(series: str, start: str = "", end: str = "", nearest: Literal["", "ASC", "DESC"] = "") -> str:
-    """A relation with `VALUE_COLUMNS` that has at least the values which `packs_of` describes. It needs an alias."""
-    packed = unpacked(packs_of(series, start, end, nearest))
-    return if_packed(f"(SELECT {VALUE_COLUMNS} FROM {{values}} UNION ALL {packed})", "{values}")
+def values_of(
+    series: str, start: str = "", end: str = "", nearest: Literal["", "ASC", "DESC"] = "", columns: str = VALUE_COLUMNS
+) -> str:
+    """A relation with `columns` that has at least the values which `packs_of` describes. It needs an alias."""
+    packed = unpacked(packs_of(series, start, end, nearest), columns)
+    return if_packed(f"(SELECT {columns} FROM {{values}} UNION ALL {packed})", "{values}")
 
 
 def values_in_hour(series: str, hour: str) -> str:

@@ -23,6 +23,7 @@ from tidegate_sinks.postgres.tables.definitions import (
     FUNCTIONS,
     LITERALS,
     PRIVILEGES,
+    RESTRICT_FUNCTIONS,
     TABLES_2,
     TRIGGER,
     VIEWS,
@@ -135,7 +136,8 @@ class Schema:
             to = f"TO {sql.Identifier(role).as_string()};"
             lines += [f"GRANT USAGE ON SCHEMA {sql.Identifier(name).as_string()} {to}" for name in self._schema]
             lines += [f"GRANT {words} ON {self.quoted(relation)} {to}" for relation, words in privileges.items()]
-        return "\n".join([*lines, "COMMIT;"])
+        granting = [self.statement(RESTRICT_FUNCTIONS).as_string() + ";"] if writer is not None else []
+        return "\n".join([*lines, *granting, "COMMIT;"])
 
     async def create(self, connection: Connection, *, is_partitioned: bool = False) -> list[str]:
         """Create the relations that are missing, and return their keys. The caller opens a transaction.
@@ -270,7 +272,7 @@ class Schema:
 
     def keeping_rights(self, templates: Iterable[str]) -> sql.Composed:
         """Statements that create or replace relations, with those that let the roles keep what they could do."""
-        return self._joined([REMEMBER_RELATIONS, *templates, KEEP_RIGHTS])
+        return self._joined([REMEMBER_RELATIONS, *templates, KEEP_RIGHTS, RESTRICT_FUNCTIONS])
 
     def _joined(self, templates: Iterable[str]) -> sql.Composed:
         return sql.SQL(";\n").join(map(self.statement, templates))

@@ -19,6 +19,7 @@ from tidegate import Event
 from tidegate.sensors.advisor import Advisor
 from tidegate.values.clocks import Clocks
 from tidegate_sinks.postgres.database import Connection, fetch
+from tidegate_sinks.postgres.erasing.ledger import Ledger
 from tidegate_sinks.postgres.overlap import overlap
 from tidegate_sinks.postgres.parsed_events import ParsedEvents
 from tidegate_sinks.postgres.rows import COPY_HEADER, COPY_TRAILER, as_arrays, unnest_of
@@ -83,7 +84,9 @@ class _Admitted(NamedTuple):
 class ValueWriter:
     """Writes values for one connection. What it remembers is only a hint, so a rollback or restore does no harm."""
 
-    def __init__(self, schema: Schema, settings: PostgresSettings) -> None:
+    def __init__(self, schema: Schema, settings: PostgresSettings, ledger: Ledger) -> None:
+        """The caller keeps `ledger` up to date."""
+        self._ledger = ledger
         self._schema = schema
         self._statement = schema.statement
         self._settings = settings
@@ -175,7 +178,9 @@ class ValueWriter:
 
     def _encoder(self, *, streams: bool) -> ValueEncoder:
         catalog = self._catalog
-        memory = Memory(catalog.known, catalog.only_words, self._senders, self._clocks, self._advisor)
+        memory = Memory(
+            catalog.known, catalog.only_words, self._senders, self._clocks, self._advisor, self._ledger.erasures
+        )
         return ValueEncoder(memory, self._schema.has, streams=streams)
 
     def _encoded(self, events: Iterable[Event]) -> ValueEncoder:

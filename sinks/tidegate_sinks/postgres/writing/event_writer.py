@@ -25,6 +25,7 @@ from tidegate_sinks.postgres.database import (
     fetch,
     transaction,
 )
+from tidegate_sinks.postgres.erasing.ledger import Ledger
 from tidegate_sinks.postgres.parsed_events import ParsedEvents
 from tidegate_sinks.postgres.partitions.rerouting import insert_anywhere
 from tidegate_sinks.postgres.rows import COPY_HEADER, COPY_TRAILER, Fields, RowEncoder, as_arrays, event_arrays
@@ -87,13 +88,13 @@ _log = structlog.get_logger()
 class EventWriter:
     """Writes events for one connection."""
 
-    def __init__(self, schema: Schema, settings: PostgresSettings, limit: BatchLimit) -> None:
+    def __init__(self, schema: Schema, settings: PostgresSettings, limit: BatchLimit, ledger: Ledger) -> None:
         self.expects_duplicates = False
         """Otherwise the faster COPY is used, and a duplicate raises `UniqueViolation`."""
         self._schema = schema
         self._settings = settings
         self._limit = limit
-        self._values = ValueWriter(schema, settings)
+        self._values = ValueWriter(schema, settings, ledger)
         self._marker = Marker(schema)
         self._replayed_up_to_ms = 0  # of an event that was received by then, only the values may be left in the tables
 

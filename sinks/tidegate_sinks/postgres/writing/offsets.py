@@ -2,6 +2,7 @@
 
 The evidence for an offset is in the table `seen`, which has the last event of each edge. That includes events that were
 filtered, set aside or deleted since, and it also exists for tables that a released version has written.
+Of an erased site, a row without an edge has only the event's checksum, in the column of the sequence.
 """
 
 from __future__ import annotations
@@ -67,8 +68,8 @@ async def read_checkpoint(
     key = source_key(source, partition)
     rows = await fetch(connection, schema.statement(_READ_SEEN), key, offset) if schema.has.values else []
     fingerprints = [
-        Fingerprint.of(at, event_id(edge, source.stream, sequence, receive_ms))
+        Fingerprint.of(at, event_id(edge, source.stream, sequence, receive_ms)) if edge else Fingerprint(at, sequence)
         for at, edge, sequence, receive_ms in rows
-        if TIME_MS_MIN < receive_ms < TIME_MS_MAX  # a time at a limit may have been changed to fit
+        if not edge or TIME_MS_MIN < receive_ms < TIME_MS_MAX  # a time at a limit may have been changed to fit
     ]
     return Checkpoint(0).at(offset, fingerprints)

@@ -15,6 +15,7 @@ import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from itertools import filterfalse
 from typing import Final, TypeVar
 
 import psycopg
@@ -36,6 +37,8 @@ from tidegate_sinks.postgres.database import (
     reason_of,
     transaction,
 )
+from tidegate_sinks.postgres.erasing.ledger import STAMP, Ledger
+from tidegate_sinks.postgres.erasing.site_names import forget_last_events
 from tidegate_sinks.postgres.lease import COUNT_FOR_RELOAD
 from tidegate_sinks.postgres.losses.completeness import withdraw_times
 from tidegate_sinks.postgres.losses.gaps import gaps_before_start, store_gaps
@@ -79,13 +82,16 @@ IDLE_CHECK_INTERVAL_S: Final = 5.0
 _INSERT_REJECTED: Final = """
     INSERT INTO {rejected} ({columns}, reason) SELECT *, $11::text FROM {given_rows} ON CONFLICT DO NOTHING
 """
-_LET_PARTITIONS_CHANGE_FIRST: Final = f"SELECT pg_advisory_xact_lock_shared({SERIES_LOCK})"
+_BEGIN: Final = f"SELECT pg_advisory_xact_lock_shared({SERIES_LOCK}), STAMP"
+_ERASURE_LOST: Final = "the database has gone back to before an erase"
 _LIST_REJECTED: Final = "SELECT id FROM {rejected} ORDER BY receive_time, sequence"
 _TAKE_REJECTED: Final = f"DELETE FROM {{rejected}} WHERE id = $1::text RETURNING {STORED_COLUMNS}"
 _UPDATE_REASON: Final = "UPDATE {rejected} SET reason = $2::text WHERE id = $1::text"
 _UPGRADE_HINT: Final = "have the tables' owner run the SQL that `tidegate sink postgres schema --writer ROLE` prints"
 
 T = TypeVar("T")
+Reconcile = Callable[[PostgresSettings, str], Awaitable[Sequence[SinkNotice]]]
+"""Compares the erasures of the tables that have this identity with the core's, and returns what needs attention."""
 
 _log = structlog.get_logger()
 
@@ -93,7 +99,8 @@ _log = structlog.get_logger()
 class PostgresTarget:
     """A `Target` for one table."""
 
-    def __init__(self, settings: PostgresSettings) -> None:
+    def __init__(self, settings: PostgresSettings, reconcile: Reconcile | None = None) -> None:
+        """`reconcile` is called whenever the database or the core may have been restored, before the next write."""
         self.counts = Counts()
         self.partitions: set[StreamPartition] = set()
         """Those that are assigned to this sink."""
@@ -106,7 +113,10 @@ class PostgresTarget:
         self._marker = Marker(self._schema)
         self._partitioner = Partitioner(self._schema, settings)
         self._limit = BatchLimit()
-        self._writer = EventWriter(self._schema, settings, self._limit)
+        self._ledger = Ledger(self._schema)
+        self._reconcile = reconcile
+        self._erase_notices: Sequence[SinkNotice] = ()
+        self._writer = EventWriter(self._schema, settings, self._limit, self._ledger)
         self._refusals = Refusals(self._schema, self._writer.store_one)
         self._unwritten: tuple[Batch, Sequence[Event]] | None = None  # a batch that failed midway, and its rest
         self._checked_s = 0.0
@@ -156,7 +166,7 @@ class PostgresTarget:
 
     def notices(self) -> Sequence[SinkNotice]:
         """See `Target`."""
-        return [*self.retention.notices(), *self.packing.notices(), *self._notices]
+        return [*self._erase_notices, *self.retention.notices(), *self.packing.notices(), *self._notices]
 
     async def close(self) -> None:
         """See `Target`."""
@@ -197,6 +207,7 @@ class PostgresTarget:
         self, partitions: Sequence[StreamPartition], sources: Mapping[str, Source]
     ) -> Mapping[StreamPartition, StartOffset]:
         """The offsets that were stored with the rows."""
+        await self._reconcile_erasures()
         async with self._database.connection() as connection:
             await self._prepare_once(connection)
             async with transaction(connection):
@@ -205,6 +216,14 @@ class PostgresTarget:
         self._offsets |= stored
         self.partitions.update(partitions)
         return {partition: offset or "earliest" for partition, offset in stored.items()}
+
+    async def _reconcile_erasures(self) -> None:
+        async with self._database.connection() as connection:
+            await self._prepare_once(connection)
+        if self._reconcile is not None:
+            self._erase_notices = await self._reconcile(self._settings, self.identity)
+        async with self._database.connection() as connection, transaction(connection):
+            await self._ledger.refresh(connection)
 
     async def checkpoint(self, partition: StreamPartition, source: Source, offset: int) -> Checkpoint:
         """See `Target`."""
@@ -218,6 +237,7 @@ class PostgresTarget:
 
     async def rewind(self, offsets: Mapping[StreamPartition, int], sources: Mapping[str, Source]) -> None:
         """See `Target`."""
+        await self._reconcile_erasures()
         async with self._database.connection() as connection, transaction(connection):
             for (stream, partition), offset in sorted(offsets.items()):
                 await rewind_offset(connection, self._schema, sources[stream], partition, offset)
@@ -286,6 +306,8 @@ class PostgresTarget:
         """Notice a failover, a reload, an emptied table or an upgrade, also in a partition that has no new events."""
         async with transaction(connection):
             rows = await fetch(connection, self._schema.statement(READ_OFFSETS))
+            if await self._ledger.refresh(connection):
+                raise OffsetsRewoundError(_ERASURE_LOST)
             if not self._schema.has.values and await self._schema.is_current(connection):
                 self._prepared = None
         await self._prepare_once(connection)
@@ -365,7 +387,7 @@ class PostgresTarget:
     ) -> None:
         """Run one transaction, and count its events after it has committed."""
         async with transaction(connection):
-            await connection.execute(self._schema.statement(_LET_PARTITIONS_CHANGE_FIRST))
+            batch, erased = await self._begin(connection, batch)
             before = await advance_offsets(
                 connection, self._schema, batch.sources, dict.fromkeys(batch.next_offsets, 0)
             )
@@ -377,6 +399,7 @@ class PostgresTarget:
                 if await self._marker.is_lost(connection):
                     raise TableLostError(self._schema.table)
                 await overlap(store_gaps(connection, self._schema, batch, before), parsed.keep_in_steps(events))
+                await forget_last_events(connection, self._schema, self._ledger.erasures, {one.edge for one in erased})
             if rejection is None:
                 inserted = await self._writer.insert(connection, events, parsed, with_json=with_json)
             else:
@@ -393,6 +416,18 @@ class PostgresTarget:
         self.counts.rejected += rejected
         self.counts.duplicates += len(batch.events) - inserted
 
+    async def _begin(self, connection: Connection, batch: Batch) -> tuple[Batch, Sequence[Event]]:
+        """Let partitions change first. Return the batch in which erased events count as filtered, and those events."""
+        template = _BEGIN.replace("STAMP", STAMP if self._schema.has.repairs else "NULL")
+        ((_, stamp),) = await fetch(connection, self._schema.statement(template))
+        if await self._ledger.follow(connection, stamp):
+            raise OffsetsRewoundError(_ERASURE_LOST)
+        erasures = self._ledger.erasures
+        if not erasures or not (erased := list(filter(erasures.has_event, batch.events))):
+            return batch, ()
+        kept = list(filterfalse(erasures.has_event, batch.events))
+        return replace(batch, events=kept, filtered=[*batch.filtered, *erased]), erased
+
     # --- for an operator's commands
 
     async def repair(self, action: Callable[[Connection, Schema], Awaitable[T]]) -> T:
@@ -407,6 +442,7 @@ class PostgresTarget:
 
     async def retry_rejected(self, mappings: TopicMappings | None = None) -> None:
         """Move each event that was set aside to the table, in a transaction of its own. `counts` has the outcome."""
+        await self._reconcile_erasures()
         await self.repair(lambda connection, _: self._retry_all(connection, mappings))
 
     async def _retry_all(self, connection: Connection, mappings: TopicMappings | None) -> None:
