@@ -1,12 +1,12 @@
-# A secured gateway with PostgreSQL, alarms and a nightly backup. Your choices go into the file .env beside this one.
-# See docs/install/containers.md.
+# A secured gateway with PostgreSQL, alarms and a nightly backup. new-gateway.sh writes the file .env beside this one,
+# and your choices go there too. See docs/install/containers.md.
 
 # Compose finds containers and volumes by this name alone. Any default would be the same in two copies of this folder.
 name: >-
   ${COMPOSE_PROJECT_NAME:?this gateway needs a name, so that your commands reach no other one.
   If you started it with Tidegate 0.5.0, add the line COMPOSE_PROJECT_NAME=tidegate to .env, and it keeps its data.
   If you have lost .env, `docker volume ls` shows the name before _gateway.
-  For a new gateway, write .env as docs/install/containers.md shows}
+  For a new gateway, run ./new-gateway.sh with the server's DNS name}
 
 x-confined: &confined
   read_only: true
@@ -68,17 +68,14 @@ services:
   core:
     <<: *service
     command: [service, core]
-    ports:  # an empty address means all addresses, whereas 0.0.0.0 would leave out IPv6
-      - "${TIDEGATE_KAFKA_ADDRESS:-}:${TIDEGATE_READER_PORT:-9097}:9097"
-      - "${TIDEGATE_KAFKA_ADDRESS:-}:${TIDEGATE_OPERATOR_PORT:-9092}:9093"
+    # new-gateway.sh writes `closed`. A gateway whose .env lacks the line has always had these ports, and keeps them.
+    extends: {file: ports.yaml, service: "kafka-ports-${TIDEGATE_KAFKA_PORTS:-open}"}
 
   bridge:
     <<: *service
     command: [service, bridge]
-    ports:
-      - "${TIDEGATE_SITE_PORT:-8883}:8443"
-      # One further bridge runs at each of these ports. Compose can't omit an entry, so the default leads nowhere.
-      - "${TIDEGATE_BRIDGE_PORTS:-127.0.0.1:}:${TIDEGATE_BRIDGE_PORTS:-8885}"
+    extends: {file: ports.yaml, service: "bridge${TIDEGATE_BRIDGE_PORTS:+-with-further-ports}"}
+    ports: ["${TIDEGATE_SITE_PORT:-8883}:8443"]
 
   sink-postgres:
     <<: *service
@@ -146,7 +143,8 @@ volumes:
   ca:
   postgres:
   postgres-socket:
-  backups:
+  # `docker compose down --volumes` leaves an external volume alone. new-gateway.sh creates it.
+  backups: {external: true, name: "${COMPOSE_PROJECT_NAME:-}_backups"}
   grafana-setup:
   grafana:
   prometheus:

@@ -18,6 +18,7 @@ from pathlib import Path
 import psutil
 
 from tests.containers.images import ROOT, TARGETS, built_image, has_current_source
+from tests.support.commits import packages
 from tests.support.netns import set_namespace
 from tests.support.peers import require_peer
 from tests.support.waiting import wait_until
@@ -158,6 +159,12 @@ class Engine:
             is_current = target == "postgres" or has_current_source(self._images[debian])
             script = "true" if is_current else f"{program} .{_PACKAGES} {shlex.join(folders)}"
             self.change_image(built_image(target, debian), f"tidegate-{target}", script)
+
+    def use_source(self, tree):
+        """Give the image tidegate-server the modules of another checkout, until the next `make_images`."""
+        words = [sys.executable, Path(__file__).with_name("update_source.py")]
+        script = f"{shlex.join(map(str, words))} .{_PACKAGES} {shlex.join(map(str, packages(tree)))}"
+        self.change_image("tidegate-server", "tidegate-server", script)
 
     def newer_image(self, image, version, tag=None):
         """Make an image that differs only in Tidegate's version number. Without `tag`, it replaces `image`."""

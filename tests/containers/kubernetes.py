@@ -30,10 +30,10 @@ def program(name):
     return shutil.which(name, path=os.pathsep.join(folders)) or require_peer(name)
 
 
-def helm(verb, values=None, *, kubeconfig=os.devnull, fails=False):
+def helm(verb, values=None, *, kubeconfig=os.devnull, fails=False, chart=CHART):
     """Return the output for the release `tidegate`, or the error if it `fails`."""
     command = [program("helm"), verb, "tidegate", f"--namespace={NAMESPACE}", f"--kubeconfig={kubeconfig}"]
-    command += [] if values is None else [CHART, "--values=-"]
+    command += [] if values is None else [chart, "--values=-"]
     with tempfile.TemporaryDirectory() as home:
         done = subprocess.run(
             command, input=yaml.dump(values), env={"HOME": home}, capture_output=True, text=True, check=False
@@ -95,8 +95,8 @@ class ControlPlane:
     def __exit__(self, *error):
         self._stack.__exit__(*error)
 
-    def helm(self, verb, values=None, *, fails=False):
-        return helm(verb, values, kubeconfig=self._kubeconfig, fails=fails)
+    def helm(self, verb, values=None, **options):
+        return helm(verb, values, kubeconfig=self._kubeconfig, **options)
 
     def request(self, path, body=None, method=None):
         """Return the answer. A refusal raises `PermissionError` with the server's message."""

@@ -14,8 +14,9 @@ from paho.mqtt import publish
 from paho.mqtt.client import CallbackAPIVersion, Client
 
 from tests.containers.engine import ADDRESS
-from tests.containers.kubernetes import DEADLINE_S, NAMESPACE, ROOT, ControlPlane, Pod, helm, rendered
+from tests.containers.kubernetes import CHART, DEADLINE_S, NAMESPACE, ROOT, ControlPlane, Pod, helm, rendered
 from tests.support.apache_kafka import ApacheKafka, kafka_jars
+from tests.support.commits import V0_6_0
 from tests.support.postgres import Postgres, query, row_count
 from tests.support.waiting import wait_until
 from tidegate_wire.uplink.bridge_list import BRIDGES_MAX
@@ -67,7 +68,7 @@ def test_a_restricted_namespace_admits_the_pod_and_changed_values_replace_it(tmp
         broken = {"podIP": "10.244.0.2", "phase": "Running", "conditions": [{"type": "Ready", "status": "False"}]}
         cluster.request(f"{PODS}/{pod['metadata']['name']}/status", {"status": broken}, "PATCH")
         wait_until(routed, DEADLINE_S, "the Service routes to a pod that is not ready")
-        assert routed() == {"sites": 8443, "readers": 9097, "operators": 9093}
+        assert routed() == {"sites": 8443}
 
         rules = f"  # {AWKWARD}\r\n---\n\t\n"
         cluster.helm("upgrade", VALUES | {"alarms": VALUES["alarms"] | {"rules": rules}})
@@ -103,6 +104,35 @@ def test_a_restricted_namespace_admits_the_pod_and_changed_values_replace_it(tmp
         cluster.helm("install", VALUES | {"service": {"type": "NodePort"}, "kafka": {"secret": "kafka.login"}})
         assert [one["nodePort"] for one in cluster.items("services")[0]["spec"]["ports"]] == [30883]
         assert claims() == kept
+
+
+def test_only_a_gateway_of_an_earlier_chart_has_kafka_ports_that_its_values_do_not_name(tmp_path):
+    def ports_after(verb, chart=CHART, **ports):
+        cluster.helm(verb, VALUES | {"service": {"ports": ports}}, chart=chart)
+        return {one["name"]: one["port"] for one in cluster.items("services")[0]["spec"]["ports"]}
+
+    closed, kafka = {"sites": 8883}, {"readers": 9097, "operators": 9092}
+    with ControlPlane(tmp_path) as cluster:
+        assert ports_after("install") == ports_after("upgrade") == closed
+        assert ports_after("upgrade", readers=19097) == closed | {"readers": 19097}
+        assert ports_after("upgrade") == closed
+        cluster.helm("uninstall")
+        assert ports_after("install") == closed
+
+        cluster.helm("uninstall")
+        for claim in cluster.items("persistentvolumeclaims"):
+            path = f"/api/v1/namespaces/{NAMESPACE}/persistentvolumeclaims/{claim['metadata']['name']}"
+            cluster.request(path, {"metadata": {"finalizers": None}}, "PATCH")
+            cluster.request(path, method="DELETE")
+        earlier = V0_6_0.tree() / CHART.relative_to(ROOT)
+        assert ports_after("install", earlier) == closed | kafka
+        claims = {one["metadata"]["uid"] for one in cluster.items("persistentvolumeclaims")}
+        cluster.helm("uninstall")
+        assert ports_after("install") == closed | kafka
+        assert ports_after("upgrade", earlier) == ports_after("upgrade") == ports_after("upgrade") == closed | kafka
+        assert ports_after("upgrade", operators=0) == closed | {"readers": 9097}
+        cluster.helm("uninstall")
+        assert {one["metadata"]["uid"] for one in cluster.items("persistentvolumeclaims")} == claims
 
 
 def test_settings_stay_text_and_only_admin_has_the_ca_and_the_backups():
@@ -164,7 +194,7 @@ def test_a_security_default_can_be_changed_turned_off_or_removed_and_variables_s
         ({"image": ""}, "--set image="),
         ({"replicas": 2}, "replicas"),
         ({"bridge": {"settings": {"log_level": "info\ncore.node_id=2"}}}, "log_level"),
-        ({"service": {"ports": {"sites": 9092}}}, "use a port twice"),
+        ({"service": {"ports": {"sites": 9092, "operators": 9092}}}, "use a port twice"),
         ({"bridges": 0}, "a gateway needs one"),
         ({"bridges": BRIDGES_MAX + 1}, f"list of bridges holds {BRIDGES_MAX}"),
         ({"bridges": 3, "service": {"ports": {"sites": 8886}}}, "use a port twice"),
@@ -197,7 +227,8 @@ class Surroundings:
         printed = self.pod.tidegate("site", "add", "plant-1", "--device", "pump")
         self.login = {"username": "pump", "password": re.search(r"password of pump: (\S+)", printed)[1]}
         token = re.search(r"eyJ\S+", printed)[0]
-        self.engine.docker("run", "-d", "--name=edge", "-p=1883:1883", f"-e=TIDEGATE_TOKEN={token}", "tidegate-edge")
+        options = ("--name=edge", "-p=1883:1883", "-v=edge:/var/lib/tidegate", f"-e=TIDEGATE_TOKEN={token}")
+        self.engine.docker("run", "-d", *options, "tidegate-edge")
 
         def logs_in():
             with suppress(OSError):
@@ -269,6 +300,9 @@ def test_on_the_built_in_core_a_site_outlasts_the_pod_and_its_volumes(user):
     user.wait_for_bridges("bridge-1", "bridge-1.2")
     user.wait_for_alarm()
     user.wait_for_rows()
+    key = ("cat", "/var/lib/tidegate/etc/tidegate/tls/admin.key")
+    assert "PRIVATE KEY" in user.engine.docker("exec", "gateway-admin", *key)
+    assert "No such file" in user.engine.run("docker", "exec", "gateway-bridge", *key, check=False).stderr
 
     pod.delete()
     user.warm_a_freezer()

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.containers.engine import ADDRESS, DEADLINE_S
-from tests.containers.user import OUTER_PORTS, User, commands, start
+from tests.containers.user import User, commands, start
 from tests.support.peers import require_peer
 from tests.support.waiting import wait_until
 from tidegate_admin.recovery.backup.last import LastBackup
@@ -27,13 +27,12 @@ def user(engine, tmp_path):
 
 
 def check_confinement(user):
-    assert (user.open_ports(ADDRESS), user.open_ports("127.0.0.1")) == ({"443"}, {*OUTER_PORTS.values()})
+    assert user.published_ports() == user.open_ports(ADDRESS) == user.open_ports("127.0.0.1") == {"443"}
     for name in user.engine.docker("ps", "--format={{.Names}}").split():
         found = user.engine.inspect(name)
         assert (found["Config"]["User"], found["HostConfig"]["ReadonlyRootfs"]) == ("1883:1883", True)
-    key = "ls /var/lib/tidegate/etc/tidegate/pki/authority.key"
-    user.admin(key)
-    assert "No such file" in user.type(f"docker compose exec bridge {key}", check=False)
+    user.check_bridge_lacks_keys()
+    assert "all services mount" in user.admin("tidegate server backup /var/lib/tidegate/backups", check=False)
 
 
 def check_outer_ports(user):
@@ -145,6 +144,7 @@ def test_a_gateway_keeps_every_reading_through_its_whole_life(user, record_prope
 
         assert "The old CA is retired" in user.type(*commands("Replace the CA"))
         user.check_readings()  # the backup lacks some of these, and is from before the new CA
+        user.check_bridge_lacks_keys()
 
         user.type("docker compose kill", "docker compose down --volumes", f"sed -i s/-{BRIDGE_PORTS[1]}$// .env")
         assert "gw.example.com is restored" in user.type(*commands("Restore"))
@@ -152,4 +152,5 @@ def test_a_gateway_keeps_every_reading_through_its_whole_life(user, record_prope
         assert user.sql("TABLE notes") == "only the dump has this"
         user.check_alarm("freezers/3")
         check_bridges(user, "bridge-1", "bridge-1.2")
+        user.check_bridge_lacks_keys()
     record_property("readings", len(user.acknowledged))

@@ -57,6 +57,7 @@ def address_of(engine, service):
 
 def test_grafana_gets_lasting_passwords_a_role_that_only_reads_and_the_metrics_of_all_services(engine):
     variables = {"COMPOSE_PROJECT_NAME": "tidegate", "TIDEGATE_HOST": NAMES[0]}
+    engine.docker("volume", "create", "tidegate_backups")
 
     def compose(*words, **options):
         command = ("docker", "compose", f"--file={ROOT}/deploy/compose/compose.yaml", "--profile=grafana")

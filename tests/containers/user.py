@@ -19,6 +19,17 @@ from tests.support.waiting import wait_until
 PAGE = "install/containers"
 PAGES = "\n".join(map(manual, (PAGE, "operate/container-backup", "reference/compose")))
 OUTER_PORTS = {"TIDEGATE_SITE_PORT": "443", "TIDEGATE_READER_PORT": "19097", "TIDEGATE_OPERATOR_PORT": "19092"}
+SEARCH = """
+import os, sys
+for top in ("/var/lib", "/backups", "/tmp", "/dev/shm", "/etc"):
+    for folder, _, names in os.walk(top):
+        for file in (f"{folder}/{name}" for name in names):
+            if os.path.isfile(file) and os.access(file, os.R_OK):
+                content = open(file, "rb").read()
+                if any(text.encode() in content for text in sys.argv[1:]):
+                    print(file)
+"""
+"""A program that prints the readable files that contain one of its arguments."""
 
 
 def commands(heading):
@@ -105,6 +116,20 @@ class User:
     def project(self):
         return re.search("COMPOSE_PROJECT_NAME=(.*)", (self.folder / ".env").read_text())[1]
 
+    def published_ports(self):
+        names = self.engine.docker("ps", "--format={{.Names}}", f"--filter=name={self.project}").split()
+        bindings = (self.engine.inspect(name)["HostConfig"]["PortBindings"] or {} for name in names)
+        return {one["HostPort"] for ports in bindings for found in ports.values() for one in found or ()}
+
+    def check_bridge_lacks_keys(self):
+        """No file that the bridge's container can read has the operator's key or the CA's, and it sees no backup."""
+        keys = self.admin("cat /var/lib/tidegate/etc/tidegate/tls/admin.key /var/lib/tidegate-ca/pki/authority.key")
+        lines = re.findall(r"BEGIN PRIVATE KEY-----\s+(\S+)", keys)
+        assert len(set(lines)) == 2
+        search = ("python", "-c", SEARCH, *lines)
+        assert self.engine.docker("exec", f"{self.project}-bridge-1", *search) == ""
+        assert "files.tar" in self.engine.docker("exec", f"{self.project}-admin-1", *search)
+
     def open_ports(self, address, ports=()):
         def is_open(port):
             with self.engine.inside(), socket.socket() as client:
@@ -120,8 +145,12 @@ class User:
 
 def start(user):
     *on_server, at_site = commands("Start the gateway")
-    assert len(on_server + commands("Add alarm rules")) <= 5
-    said = user.type(*on_server)
+    assert len(on_server) == 3
+    admit_site(user, user.type(*on_server), at_site)
+
+
+def admit_site(user, said, at_site):
+    """Follow the page from the output of `site add` to a reading in SQL."""
     user.values["eyJraW5k..."] = re.search(r"(?m)^tidegate edge join (\S+)", said)[1]
     user.values["PASSWORD"] = re.search(r"password of pump: (\S+)", said)[1]
     user.type(at_site)

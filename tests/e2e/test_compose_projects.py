@@ -22,9 +22,8 @@ FORMER_ENV = "TIDEGATE_HOST=gw.example.com\n"
 
 def clone(parent):
     top = parent / "tidegate"
-    (top / GATEWAY).mkdir(parents=True)
-    for name in ("compose.yaml", f"{GATEWAY}/compose.yaml"):
-        shutil.copy(ROOT / name, top / name)
+    shutil.copytree(ROOT / GATEWAY, top / GATEWAY, ignore=shutil.ignore_patterns(".env", "*.override.yaml"))
+    shutil.copy(ROOT / "compose.yaml", top)
     return top
 
 
@@ -41,34 +40,75 @@ def model(folder):
 
 
 def write_env(folder, page):
-    """Run the page's first command that writes .env. Return the calls of Docker that it goes on to make."""
-    line = re.search(r"(?m)^.*> \.env.*", page.replace("\\\n", "").replace("&&\n", "&&"))[0]
-    script = f'docker() {{ echo "$@"; }}\n{line.replace("server$ ", "")}'
-    return subprocess.run(["sh", "-c", script], cwd=folder, capture_output=True, text=True, check=False).stdout
+    """Run the page's first command that writes .env. The engine is a program that does nothing."""
+    line = re.search(r"(?m)(\./new-gateway\.sh .*|^.*> \.env.*)", page.replace("\\\n", "").replace("&&\n", "&&"))[0]
+    return shell(folder, f"docker() {{ :; }}\n{line.replace('server$ ', '')}")
 
 
-def ports_on_all_addresses(folder):
-    ports = (port for service in model(folder)["services"].values() for port in service.get("ports", ()))
-    return {int(port["published"]) for port in ports if not port.get("host_ip")}
+def shell(folder, script, **variables):
+    environment = {"PATH": os.environ["PATH"], "ENGINE": "true", **variables}
+    command = ["sh", "-c", script]
+    return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
+
+
+def published_ports(folder):
+    """Return the addresses and ports of a gateway without Grafana. An empty address means all addresses."""
+    ports = (
+        port for name, one in model(folder)["services"].items() if name != "grafana" for port in one.get("ports", ())
+    )
+    return {f"{port.get('host_ip', '')}:{port.get('published', '')}" for port in ports}
 
 
 @pytest.mark.parametrize("page", ["README.md", "docs/install/containers.md"])
-def test_new_deployments_in_two_clones_share_nothing_and_open_one_port(page, tmp_path):
+def test_new_deployments_in_two_clones_share_nothing_and_publish_one_port(page, tmp_path):
     names = ["tidegate"]  # a gateway of 0.5.0
     for top in (clone(tmp_path / "first"), clone(tmp_path / "second")):
         write_env(top, manual("install/container-trial"))
-        assert "compose up" in write_env(top / GATEWAY, (ROOT / page).read_text())
-        assert ports_on_all_addresses(top / GATEWAY) == {8883}
+        assert write_env(top / GATEWAY, (ROOT / page).read_text()).returncode == 0
+        assert published_ports(top / GATEWAY) == {":8883"}
+        assert model(top / GATEWAY)["volumes"]["backups"]["external"]
         for found in (model(top), model(top / GATEWAY)):
             names += [found["name"], *(volume["name"] for volume in found["volumes"].values())]
     assert len(names) == len(set(names))
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/install/containers.md"])
-def test_the_commands_for_a_new_gateway_do_not_reach_the_one_whose_folder_was_copied(page, tmp_path):
-    write_env(first := clone(tmp_path) / GATEWAY, text := (ROOT / page).read_text())
-    copy = shutil.copytree(first, tmp_path / "copy")
-    assert (write_env(copy, text), (copy / ".env").read_text()) == ("", (first / ".env").read_text())
+def test_a_new_gateway_does_not_reach_the_one_whose_folder_was_copied(tmp_path):
+    shell(first := clone(tmp_path) / GATEWAY, "./new-gateway.sh gw.example.com")
+    done = shell(copy := shutil.copytree(first, tmp_path / "copy"), "./new-gateway.sh gw.example.com")
+    assert (done.returncode, (copy / ".env").read_text()) == (2, (first / ".env").read_text())
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        *(f"./new-gateway.sh {words}" for words in ("", "''", "a b", "'a\nB=c'", "'$HOME'", "--help", "https://gw/")),
+        "COMPOSE_PROJECT_NAME=other ./new-gateway.sh gw.example.com",
+        "ENGINE=false ./new-gateway.sh gw.example.com",
+    ],
+)
+def test_a_failed_preparation_writes_nothing(command, tmp_path):
+    assert shell(folder := clone(tmp_path) / GATEWAY, command).returncode
+    assert not (folder / ".env").exists()
+
+
+@pytest.mark.parametrize("host", ["192.0.2.7", "2001:db8::7", "gw.example.com,gw2.example.com"])
+def test_the_host_reaches_the_setup_from_any_folder(host, tmp_path):
+    shell(top := clone(tmp_path), f"{GATEWAY}/new-gateway.sh {host}")
+    assert model(top / GATEWAY)["services"]["admin"]["environment"]["TIDEGATE_SETUP_HOST"] == host
+
+
+@pytest.mark.parametrize(
+    ("lines", "ports"),
+    [
+        ("", {":8883", ":9092", ":9097"}),
+        ("TIDEGATE_KAFKA_ADDRESS=127.0.0.1", {":8883", "127.0.0.1:9092", "127.0.0.1:9097"}),
+        ("TIDEGATE_READER_PORT=1\nTIDEGATE_BRIDGE_PORTS=8885-8886", {":8883", ":9092", ":1", ":8885", ":8886"}),
+    ],
+)
+def test_an_existing_gateway_keeps_its_ports_and_its_backups(lines, ports, tmp_path):
+    (folder := clone(tmp_path) / GATEWAY).joinpath(".env").write_text(f"COMPOSE_PROJECT_NAME=old\n{FORMER_ENV}{lines}")
+    assert published_ports(folder) == ports
+    assert model(folder)["volumes"]["backups"] == {"name": "old_backups", "external": True}
 
 
 @pytest.mark.parametrize("folder", [".", GATEWAY])
@@ -84,7 +124,7 @@ def test_an_existing_gateway_keeps_its_volumes_and_ports_with_the_line_from_the_
     env.write_text(FORMER_ENV + re.search(r"add the line (\S+)", compose(env.parent, "config").stderr)[1])
     volumes = model(env.parent)["volumes"]
     assert all(volumes[name]["name"] == f"tidegate_{name}" for name in ("gateway", "ca", "postgres", "backups"))
-    assert ports_on_all_addresses(env.parent) == {8883, 9092, 9097}
+    assert published_ports(env.parent) == {":8883", ":9092", ":9097"}
 
 
 def test_an_existing_trial_keeps_its_volumes_with_the_name_of_its_folder(tmp_path):

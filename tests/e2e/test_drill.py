@@ -1,6 +1,7 @@
 """A drill beside a running gateway restores everything, and reaches neither that gateway nor its destinations."""
 
 import os
+import shutil
 import subprocess
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
@@ -59,3 +60,22 @@ def test_a_drill_on_the_server_itself_changes_nothing(tmp_path):
         assert server.run("server", "restore", backups, "--drill").returncode == 5
         assert list(scratch.iterdir()) == []
         assert [one for one in psutil.process_iter(["cwd"]) if str(scratch) in (one.info["cwd"] or "")] == []
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="a drill needs root")
+def test_a_drill_of_an_encrypted_backup_needs_the_cas_key_and_changes_nothing_beside_it(tmp_path):
+    with Machine(tmp_path / "server") as server, Machine(tmp_path / "spare") as spare:
+        server.must(*server.server_install())
+        server.token("plant")
+        server.must("pki", "rotate")
+        server.must("server", "backup", backups := tmp_path / "backups", "--without-ca-key")
+        drill = ("server", "restore", backups, "--drill")
+        printed = server.must(*drill).stderr
+        assert ("ready for 1 site" in printed, "to test your copy" in printed) == (True, True), printed
+
+        refused = spare.run(*drill)
+        assert (refused.returncode, "--ca-key FILE" in refused.stderr) == (4, True), refused.stderr
+        (usb := tmp_path / "usb").mkdir()
+        key, before = shutil.copy(server.etc / "pki/authority.key", usb), file_stamps(usb)
+        assert "ready for 1 site" in spare.must(*drill, "--ca-key", key).stderr
+        assert file_stamps(usb) == before

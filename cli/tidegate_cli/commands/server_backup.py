@@ -83,7 +83,9 @@ def back_up(
     *,
     daily: Annotated[bool, typer.Option("--daily", help="Also install a timer that repeats this every night.")] = False,
     keep: Annotated[int, typer.Option(min=1, help="How many backups of this server to keep in the folder.")] = 7,
-    without_ca_key: Annotated[bool, typer.Option("--without-ca-key", help="Leave out the CA's key.")] = False,
+    without_ca_key: Annotated[
+        bool, typer.Option("--without-ca-key", help="Leave out the CA's key, and encrypt the other keys with it.")
+    ] = False,
     use_own_accounts: Annotated[
         bool, typer.Option("--use-own-accounts", help="After a rollback, give up the backup's newer accounts.")
     ] = False,
@@ -114,6 +116,7 @@ def back_up(
     )
     show_notices(made.notices)
     key = "with the CA's key" if made.backup.manifest.has_ca_key else "without the CA's key"
+    key += ", which a restore needs to decrypt the other keys" if made.backup.manifest.is_encrypted else ""
     state = "readable, but of another cluster than the earlier backups" if made.is_doubtful else "verified"
     say(f"{made.backup.path}: {size(made.size_bytes)}, {state}, {key}")
     for dump in made.dumps:
@@ -162,7 +165,9 @@ def restore(
     ] = False,
     ca_key: Annotated[
         Path | None,
-        typer.Option(metavar="FILE", help="The CA's key, if the backup lacks it. It is linked, not copied."),
+        typer.Option(
+            metavar="FILE", help="The CA's key, which opens a backup that lacks it. It is linked, not copied."
+        ),
     ] = None,
     without_later_nodes: Annotated[
         bool, typer.Option("--without-later-nodes", help="The nodes that joined after the backup are lost too.")
@@ -191,9 +196,9 @@ def restore(
     show_notices(notices_about_choice(backup))
     if layout is None:
         if drill:
-            _drill(backup, ca_key, with_database=not without_database)
+            _drill(backup, ServerLayout(root.absolute()), ca_key, with_database=not without_database)
         else:
-            _check(backup, with_database=not without_database)
+            _check(backup, ca_key, with_database=not without_database)
         return
     context.with_resource(Containers(layout.root).exclusively())
     if only_database:
@@ -213,24 +218,32 @@ def restore(
         say(f"note: {'; '.join(standby.told())}")
 
 
-def _check(backup: ServerBackup, *, with_database: bool) -> None:
+def _check(backup: ServerBackup, ca_key: Path | None, *, with_database: bool) -> None:
     from tidegate_admin.recovery.backup.database.dumps import dumps_for
+    from tidegate_admin.recovery.backup.later import check_key_opens
 
     backup.check()
+    if ca_key and backup.manifest.is_encrypted:
+        check_key_opens(backup, ca_key)
+        say(f"{ca_key} opens the encrypted keys")
     for dump in dumps_for(backup) if with_database else ():
         dump.check()
         say(f"{dump.path}: the PostgreSQL database {dump.record.name} at {dump.record.moment}")
     say("every file is intact" + ("" if backup.manifest.has_ca_key else "; the CA's key is not in this backup"))
 
 
-def _drill(backup: ServerBackup, ca_key: Path | None, *, with_database: bool) -> None:
+def _drill(backup: ServerBackup, machine: ServerLayout, ca_key: Path | None, *, with_database: bool) -> None:
     from tidegate_admin.recovery.backup.drill.running import run_drill
+    from tidegate_admin.recovery.backup.later import own_key_files
     from tidegate_admin.units import span
 
+    keys = [] if ca_key else own_key_files(machine)
+    if keys and backup.manifest.is_encrypted:
+        say(f"note: the drill opens the backup with {keys[0]}; to test your copy of that key, add --ca-key FILE")
     began_s = time.monotonic()
     handlers = {one: signal.signal(one, signal.default_int_handler) for one in (signal.SIGTERM, signal.SIGHUP)}
     try:  # the drill's files include keys, so each of these signals has to let it clean up
-        run_drill(backup, ca_key=ca_key, with_database=with_database, on_progress=show_progress)
+        run_drill(backup, ca_key=ca_key, other_keys=keys, with_database=with_database, on_progress=show_progress)
     finally:
         for number, handler in handlers.items():
             signal.signal(number, handler)

@@ -14,8 +14,8 @@ bridges: 1
 service:
   # LoadBalancer, NodePort, or ClusterIP for a TCP proxy of your own.
   type: LoadBalancer
-  # The ports at `host`. The defaults are {sites: 8883, readers: 9097, operators: 9092}.
-  # With NodePort, they are the node ports, and the defaults are 30883, 30097 and 30092.
+  # The ports at `host`. The default of `sites` is 8883. With NodePort, they are the node ports, and that default is 30883.
+  # To publish the Kafka ports too, name them, such as {readers: 9097, operators: 9092}. 0 closes one.
   # `bridges` is the port of the second bridge, and later ones take the next ports. Its default is 8885, or 30885.
   ports: {}
   # A site keeps the port with which it joined. If you change ports.sites, list the earlier port here.

@@ -70,7 +70,7 @@ def test_a_damaged_change_set_is_rejected_by_name(content):
 
 def test_a_change_set_of_a_later_version_is_not_skipped_as_damaged():
     with pytest.raises(ConfigError, match=r"later version has written later-files\.7") as error:
-        decode_change_set(released_format(HEAD | {"format_version": 2}), FILE)
+        decode_change_set(released_format(HEAD | {"format_version": 3}), FILE)
     assert "upgrade" in error.value.hint
 
 

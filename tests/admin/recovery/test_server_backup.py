@@ -149,8 +149,8 @@ def test_a_restore_that_cannot_work_changes_nothing(server, folder, new):
     manifest = json.loads((path / "server-backup.json").read_text())
     (path / "server-backup.json").write_text(json.dumps(manifest | {"services": []}))
     assert "server-backup.json is missing or damaged" in refusal(new, folder)
-    (path / "server-backup.json").write_text(json.dumps(manifest | {"format_version": 2}))
-    assert "has format 2" in refusal(new, folder)
+    (path / "server-backup.json").write_text(json.dumps(manifest | {"format_version": 3}))
+    assert "has format 3" in refusal(new, folder)
 
 
 @pytest.mark.parametrize("is_reachable", [True, False])
@@ -326,14 +326,13 @@ def test_a_damaged_record_of_the_daily_backup_is_reported_as_unknown(server, fol
 
 
 @pytest.mark.parametrize("is_moved", [False, True])
-def test_a_copy_of_the_cas_key_stays_out_with_the_key(server, folder, tmp_path, is_moved):
+def test_a_backup_without_the_cas_key_reveals_no_copy_of_it(server, folder, tmp_path, is_moved):
     key = server.etc / "pki/authority.key"
     shutil.copytree(key.parent, server.etc / "pki.old")
     if is_moved:
         key.symlink_to(key.rename(tmp_path / "usb.key"))
-    printed = server.must("server", "backup", folder, *["--without-ca-key"] * (not is_moved)).stderr
+    server.must("server", "backup", folder, *["--without-ca-key"] * (not is_moved))
     assert not any(key.read_bytes() in content for content in contents(folder).values())
-    assert "pki.old/authority.key" in printed
 
 
 @pytest.mark.parametrize("name", ["tls/bridge-1.key", "pki", "pki/sites.json", "pki/labels.json", "pki/authority.key"])
@@ -356,7 +355,7 @@ def test_the_backup_of_a_damaged_server_replaces_no_good_one(server, folder, tmp
     server.must("server", "backup", folder)
 
 
-def test_the_operator_learns_of_a_new_cas_key_that_no_backup_has(server, folder, monkeypatch):
+def test_the_operator_learns_of_the_new_key_that_a_restore_is_going_to_need(server, folder, monkeypatch):
     monkeypatch.setattr(bridge_client.time, "sleep", lambda _: None)
     new_key = server.etc / "pki/next-authority.pem"
     assert str(new_key) in server.must("pki", "rotate").stderr

@@ -18,6 +18,7 @@ from tidegate_admin.install import alarms
 from tidegate_admin.install.containers.database import POSTGRES_SINK, has_lost_tables, wait_for_postgres
 from tidegate_admin.install.containers.declared import Applied
 from tidegate_admin.install.containers.grafana import provide_grafana
+from tidegate_admin.install.containers.operator_key import hide_operator_key
 from tidegate_admin.install.containers.requests import Containers
 from tidegate_admin.install.server.hosts import normalized
 from tidegate_admin.install.server.install import install_server
@@ -76,6 +77,7 @@ class Setup:
         self._containers.folder.mkdir(parents=True, exist_ok=True)
         with self._containers.exclusively():
             self._link_ca_folder()
+            hide_operator_key(self.layout)
             self._restore_if_lost()
             if not self.layout.record.exists():  # no site depends on this gateway yet, so a mistake can end its start
                 alarms.destinations(self.layout.installation("alarms"), self.declared.notify)

@@ -55,7 +55,6 @@ from tidegate_admin.trust.contexts.store import Context, ContextFile
 from tidegate_admin.trust.server.certificates import renew_expired
 from tidegate_runtime.address import Address
 from tidegate_runtime.enrolment.site_list import StoredSiteList
-from tidegate_runtime.files import replace_file
 from tidegate_runtime.hints import as_root, log_hint
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.tls.identity import TlsIdentity, TlsTrust
@@ -360,8 +359,8 @@ def _provide_certificates(
     layout.tls.mkdir(parents=True, exist_ok=True)
     for copy, original in originals.items():
         if not copy.exists():
-            rollback.protect(copy)
-            replace_file(copy, original.read_bytes(), mode=0o644 if copy.suffix == ".crt" else 0o600)
+            rollback.protect(copy, layout.place_of(copy))
+            layout.write(copy, original.read_bytes(), mode=0o644 if copy.suffix == ".crt" else 0o600)
 
 
 def _save_context(layout: ServerLayout, record: ServerRecord, core: str, rollback: Rollback, *, replaces: bool) -> None:

@@ -17,7 +17,10 @@ from tidegate_admin.install.installation import Installation
 from tidegate_admin.service_names import ServiceName, installed_services
 from tidegate_admin.settings.models import settings_model
 from tidegate_admin.trust.ca.folder import CA_CERTIFICATE, SITE_CA, CaFolder, KeyPair
+from tidegate_runtime.container import is_container
+from tidegate_runtime.files import replace_file
 
+OPERATOR_KEY: Final = "etc/tidegate/tls/admin.key"
 LEARNED_STATE: Final = ("core-tls", "bridge-tls", "bridge")
 """The folders in /var/lib/tidegate with renewed certificates, learned addresses and the bridge's site list."""
 
@@ -74,6 +77,22 @@ class ServerLayout:
     def key_pair(self, name: str) -> KeyPair:
         """This machine's files of the certificate with this name."""
         return KeyPair(self.tls / f"{name}.crt", self.tls / f"{name}.key")
+
+    def place_of(self, file: Path) -> Path:
+        """Return where a file's content is stored. Only for the operator's key in containers, that is another file.
+
+        The services' containers mount the TLS folder, so that key is a link into the volume of the CA's folder.
+        """
+        if file == self.root / OPERATOR_KEY and is_container() and self.pki.is_symlink():
+            return self.pki.resolve().with_name("operator.key")
+        return file
+
+    def write(self, file: Path, content: bytes, *, mode: int) -> None:
+        """Replace a file that may be the operator's key. Raises `OSError`."""
+        replace_file(place := self.place_of(file), content, mode=mode)
+        if place != file:
+            file.unlink(missing_ok=True)
+            file.symlink_to(place)
 
     def tls_settings(self, name: str) -> dict[str, str]:
         """The three TLS settings for the certificate with this name."""

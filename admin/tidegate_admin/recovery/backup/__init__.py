@@ -38,6 +38,7 @@ These modules decide, and do no I/O:
 - `revisions.py`: the next revision, and whether a revision is lost.
 - `change_sets.py`: the format of a change set, and which one a restore applies.
 - `combining.py`: which files and settings come from the backup, and which from the change set.
+- `encryption.py`: which files are secret, and how a backup without the CA's key encrypts them.
 - `overwriting.py`: what a restore deletes on the machine, when it refuses, and whether a node gets the backup's data.
 - `standby.py`: when a restored server may write to the old server's backups.
 

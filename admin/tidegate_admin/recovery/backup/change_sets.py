@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from tidegate_admin.recovery.backup.folder import Entry, pack_entries, unpack_entries
+from tidegate_admin.recovery.backup.folder import FORMAT_VERSION, Entry, has_encrypted, pack_entries, unpack_entries
 from tidegate_admin.recovery.backup.last import KeptChanges, LastBackup
 from tidegate_admin.recovery.backup.revisions import LostRevision, is_lost
 from tidegate_admin.trust.ca.folder import CA_CERTIFICATE, CaFolder
@@ -23,7 +23,6 @@ from tidegate_runtime.tls.certificates import pem_blocks
 from tidegate_runtime.tls.rotations import Step
 from tidegate_wire.errors import ConfigError, IntegrityError
 
-FORMAT_VERSION: Final = 1
 ETC: Final = "etc/tidegate"
 CA, CA_KEY = map(str, CaFolder(Path(ETC, "pki")).ca)
 CONTEXTS: Final = f"{ETC}/contexts.toml"
@@ -50,7 +49,8 @@ class ChangeSet:
 
     def encode(self) -> bytes:
         """Return the content of `later-files.REVISION`: one line of JSON, and then an archive like `files.tar`."""
-        head = {"format_version": FORMAT_VERSION, "order": self.revision, "time_ms": self.time_ms, "root": self.root}
+        version = FORMAT_VERSION if has_encrypted(self.entries) else 1
+        head = {"format_version": version, "order": self.revision, "time_ms": self.time_ms, "root": self.root}
         head["services"] = list(self.services)
         archive = pack_entries(self.entries)
         return b"%s\n%s" % (json.dumps(head | {"sha256": _digest(head, archive)}).encode(), archive)
@@ -62,7 +62,7 @@ def decode_change_set(content: bytes, file: Path) -> ChangeSet:
     with suppress(ValueError, KeyError, TypeError, AttributeError):
         head = json.loads(line)
         if head.pop("sha256") == _digest(head, archive):
-            if head["format_version"] != FORMAT_VERSION:
+            if head["format_version"] not in (1, FORMAT_VERSION):
                 raise ConfigError(f"a later version has written {file}", hint=_UPGRADE_HINT)
             entries = unpack_entries(archive, file)
             return ChangeSet(head["order"], head["time_ms"], head["root"], entries, head.get("services", ()))

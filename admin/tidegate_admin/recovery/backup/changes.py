@@ -30,6 +30,7 @@ import time
 import tomllib
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -40,7 +41,7 @@ from tidegate_admin.recovery.backup.database.coverage import update_coverage
 from tidegate_admin.recovery.backup.errors import LostCaError, UnrestorableError
 from tidegate_admin.recovery.backup.last import KeptChanges, LastBackup, Problem
 from tidegate_admin.recovery.backup.revisions import LostRevision, newest_lost, without_lost
-from tidegate_admin.recovery.backup.share import Share, ShareHangsError, run_folder
+from tidegate_admin.recovery.backup.share import Found, Share, ShareHangsError, run_folder
 from tidegate_admin.recovery.backup.takeover import settle
 from tidegate_admin.trust.ca.folder import CaFolder
 from tidegate_runtime.enrolment import recover_hint
@@ -127,7 +128,7 @@ def find_lost_revision(layout: ServerLayout, folder: Path) -> LostRevision | Non
         for path in map(Path, LastBackup.read(layout.etc).paths):
             timeout_s = _BACKUP_TIMEOUT_S if path.parent == folder else TIMEOUT_S
             try:
-                newest = Share(path, root=layout.root, timeout_s=timeout_s).look()[2]
+                newest = Share(path, root=layout.root, timeout_s=timeout_s).look().newest
                 kept.forgotten = newest_lost(kept.forgotten, newest, str(path.parent), kept.issued)
             except OSError as error:  # a new backup is the remedy for one that is missing or damaged
                 if isinstance(error, ShareHangsError) and path.parent == folder:
@@ -200,10 +201,10 @@ def _bring_up_to_date(layout: ServerLayout, kept: KeptChanges, path: str, timeou
     share, folder = Share(Path(path), root=layout.root, timeout_s=timeout_s), Path(path).parent
     lacks = f"a restore from {folder} would undo this server's latest changes, such as a removed device or reader"
     try:
-        has_ca_key, kept.orders[path], newest = share.look()
-        kept.forgotten = newest_lost(kept.forgotten, newest, str(folder), kept.issued)
+        kept.orders[path] = (found := share.look()).order
+        kept.forgotten = newest_lost(kept.forgotten, found.newest, str(folder), kept.issued)
         if not kept.forgotten and kept.orders[path] != kept.order:
-            share.write(kept.order, _packed(layout, kept, Path(path), with_ca_key=has_ca_key))
+            share.write(kept.order, _packed(layout, kept, Path(path), found))
             kept.orders[path] = kept.order
     except ShareHangsError:
         text = f"the backup share {folder} hangs"
@@ -223,14 +224,16 @@ def _bring_up_to_date(layout: ServerLayout, kept: KeptChanges, path: str, timeou
     return None
 
 
-def _packed(layout: ServerLayout, kept: KeptChanges, backup: Path, *, with_ca_key: bool) -> bytes:
+def _packed(layout: ServerLayout, kept: KeptChanges, backup: Path, found: Found) -> bytes:
+    from tidegate_admin.recovery.backup.collecting import protected
     from tidegate_admin.recovery.backup.later import own_files
 
     has_ca = CaFolder(layout.pki).has_ca
     if kept.backup_with_ca == str(backup) and not has_ca:
         raise LostCaError(f"the CA's folder {layout.pki} is gone")
     kept.backup_with_ca = str(backup) if has_ca else ""
-    return own_files(layout, kept.order, with_ca_key=with_ca_key).encode()
+    files = own_files(layout, kept.order, with_ca_key=found.has_ca_key)
+    return replace(files, entries=protected(layout, files.entries, is_asked=found.is_encrypted)).encode()
 
 
 def core_data(layout: ServerLayout) -> Path | None:

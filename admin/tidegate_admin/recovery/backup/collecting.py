@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, Final
@@ -13,6 +13,8 @@ from tidegate_admin.install.bridges.plan import FILE_PREFIX
 from tidegate_admin.install.installation import SECRETS
 from tidegate_admin.install.server.layout import LEARNED_STATE, ServerLayout
 from tidegate_admin.notices import Notice
+from tidegate_admin.recovery.backup.change_sets import CA_KEY
+from tidegate_admin.recovery.backup.encryption import current_cas, encrypted
 from tidegate_admin.recovery.backup.errors import LostCaError, UnrestorableError
 from tidegate_admin.recovery.backup.folder import Entry
 from tidegate_admin.recovery.backup.last import KeptChanges, LastBackup
@@ -35,9 +37,9 @@ def collect(
 ) -> tuple[list[Entry], list[Notice]]:
     """Read everything except the core's data."""
     ca, units = CaFolder(layout.pki), Schedule(layout.root).service.parent
-    secrets = {ca.ca.key, ca.next_ca, layout.pki.resolve().joinpath(ca.next_ca.name)}
+    secrets = {ca.ca.key, ca.next_ca}
     left_out = {LastBackup.file(layout.etc), layout.etc / KeptChanges.NAME, *marker_files(layout)}
-    left_out |= {one for one in secrets if not (with_ca_key or one.is_symlink())}
+    left_out |= set() if with_ca_key or ca.ca.key.is_symlink() else {ca.ca.key, ca.ca.key.resolve()}
     tops = [layout.etc, *(layout.root / "var/lib/tidegate" / name for name in LEARNED_STATE)]
     tops += units.glob("tidegate-*.d")
     named = [path for one in settings.values() for path in _named_files(one)]
@@ -50,12 +52,8 @@ def collect(
         entries = {one.name: one for top in tops for one in _read(layout.root, top, left_out, kept_links=secrets)}
 
     warnings = [f"{path} is outside of {layout.root}, and is not in the backup" for path in outside]
-    if not with_ca_key or ca.ca.key.is_symlink():
-        for name in _copies_of(secrets, entries.values()):
-            del entries[name]
-            warnings.append(f"{layout.root / name} has a copy of the CA's key, and is not in the backup")
-        if ca.next_ca.exists():
-            warnings.append(f"the new CA's key is not in the backup; keep a copy of {ca.next_ca} on another disk")
+    if (not with_ca_key or ca.ca.key.is_symlink()) and ca.next_ca.exists():
+        warnings.append(f"once the old CA is retired, a restore needs the new key; copy {ca.next_ca} to another disk")
     if layout.record.exists() and not ca.has_ca:
         warnings.append(f"the CA's folder is not at {layout.pki}, so it is not in the backup; back it up where it is")
     if layout.has_service("edge"):
@@ -63,6 +61,22 @@ def collect(
     archives = [values["to"] for name, values in settings.items() if name.startswith("sink-parquet")]
     warnings += [f"the Parquet files in {one} are not in the backup" for one in archives if one.startswith("/")]
     return list(entries.values()), [Notice("warning", text) for text in warnings]
+
+
+def has_ca_key(entries: Iterable[Entry]) -> bool:
+    """Whether the CA's key is among these files."""
+    return any(entry.name == CA_KEY and entry.content for entry in entries)
+
+
+def protected(layout: ServerLayout, entries: Sequence[Entry], *, is_asked: bool) -> Sequence[Entry]:
+    """Return the files as a backup stores them. If they lack the CA's key, their secrets are encrypted.
+
+    A server that has joined never has that key, so it encrypts them only if that `is_asked` for.
+    """
+    is_first_server = layout.record.exists() or CaFolder(layout.pki).has_ca
+    if has_ca_key(entries) or not (is_asked or is_first_server) or not (cas := current_cas(entries)):
+        return entries
+    return encrypted(entries, cas)
 
 
 def _check_restorable(layout: ServerLayout, settings: Mapping[str, Mapping[str, Any]]) -> None:
@@ -78,15 +92,9 @@ def _check_restorable(layout: ServerLayout, settings: Mapping[str, Mapping[str, 
     if problems:
         raise UnrestorableError(
             f"the server's own files are damaged: {problems[0]}",
-            hint="repair the file, or take it from files.tar in an earlier backup; "
+            hint="repair the file, or restore an earlier backup with --replace; "
             "`tidegate cluster backup` copies the events meanwhile",
         )
-
-
-def _copies_of(files: Iterable[Path], entries: Iterable[Entry]) -> list[str]:
-    """Return the names of the entries that contain one of these files."""
-    contents = {file.read_bytes().strip() for file in files if file.is_file()} - {b""}
-    return [entry.name for entry in entries if any(one in (entry.content or b"") for one in contents)]
 
 
 def _named_files(settings: Mapping[str, Any]) -> Iterator[Path]:

@@ -29,7 +29,10 @@ from tidegate_wire.errors import ConfigError, IntegrityError
 if TYPE_CHECKING:
     from tidegate_core.cluster.backup import NodeCopy
 
-FORMAT_VERSION: Final = 1
+FORMAT_VERSION: Final = 2
+"""The format of a backup or a change set with encrypted files. Any other has format 1, which earlier versions read."""
+ENCRYPTED: Final = "encrypted-files"
+"""The entry that holds those files (see `encryption.py`)."""
 MANIFEST_NAME: Final = "server-backup.json"
 PARTIAL_SUFFIX: Final = ".partial"
 _FILES_NAME: Final = "files.tar"
@@ -73,6 +76,8 @@ class Manifest:
     """The sinks whose database was dumped into this backup."""
     failed_sinks: Sequence[str] = ()
     """Those whose database is on the server, and could not be dumped."""
+    is_encrypted: bool = False
+    """Whether its secrets open only with the CA's key."""
 
     @property
     def place(self) -> Place:
@@ -112,9 +117,9 @@ class ServerBackup:
         """Read the manifest. Raises `ConfigError` if a later version has written it."""
         try:
             values = json.loads((path / MANIFEST_NAME).read_bytes())
-            if (version := values["format_version"]) != FORMAT_VERSION:
+            if (version := values["format_version"]) not in (1, FORMAT_VERSION):
                 raise ConfigError(
-                    f"{path} has format {version}, but this version reads format {FORMAT_VERSION}",
+                    f"{path} has format {version}, but this version reads formats up to {FORMAT_VERSION}",
                     hint=f"install Tidegate {values.get('software')} or later",
                 )
             if values.pop("sha256") == digest_of(values):
@@ -167,6 +172,11 @@ class ServerBackup:
                 raise IntegrityError(str(error), hint=_OLDER) from error
 
 
+def has_encrypted(entries: Iterable[Entry]) -> bool:
+    """Whether some of these files are encrypted."""
+    return any(entry.name == ENCRYPTED for entry in entries)
+
+
 def unpack_entries(content: bytes, file: Path) -> list[Entry]:
     """Return the entries of an archive that was read from `file`. Raises `IntegrityError` if one is out of bounds."""
     with tarfile.open(fileobj=io.BytesIO(content)) as archive:
@@ -203,7 +213,7 @@ def pack_entries(entries: Iterable[Entry]) -> bytes:
 
 def write_manifest(path: Path, manifest: Manifest) -> None:
     """Write the manifest of a new backup, with a checksum. All other files must have been written."""
-    values = {"format_version": FORMAT_VERSION, **asdict(manifest)}
+    values = {"format_version": FORMAT_VERSION if manifest.is_encrypted else 1, **asdict(manifest)}
     replace_file(path / MANIFEST_NAME, json.dumps(values | {"sha256": digest_of(values)}).encode(), mode=0o600)
 
 

@@ -19,10 +19,11 @@ from typing import Any
 
 from tidegate_admin.install.server.layout import ServerLayout
 from tidegate_admin.install.server.record import ServerRecord
+from tidegate_admin.install.service_manager import is_in_containers
 from tidegate_admin.notices import Notice
 from tidegate_admin.recovery.backup import selection
 from tidegate_admin.recovery.backup.changes import find_lost_revision, give_up_lost_revision
-from tidegate_admin.recovery.backup.collecting import collect
+from tidegate_admin.recovery.backup.collecting import collect, has_ca_key, protected
 from tidegate_admin.recovery.backup.database.dumps import ARCHIVE_NAME, FOLDER_PREFIX, Dump, dumps_in
 from tidegate_admin.recovery.backup.database.keeping import FolderDumps
 from tidegate_admin.recovery.backup.folder import (
@@ -31,6 +32,7 @@ from tidegate_admin.recovery.backup.folder import (
     Manifest,
     ServerBackup,
     backups_of,
+    has_encrypted,
     write_files,
     write_manifest,
 )
@@ -39,7 +41,6 @@ from tidegate_admin.recovery.backup.last import LastBackup, ca_digest
 from tidegate_admin.recovery.backup.schedule import Schedule
 from tidegate_admin.recovery.backup.takeover import check_may_write, settle
 from tidegate_admin.recovery.lost_data import bridge_refusal, known_cluster
-from tidegate_admin.trust.ca.folder import CaFolder
 from tidegate_admin.units import size
 from tidegate_runtime.address import Address
 from tidegate_runtime.disks.room import disk_of, headroom_bytes, room_bytes
@@ -178,15 +179,20 @@ def _back_up(
     place = take_place(data_dir or layout.etc, older)
     time_ms, ca_sha256 = time.time_ns() // 1_000_000, ca_digest(layout.etc)
     entries, notices = collect(layout, settings, with_ca_key=with_ca_key)
-    ca_key = str(CaFolder(layout.pki).ca.key.relative_to(layout.root))
+    stored = protected(layout, entries + further, is_asked=not with_ca_key)
+    if not (with_ca_key or has_encrypted(stored)):
+        notices.append(
+            Notice("warning", f"the backup is not encrypted, because {layout.authorities} has no CA of Tidegate's")
+        )
     manifest = Manifest(
         host=host,
         time_ms=time_ms,
         software=metadata.version("tidegate"),
         root=str(layout.root),
         services=services,
-        has_ca_key=any(entry.name == ca_key and entry.content for entry in entries),
-        files_sha256=write_files(staging, entries + further),
+        has_ca_key=has_ca_key(entries),
+        is_encrypted=has_encrypted(stored),
+        files_sha256=write_files(staging, stored),
         previous_order=older[-1].manifest.order if older else 0,
         history=place.history,
         number=place.number,
@@ -241,6 +247,11 @@ def _make_staging(layout: ServerLayout, staging: Path, data_dir: Path | None, cl
     for own in (layout.etc, layout.root / "var/lib/tidegate", *filter(None, [data_dir])):
         if folder.resolve().is_relative_to(own.resolve()):
             raise ConfigError(f"{folder} is inside {own}, which is backed up", hint="keep a backup on another disk")
+    if is_in_containers(layout.root) and folder.resolve().is_relative_to(layout.root.resolve()):
+        raise ConfigError(
+            f"{folder} is in the volume that all services mount, so they could read the backup's keys",
+            hint="use /backups, or another folder that only the container admin mounts",
+        )
     shutil.rmtree(staging, ignore_errors=True)  # an interrupted backup has left it
     cleanup.callback(shutil.rmtree, staging, ignore_errors=True)
     staging.mkdir(mode=0o700)

@@ -75,11 +75,13 @@ def restore_server(
     with_later_nodes: bool = True,
     with_database: bool = True,
     adapted: Callable[[Combined], Combined] = lambda files: files,
+    other_keys: Sequence[Path] = (),
 ) -> Restored:
     """Restore a server, and start its services if they have a service manager.
 
     With `replace`, the machine's settings and data are set aside. A server that has lost only its data needs no
-    `replace`, and keeps its settings. `ca_key` is linked into the CA's folder. A drill has the files `adapted`.
+    `replace`, and keeps its settings. `ca_key` opens the encrypted files, and is linked into the CA's folder.
+    A drill has the files `adapted`, and may open them with `other_keys`, which are not linked.
 
     Raises:
         TidegateError, OSError: nothing was restored.
@@ -97,7 +99,8 @@ def restore_server(
         )
     backup.check()
     has_served = is_own_backup(layout, backup.path)
-    combined = adapted(files_to_restore(layout, backup, keeps_settings=keeps_settings))
+    key_files = [ca_key] if ca_key else other_keys
+    combined = adapted(files_to_restore(layout, backup, keeps_settings=keeps_settings, key_files=key_files))
     own_key = CaFolder(layout.pki).ca.key
     entries = [file for file in combined.entries if not (ca_key and file.link and layout.root / file.name == own_key)]
     _check_ca(layout, entries)
@@ -208,9 +211,9 @@ def _restore_files(
         aside = unpacking.set_aside(layout, entries, rollback)
         notices.append(Notice("note", f"the files that were in {layout.etc} are now in {aside}"))
     unpacking.unpack(layout.root, entries, rollback)
-    if ca_key is not None and not own_key.exists():
-        if not (ca_key.is_file() and layout.pki.is_dir()):
-            raise ConfigError(f"--ca-key: {ca_key} does not exist, or the backup has no CA's folder; {UNCHANGED}")
+    if ca_key is not None and layout.pki.is_dir() and not own_key.exists():
+        if not ca_key.is_file():
+            raise ConfigError(f"--ca-key: {ca_key} is not a lasting file; {UNCHANGED}")
         own_key.unlink(missing_ok=True)
         rollback.protect(own_key)
         own_key.symlink_to(ca_key.absolute())

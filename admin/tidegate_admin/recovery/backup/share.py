@@ -18,7 +18,7 @@ import tempfile
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 LATER_FILES: Final = "later-files."
 """The start of a change set's file name. Its revision follows, which this module calls its order."""
@@ -29,6 +29,18 @@ _WRITE_S_MAX: Final = 300
 
 class ShareHangsError(TimeoutError):
     """The folder has not answered in time."""
+
+
+class Found(NamedTuple):
+    """What a backup holds."""
+
+    has_ca_key: bool
+    is_encrypted: bool
+    order: int
+    """The revision of its change set, or 0."""
+    newest: int
+    """The highest revision that the server has written since it made this backup. That may be in a newer backup, or in
+    an older one that was restored."""
 
 
 class Share:
@@ -46,14 +58,9 @@ class Share:
         """Check that the folder can be listed, and change nothing."""
         self._ask("read", math.ceil(self._timeout_s))
 
-    def look(self) -> tuple[bool, int, int]:
-        """Return whether this backup has the CA's key, and the revision of its change set, or 0.
-
-        The third value is the highest revision that the server has written since it made this backup. That may be in
-        a newer backup, or in an older one that was restored.
-        """
-        has_ca_key, own, newest = self._ask("look", math.ceil(self._timeout_s))
-        return has_ca_key, own, newest
+    def look(self) -> Found:
+        """Return what this backup holds."""
+        return Found(*self._ask("look", math.ceil(self._timeout_s)))
 
     def write(self, order: int, content: bytes) -> None:
         """Replace this backup's change set. After a timeout, the write goes on for a few minutes."""
@@ -101,15 +108,16 @@ def _touch(folder: Path) -> None:
         os.utime(folder if folder.exists() else folder.parent)
 
 
-def _look(backup: Path) -> tuple[bool, int, int]:
+def _look(backup: Path) -> Found:
     found = [(path.name, order) for path in with_siblings(backup) for order in orders_in(path)]
     orders = [order for name, order in found if name >= backup.name]
     if orders and not backup.exists():  # a server that was rolled back by a week remembers a backup that is deleted
-        return False, 0, max(orders)
+        return Found(has_ca_key=False, is_encrypted=False, order=0, newest=max(orders))
     manifest = json.loads((backup / "server-backup.json").read_bytes())
     orders += [order for _, order in found if order > manifest["time_ms"]]
     _touch(backup)
-    return manifest["has_ca_key"] is True, max(orders_in(backup), default=0), max(orders, default=0)
+    own, newest = max(orders_in(backup), default=0), max(orders, default=0)
+    return Found(manifest["has_ca_key"] is True, manifest.get("is_encrypted") is True, own, newest)
 
 
 def _write(backup: Path, order: int) -> None:

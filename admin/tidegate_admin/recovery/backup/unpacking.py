@@ -18,7 +18,6 @@ from tidegate_admin.trust.ca.folder import CaFolder
 from tidegate_admin.trust.ca.lost_joins import doubt_joins
 from tidegate_runtime.enrolment.signing import read_pem
 from tidegate_runtime.enrolment.site_list import REVOCATIONS, SiteRecord, StoredSiteList
-from tidegate_runtime.files import replace_file
 from tidegate_wire.errors import IntegrityError, RefusedError
 from tidegate_wire.uplink.topics import is_edge_id
 
@@ -148,6 +147,7 @@ def state_directory(root: Path, name: str, rollback: Rollback) -> Path:
 
 def unpack(root: Path, entries: Iterable[Entry], rollback: Rollback) -> None:
     """Write the files, folders and links. A file belongs to the owner of its folder, who may be a service."""
+    layout = ServerLayout(root)
     for entry in entries:
         path = root / entry.name
         if path.parent == root / "var/lib/tidegate":
@@ -161,8 +161,9 @@ def unpack(root: Path, entries: Iterable[Entry], rollback: Rollback) -> None:
         elif entry.content is None:
             path.mkdir(mode=entry.mode, exist_ok=True)
         else:
+            rollback.protect(layout.place_of(path))
             path.unlink(missing_ok=True)
             # A file that its group could read becomes private, because this machine may have other groups.
-            replace_file(path, entry.content, mode=entry.mode if entry.mode & 0o004 else entry.mode & 0o700)
+            layout.write(path, entry.content, mode=entry.mode if entry.mode & 0o004 else entry.mode & 0o700)
             if os.geteuid() == 0:
                 os.chown(path, (owner := path.parent.stat()).st_uid, owner.st_gid)

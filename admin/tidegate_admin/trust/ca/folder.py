@@ -87,8 +87,12 @@ class CaFolder:
 
     @property
     def next_ca(self) -> Path:
-        """During a rotation, the new CA and site CA with their keys. It is on the same drive as the CA's key."""
-        return self.ca.key.resolve().with_name("next-authority.pem")
+        """During a rotation, the new CA and site CA with their keys.
+
+        It is on the same drive as the CA's key, unless a restore has written it into this folder.
+        """
+        restored = self.path.resolve() / "next-authority.pem"
+        return restored if os.access(restored, os.F_OK) else self.ca.key.resolve().with_name(restored.name)
 
     @property
     def rotations(self) -> Path:

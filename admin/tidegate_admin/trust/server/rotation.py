@@ -345,7 +345,7 @@ class Rotation:
             if not own.key.exists() or (role in SERVERS and not servers):
                 continue
             if issued.key.exists():
-                replace_file(own.key, issued.key.read_bytes(), mode=0o600)
+                layout.write(own.key, issued.key.read_bytes(), mode=0o600)
             replace_file(own.certificate, issued.certificate.read_bytes(), mode=0o644)
             if role in SERVERS:
                 component = "core" if role == "node" else "bridge"

@@ -16,7 +16,21 @@
 {{- if eq .Values.service.type "NodePort" }}
   {{- $ports = dict "sites" 30883 "readers" 30097 "operators" 30092 }}
 {{- end }}
-{{- omit (mergeOverwrite $ports (.Values.service.ports | default dict)) "bridges" | toJson -}}
+{{- range $name, $port := omit (.Values.service.ports | default dict) "bridges" }}
+  {{- if $port }}{{ $_ := set $ports $name $port }}{{ end }}
+{{- end }}
+{{- toJson $ports -}}
+{{- end }}
+
+{{/*
+Which Kafka ports the Service has if the values don't name them: "closed" or "open". Earlier charts always published
+them, and a gateway keeps its ports. So the Service and the claim of a new gateway get this annotation, and those that
+exist without it count as open. The claim answers for a release that was uninstalled, and is now installed again.
+*/}}
+{{- define "tidegate.kafkaPortsDefault" -}}
+{{- $name := include "tidegate.name" . }}
+{{- $found := lookup "v1" "Service" .Release.Namespace $name | default (lookup "v1" "PersistentVolumeClaim" .Release.Namespace (print $name "-gateway")) }}
+{{- if $found }}{{ dig "metadata" "annotations" "tidegate/kafka-ports-default" "open" $found }}{{ else }}closed{{ end -}}
 {{- end }}
 
 {{/* The ports of the bridges after the first, as a JSON list. Each is the same inside and outside the pod. */}}

@@ -9,6 +9,9 @@ metadata:
   labels: {{ include "tidegate.labels" $ }}
   annotations:
     helm.sh/resource-policy: keep
+    {{- if eq $volume "gateway" }}
+    tidegate/kafka-ports-default: {{ include "tidegate.kafkaPortsDefault" $ }}
+    {{- end }}
 spec:
   accessModes: [ReadWriteOnce]
   {{- with $claim.storageClass }}

@@ -1,6 +1,11 @@
 {{- $service := .Values.service }}
 {{- $ports := include "tidegate.ports" . | fromJson }}
-{{- if .Values.kafka.secret }}{{ $ports = pick $ports "sites" }}{{ end }}
+{{- $kafkaPorts := include "tidegate.kafkaPortsDefault" . }}
+{{- range $name := list "readers" "operators" }}
+  {{- $given := dig $name nil ($service.ports | default dict) }}
+  {{- $isOpen := kindIs "invalid" $given | ternary (eq $kafkaPorts "open") (not (empty $given)) }}
+  {{- if or $.Values.kafka.secret (not $isOpen) }}{{ $_ := unset $ports $name }}{{ end }}
+{{- end }}
 {{- range $service.formerSitePorts }}{{ $_ := set $ports (print "sites-" .) (float64 .) }}{{ end }}
 {{- range $index, $port := include "tidegate.furtherPorts" . | fromJsonArray }}
   {{- $_ := set $ports (print "bridge-" (add $index 2)) $port }}
@@ -22,9 +27,7 @@ metadata:
   name: {{ include "tidegate.name" . }}
   namespace: {{ quote .Release.Namespace }}
   labels: {{ include "tidegate.labels" . }}
-  {{- with $service.annotations }}
-  annotations: {{ toJson . }}
-  {{- end }}
+  annotations: {{ merge (dict "tidegate/kafka-ports-default" $kafkaPorts) ($service.annotations | default dict) | toJson }}
 spec:
   type: {{ $service.type }}
   selector: {{ include "tidegate.labels" . }}

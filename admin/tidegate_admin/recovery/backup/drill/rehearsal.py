@@ -46,7 +46,7 @@ def _report_notices(notices: Iterable[Notice]) -> None:
         _report(f"{notice.kind}: {notice.text}")
 
 
-def _rehearse(backup: ServerBackup, ca_key: Path | None, *, with_database: bool) -> None:
+def _rehearse(backup: ServerBackup, ca_key: Path | None, other_keys: list[Path], *, with_database: bool) -> None:
     sandbox = Sandbox(Path.cwd(), backup)
     sandbox.enter()
     if with_database and (dumps := dumps_for(backup)):
@@ -62,6 +62,7 @@ def _rehearse(backup: ServerBackup, ca_key: Path | None, *, with_database: bool)
         with_later_nodes=False,
         with_database=with_database,
         adapted=sandbox.adapted,
+        other_keys=other_keys,
     )
     LastBackup.file(sandbox.layout.etc).unlink()  # this server never takes over
     _report_notices(restored.notices)
@@ -123,7 +124,8 @@ def _main() -> None:
     task, sys.stdout = json.loads(sys.argv[1]), sys.stderr
     try:
         ca_key = task["ca_key"] and Path(task["ca_key"])
-        _rehearse(ServerBackup.open(Path(task["backup"])), ca_key, with_database=task["with_database"])
+        other_keys = list(map(Path, task["other_keys"]))
+        _rehearse(ServerBackup.open(Path(task["backup"])), ca_key, other_keys, with_database=task["with_database"])
     except (TidegateError, OSError) as error:
         _report(str(error), hint=getattr(error, "hint", ""), exit_code=str(getattr(error, "exit_code", 1)))
 

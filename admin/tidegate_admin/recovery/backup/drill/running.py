@@ -11,7 +11,7 @@ import signal
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO, Final
@@ -33,13 +33,21 @@ _POSTGRES_BYTES: Final = 128 * 1024**2
 """An empty server, and its write-ahead log."""
 
 
-def run_drill(backup: ServerBackup, *, ca_key: Path | None, with_database: bool, on_progress: OnProgress) -> None:
+def run_drill(
+    backup: ServerBackup,
+    *,
+    ca_key: Path | None,
+    other_keys: Sequence[Path],
+    with_database: bool,
+    on_progress: OnProgress,
+) -> None:
     """Rehearse the restore of a backup. Raises `TidegateError` or `OSError` unless it works."""
     isolating = isolating_command(backup.path)
     with _work_folder() as work, (work / "drill.log").open("w+", errors="replace") as log:
         _check_room(backup, work.parent, with_database=with_database)
         task = {"backup": str(backup.path), "ca_key": ca_key and str(ca_key.absolute()), "with_database": with_database}
-        program = [sys.executable, "-m", f"{__package__}.rehearsal", json.dumps(task)]
+        keys = [str(file.absolute()) for file in other_keys]
+        program = [sys.executable, "-m", f"{__package__}.rehearsal", json.dumps(task | {"other_keys": keys})]
         environment = {name: os.environ[name] for name in ("PYTHONPATH", VARIABLE) if name in os.environ}
         environment |= {"PATH": f"{PATH}:{os.environ.get('PATH', '')}", "HOME": str(work), "LC_ALL": "C.UTF-8"}
         environment["TIDEGATE_ROOT"] = str(work / "root")
