@@ -15,6 +15,7 @@ from tidegate_core.cluster.groups.coordinator import CoordinatorLimits
 from tidegate_core.cluster.groups.coordinator_link import CoordinatorLink
 from tidegate_core.cluster.groups.rules import GroupRules
 from tidegate_core.cluster.groups.service import GroupService
+from tidegate_core.cluster.groups.sink_holds import HoldFinder, read_since_ms
 from tidegate_core.cluster.membership import ClusterOffsetsTopic, Membership
 from tidegate_core.cluster.metadata.assignments import METADATA_CONFIG, config_before_metadata
 from tidegate_core.cluster.metadata.controller import Controller, ControllerRules
@@ -56,6 +57,7 @@ from tidegate_core.partition.partition import Partition
 from tidegate_core.partition.restore_note import read_restore_note
 from tidegate_core.partition.scrubber import Scrubber
 from tidegate_core.protocol.error_codes import refusal_of
+from tidegate_core.protocol.versions import Api
 from tidegate_core.raft.messages import Timing, VoteState
 from tidegate_core.settings import CoreSettings
 from tidegate_runtime.address import Address
@@ -74,8 +76,16 @@ class ClusterNode:
     """A running core node, created by `start`. It answers other nodes as their `PeerHandler`."""
 
     def __init__(
-        self, node: Node, membership: Membership, info: NodeInfo, stack: AsyncExitStack, later: LaterChanges
+        self,
+        node: Node,
+        membership: Membership,
+        info: NodeInfo,
+        stack: AsyncExitStack,
+        later: LaterChanges,
+        *,
+        holds: HoldFinder,
     ) -> None:
+        self._holds = holds
         self.later = later
         self.node = node
         self.membership = membership
@@ -156,13 +166,18 @@ class ClusterNode:
             )
             stack.push_async_callback(membership.close)
             link = ControllerLink(controller, replicas.leaders, membership.forward)
+            offsets_topic = ClusterOffsetsTopic(metadata.image, replicas.leaders, link, settings.offsets_partitions)
             groups = GroupService(
                 _group_rules(settings, metadata.image, random, clock_ms),
                 _group_limits(settings),
-                ClusterOffsetsTopic(metadata.image, replicas.leaders, link, settings.offsets_partitions),
+                offsets_topic,
                 metadata.image.is_deleted,
             )
             stack.push_async_callback(groups.close)
+            since_ms = read_since_ms(data_dir.path, clock_ms())
+            holds = HoldFinder(
+                node_id, groups, offsets_topic, network, is_cut_off=lambda: replicas.is_cut_off, since_ms=since_ms
+            )
             balancer = LeaderBalancer(replicas, network, target=membership.move_target, moved=membership.moved)
             stack.push_async_callback(balancer.close)
             passing_on = spawn(_pass_on(replicas, membership, groups), name="changes of replicas")
@@ -191,6 +206,7 @@ class ClusterNode:
                 voter_changes=VoterChanges(replicas, metadata.image),
                 metadata_caught_up=later.caught_up,
                 refusals=RefusalLog(clock_ms),
+                holds_since_ms=since_ms,
                 growth=growth,
                 scrub=scrubber.stats,
                 producer_ids=ProducerIds(link.allocate_producer_ids, clock_ms),
@@ -206,12 +222,13 @@ class ClusterNode:
             scrubber.start()
             if later.are_waiting:
                 stack.callback(spawn(later.apply(node), name="changes from after the backup").cancel)
-            return cls(node, membership, info, stack.pop_all(), later)
+            return cls(node, membership, info, stack.pop_all(), later, holds=holds)
 
     async def joined(self) -> None:
         """Wait until this node is registered and has its assigned replicas."""
         await self.membership.register(self._info)
         await self.node.metadata_caught_up()
+        self.node.logs.find_holds = self._holds.find
 
     async def leave(self) -> None:
         """Transfer this node's leaderships to other nodes."""
@@ -240,6 +257,8 @@ class ClusterNode:
         frame = memoryview(message.frame)
         try:
             header = decode_request_header(frame)
+            if header.api_key == Api.LIST_GROUPS:
+                return self._holds.answer()
             rights = self.node.rights_of(message.principal, message.host) if message.principal else None
             buffers = await Dispatcher(self.node, is_forwarded=True).answer(header, frame, message.host, rights)
         except Exception as error:  # becomes the answer

@@ -37,6 +37,7 @@ GAPS_REMEMBERED: Final = 32
 _CERTIFICATES_MAX: Final = 4
 _NAME_LENGTH_MAX: Final = 256
 _DETAIL_LENGTH_MAX: Final = 400
+_STREAMS_LENGTH_MAX: Final = 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,11 +104,18 @@ class SinkReport:
     usage: SinkUsage | None = None
     """The destination's disk, if the sink can see it."""
     gaps: SinkGaps | None = None
+    holds: bool = False
+    """Whether a stream's default retention waits for this sink."""
+    is_released: bool = False
+    """Whether the sink was uninstalled or replaced."""
+    streams: tuple[str, ...] = ()
+    """The streams that the sink copies, also if they don't exist yet. A long list is left out of the metadata."""
 
     def encode(self) -> str:
         """Return the metadata, which is JSON without the empty fields, with as many notices as fit."""
         soonest = tuple(sorted(self.certificates, key=lambda one: one.expires_ms)[:_CERTIFICATES_MAX])
-        fields = asdict(replace(self, certificates=soonest, notices=()))
+        streams = self.streams if len(json.dumps(self.streams)) <= _STREAMS_LENGTH_MAX else ()
+        fields = asdict(replace(self, certificates=soonest, notices=(), streams=streams))
         fields["more_notices"] += len(self.notices)
         while fields["problem"] and len(_json(fields)) >= METADATA_LENGTH_MAX:
             fields["problem"] = fields["problem"][:-10]
@@ -142,6 +150,9 @@ class SinkReport:
             service_name=text_in(fields, "service_name"),
             usage=usage_in(SinkUsage, fields.get("usage")),
             gaps=_gaps_in(fields.get("gaps")),
+            holds=fields.get("holds") is True,
+            is_released=fields.get("is_released") is True,
+            streams=tuple(map(str, streams)) if isinstance(streams := fields.get("streams"), list) else (),
         )
 
 

@@ -20,8 +20,8 @@ from tidegate.kafka_admin.jumps import Jumps, read_jumps
 from tidegate.rollback.commit_record import CommitRecord
 from tidegate.rollback.jump_lookup import used_ranges
 from tidegate.sink_report import GAPS_REMEMBERED, SinkGaps, SinkReport
+from tidegate_admin.cluster.sink_groups import read_commits
 from tidegate_runtime.causes import SINK_GAPS_MS
-from tidegate_sinks.registration import read_commits
 from tidegate_sinks.target import Source
 from tidegate_wire.kafka.offset_jumps import JUMPED_MIN
 

@@ -12,8 +12,8 @@ from typing import Literal
 from tidegate import Login, StreamPartition
 from tidegate.kafka_admin import EARLIEST, LATEST, KafkaAdmin
 from tidegate.kafka_admin.groups import commit_offsets, describe_group
-from tidegate.kafka_admin.requests import committed_request
 from tidegate.sink_report import SinkReport
+from tidegate_admin.cluster.sink_groups import read_commits
 from tidegate_runtime.disks.usage import SinkUsage
 
 
@@ -60,18 +60,3 @@ async def last_usage(*, core: str, login: Login, group: str) -> SinkUsage | None
         texts = {metadata for _, metadata in (await read_commits(admin, group)).values()}
     reports = [one for one in map(SinkReport.decode, texts) if one and one.usage]
     return max(reports, key=lambda one: one.time_ms).usage if reports else None
-
-
-async def read_commits(admin: KafkaAdmin, group: str) -> dict[StreamPartition, tuple[int, str]]:
-    """Return the group's committed offsets, each with its metadata.
-
-    Raises:
-        TidegateError: the core does not answer, or refuses.
-    """
-    await admin.describe_cluster()
-    response = await admin.call_coordinator(group, committed_request(group))
-    return {
-        StreamPartition(topic.name, part.partition_index): (part.committed_offset, part.metadata or "")
-        for topic in response.topics or ()
-        for part in topic.partitions
-    }

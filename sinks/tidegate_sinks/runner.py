@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import math
 import time
 from collections import Counter
@@ -35,6 +34,7 @@ from tidegate_runtime.readiness import announce_ready
 from tidegate_runtime.tasks import spawn, spawn_awaited
 from tidegate_sinks import metrics
 from tidegate_sinks.disk_watch import DiskWatch
+from tidegate_sinks.holding import Holding
 from tidegate_sinks.new_gaps import NewGaps, ReloadedOffset
 from tidegate_sinks.registration import last_usage, register
 from tidegate_sinks.settings import SinkSettings
@@ -104,8 +104,9 @@ class Runner:
         self.selection = StreamSelection(settings)
         self.sources: dict[str, Source] = {}
         """The streams that are being read, by name."""
-        digest = hashlib.sha256(target.identity.encode(errors="backslashreplace")).hexdigest()[:8]
-        self._group = settings.group or f"{settings.group_prefix()}tidegate-sink-{kind}-{digest}"
+        self._group = settings.group_for(kind, target.identity)
+        self._holding = Holding(settings, self._group, self._report)
+        self._next_streams: tuple[str, ...] = ()  # found while the consumer still reads the earlier ones
         self._settings = settings
         self._login = settings.login()
         self._target = target
@@ -182,10 +183,9 @@ class Runner:
         await self._open()
         logged = None  # each reason is logged once in an outage
         while not self._stopping:
-            consumer = None
             try:
                 await self._select_streams(before_reading)
-                await self._consume(consumer := self._new_consumer())
+                await self._consume(self._new_consumer())
             except (OffsetsRewoundError, _SourceChangedError, _BatchTooShortError, CommitRefusedError) as error:
                 _log.warning("sink_resumes", reason=str(error))
             except (UnreachableError, UnknownStreamError) as error:
@@ -196,10 +196,6 @@ class Runner:
                         logged = str(error), self._assignments
                         _log.warning("sink_waits_for_core", reason=str(error))
                     await asyncio.sleep(1.0)
-            except RefusedError:
-                if self._mapping_use != "required" or consumer is None or not consumer.mappings_problem:
-                    raise
-                self._mapping_use = "optional"  # the events must not expire meanwhile, and `status` reports it
             else:
                 if not self._has_other_streams:
                     return
@@ -209,7 +205,9 @@ class Runner:
         if before and selection.is_all and self._start == "latest" and await selection.has_offsets(self._group):
             self._start = "earliest"  # a stream that was created meanwhile has only new events
         await selection.update()
-        self._has_other_streams = False
+        self._has_other_streams, self._next_streams = False, ()
+        with suppress(RefusedError):  # the consumer reports a missing right
+            await self._holding.begin()
         if before and selection.names != before:
             _log.info("sink_streams_changed", streams=selection.names)
         if before_reading is not None:
@@ -217,10 +215,11 @@ class Runner:
 
     async def _watch_streams(self, consumer: Consumer) -> None:
         """Stop the consumer when a stream is created or deleted. The next one reads the events that it still holds."""
-        while self.selection.is_all and not self._settings.until_end and not self._has_other_streams:
+        while self.selection.is_all and not self._settings.until_end:
             await asyncio.sleep(STREAMS_CHECK_INTERVAL_S)
             with suppress(TidegateError):  # the consumer meets the same failure
-                if await self.selection.find() != self.selection.names:
+                self._next_streams = await self.selection.find()
+                if self._next_streams != self.selection.names and not self._has_other_streams:
                     self._has_other_streams = True
                     consumer.stop()
 
@@ -259,6 +258,7 @@ class Runner:
                     await self._find_gaps([])
             self._consumer = consumer
             measuring = spawn(self._disk.keep_measuring())
+            holding = spawn(self._holding.complete())
             reporting, watching = spawn(self._keep_reporting(consumer)), spawn(self._watch_streams(consumer))
             try:
                 if self._announce is not None:
@@ -277,6 +277,7 @@ class Runner:
                     await self._store_last_report(consumer)
             finally:
                 measuring.cancel()
+                holding.cancel()
                 reporting.cancel()
                 watching.cancel()
                 self._consumer, self._unwritten, self._batch_began_s = None, (), None
@@ -405,11 +406,12 @@ class Runner:
         core = ",".join(settings.core)
         while not settings.until_end:
             await asyncio.sleep(UNAVAILABLE_S)
-            report = self._status.update(batch_age_s=0.0, problem=None, set_aside=0, all_streams=self.selection.is_all)
             with suppress(TidegateError):  # the consumer reports the same failure later
                 await self.selection.update()
-                streams = self.selection.names
-                if await register(report, streams, self._start, core=core, login=self._login, group=self._group):
+                report, streams = self._report(), self.selection.names
+                is_known = await register(report, streams, self._start, core=core, login=self._login, group=self._group)
+                await self._holding.complete()
+                if is_known:
                     return
 
     async def _recall_usage(self) -> None:
@@ -451,12 +453,17 @@ class Runner:
             await consumer.commit()
             await consumer.annotate(self._report(consumer).encode())
 
-    def _report(self, consumer: Consumer) -> SinkReport:
+    def _report(self, consumer: Consumer | None = None) -> SinkReport:
+        service = self._holding.inherited
         return self._status.update(
             batch_age_s=self._batch_age_s(),
             problem=self._target_problem,
-            set_aside=self._target.counts.rejected + self._earlier_unreadable + consumer.skipped_events,
-            all_streams=self.selection.is_all,
+            set_aside=self._target.counts.rejected
+            + self._earlier_unreadable
+            + (consumer.skipped_events if consumer else 0),
+            all_streams=service.all_streams if service else self.selection.is_all,
+            streams=service.streams if service else self._next_streams or self.selection.names,
+            holds=service is not None or not self._settings.until_end,
             notices=self._notices(),
             usage=self._disk.usage(),
             gaps=self._gaps.found,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from pathlib import Path
 from typing import Final
 
@@ -67,6 +68,11 @@ class SinkSettings(ReaderSettings):
     def group_prefix(self) -> str:
         """The start of the default group's name, which a file from `tidegate reader add` sets."""
         return ClientProperties.read(self.client_properties).get(GROUP_PREFIX_KEY) if self.client_properties else ""
+
+    def group_for(self, kind: str, identity: str) -> str:
+        """The consumer group of a sink of this kind, given its target's `identity`."""
+        digest = hashlib.sha256(identity.encode(errors="backslashreplace")).hexdigest()[:8]
+        return self.group or f"{self.group_prefix()}tidegate-sink-{kind}-{digest}"
 
     def selects(self, topic: str) -> bool:
         """Whether the sink copies the events with this MQTT topic."""

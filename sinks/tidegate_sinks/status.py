@@ -31,6 +31,8 @@ class SinkStatus:
         problem: str | None,
         set_aside: int,
         all_streams: bool,
+        streams: Sequence[str] = (),
+        holds: bool = False,
         notices: Sequence[SinkNotice] = (),
         usage: SinkUsage | None = None,
         gaps: SinkGaps | None = None,
@@ -45,6 +47,8 @@ class SinkStatus:
             set_aside=set_aside,
             set_aside_ms=now_ms if set_aside > before.set_aside else before.set_aside_ms,
             all_streams=all_streams,
+            streams=tuple(streams),
+            holds=holds,
             notices=tuple(notices),
             gaps=gaps,
         )

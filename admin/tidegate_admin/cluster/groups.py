@@ -10,10 +10,11 @@ from datetime import datetime
 from typing import Final, Literal, NamedTuple, TypeAlias
 
 from tidegate.event import StreamPartition
-from tidegate.kafka_admin import KafkaAdmin, groups
+from tidegate.kafka_admin import KafkaAdmin, groups, retention
 from tidegate.kafka_admin.groups import GroupReport
 from tidegate.kafka_admin.jumps import read_spans
 from tidegate.kafka_admin.streams import find_stream
+from tidegate_admin.cluster import sink_groups
 from tidegate_admin.units import parse_time
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.writes import Write, note_write
@@ -68,8 +69,14 @@ def keeps_own_offsets(name: str) -> bool:
 
 
 async def find_deletable(admin: KafkaAdmin, names: Sequence[str]) -> list[GroupReport]:
-    """Return the groups, or raise if one of them does not exist or has members."""
-    found = [await groups.find_group(admin, name) for name in dict.fromkeys(names)]
+    """Return the groups, or raise if one of them does not exist or has members.
+
+    A sink's group that Apache Kafka has forgotten counts as existing while the bridges keep events for it.
+    """
+    found = [
+        await (groups.describe_group if await retention.is_remembered(admin, name) else groups.find_group)(admin, name)
+        for name in dict.fromkeys(names)
+    ]
     for group in found:
         groups.require_no_members(group, "it can't be deleted")
     return found
@@ -84,16 +91,19 @@ async def find_resettable(admin: KafkaAdmin, name: str, *, may_be_new: bool, onl
 
 
 async def reset(admin: KafkaAdmin, name: str, moves: Sequence[Move]) -> None:
-    """Commit the offsets that `plan` has worked out."""
+    """Commit the offsets that `plan` has worked out. A sink's report stays, so that retention still waits for it."""
+    report = sink_groups.newest_report(await sink_groups.read_commits(admin, name))
     offsets = {StreamPartition(one.stream, one.partition): one.new_offset for one in moves}
     note_write(Write.NOT_REPEATED)
-    await groups.commit_offsets(admin, name, offsets)
+    await groups.commit_offsets(admin, name, offsets, report.encode() if report else "")
 
 
 async def delete(admin: KafkaAdmin, name: str) -> None:
     """Delete a group at an operator's request. A restore brings it back, and prints the command."""
     note_write(Write.NOT_REPEATED)
     await groups.delete_group(admin, name)
+    if await retention.is_remembered(admin, name):
+        await retention.forget_hold(admin, name)
 
 
 def parse_target(text: str, now: datetime) -> Target:

@@ -62,6 +62,7 @@ async def record_stream(admin: KafkaAdmin, name: str, *, is_chosen: bool) -> str
             topic_id=(await admin.topic_ids([name])).get(name, ""),
             partitions=len(report.partitions),
             settings=kept_settings(report.settings),
+            waits_for_sinks=report.waits_for_sinks,
         ).after(before, time.time_ns() // 1_000_000)
         if (record := record.chosen() if is_chosen else record) != before:
             await try_again(lambda: _write(admin, name, record))

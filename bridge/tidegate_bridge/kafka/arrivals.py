@@ -11,19 +11,22 @@ For example, a partition with a retention of 60 minutes has the end offset 500 a
 minutes. The records below 500 go once it is 13:00 and the running time is 70 minutes. If the cluster's clock jumps a
 year ahead at 12:05, they still stay for 55 minutes.
 
+A default retention also keeps what a sink has yet to copy, until the checkpoint is `KAFKA_WAIT_MS_MAX` past it.
+
 If a checkpoint is lost or overwritten, records are only kept for longer.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any, Final, NamedTuple
 
 from tidegate_runtime.kafka_client import topic_settings
 from tidegate_runtime.kafka_client.metadata import TopicInfo
 from tidegate_runtime.kafka_client.retention import RetentionRecords
+from tidegate_runtime.sink_holds import KAFKA_WAIT_MS_MAX
 from tidegate_wire.records import Record
 from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get, to_json
 
@@ -68,6 +71,8 @@ class Retained:
     topic_id: str
     retention_ms: int
     partitions: int
+    held: Mapping[int, int] = field(default_factory=dict)
+    """By partition, the first offset that a sink has yet to copy, if the retention waits for that."""
 
     def interval_ms(self) -> int:
         """Return the time between two checkpoints."""
@@ -180,21 +185,20 @@ class Arrivals:
         newest = dict(enumerate(known[ordered[-1][1]].ends)) if ordered else {}
         offsets = [ends.get(partition, newest.get(partition, 0)) for partition in range(stream.partitions)]
         if any(offset > newest.get(partition, 0) for partition, offset in enumerate(offsets)):
-            is_covered = len(ordered) > 1 and _has_expired(known[ordered[1][1]], stream, now)
-            slot = ordered[0][1] if is_covered else _free_slot(ordered)
+            is_covered = len(ordered) > 1 and _is_spent(known[ordered[1][1]], stream, now)
+            slot = ordered[0][1] if is_covered else _free_slot(ordered, keeps_oldest=bool(stream.held))
             # A bridge that knows only format 1 reads `end_offsets`. It trusts one clock, so it gets nothing to delete.
             value = {"topic_id": stream.topic_id, "ends": offsets, "running_ms": now.running_ms, "end_offsets": []}
             records[f"{stream.name}/{slot}"] = to_json(value)
         return records
 
     def expired(self, stream: Retained, now: Moment) -> dict[int, int]:
-        """Return for each partition the offset below which all records are past their retention, unless that is 0."""
+        """Return for each partition the offset below which all records may be deleted, unless that is 0."""
         offsets: dict[int, int] = {}
         for one in self._of(stream).values():
-            if _has_expired(one, stream, now):
-                for partition, end in enumerate(one.ends[: stream.partitions]):
-                    if end > offsets.get(partition, 0):
-                        offsets[partition] = end
+            for partition, end in enumerate(_deletable(one, stream, now)):
+                if end > offsets.get(partition, 0):
+                    offsets[partition] = end
         return offsets
 
     def to_delete(
@@ -213,14 +217,25 @@ class Arrivals:
         return {slot: one for slot, one in slots.items() if one is not None and one.topic_id == stream.topic_id}
 
 
-def _has_expired(checkpoint: Checkpoint, stream: Retained, now: Moment) -> bool:
-    then = checkpoint.time
-    return min(now.cluster_ms - then.cluster_ms, now.running_ms - then.running_ms) >= stream.retention_ms
+def _deletable(checkpoint: Checkpoint, stream: Retained, now: Moment) -> tuple[int, ...]:
+    """Return the offset of each partition up to which a checkpoint lets records go. It has none until it expires."""
+    then, ends = checkpoint.time, checkpoint.ends[: stream.partitions]
+    overdue_ms = min(now.cluster_ms - then.cluster_ms, now.running_ms - then.running_ms) - stream.retention_ms
+    if overdue_ms >= KAFKA_WAIT_MS_MAX:
+        return ends
+    return tuple(min(end, stream.held.get(index, end)) for index, end in enumerate(ends)) if overdue_ms >= 0 else ()
 
 
-def _free_slot(ordered: list[tuple[int, int]]) -> int:
+def _is_spent(checkpoint: Checkpoint, stream: Retained, now: Moment) -> bool:
+    """Whether all records of a checkpoint may go, so that no earlier one is needed."""
+    return _deletable(checkpoint, stream, now) == checkpoint.ends[: stream.partitions]
+
+
+def _free_slot(ordered: list[tuple[int, int]], *, keeps_oldest: bool) -> int:
     """Choose a slot, given the time and the slot of each checkpoint, oldest first."""
     if unused := set(range(SLOTS)) - {slot for _, slot in ordered}:
         return min(unused)
-    # The retention was raised. Give up the checkpoint whose records the next one covers soonest.
-    return min((later_ms - time_ms, slot) for (time_ms, slot), (later_ms, _) in pairwise(ordered))[1]
+    # The retention was raised, or waits for a sink. Give up the checkpoint whose records the next one covers soonest.
+    # The oldest one has to reach the bound of that wait.
+    pairs = pairwise(ordered[1:] if keeps_oldest else ordered)
+    return min((later_ms - time_ms, slot) for (time_ms, slot), (later_ms, _) in pairs)[1]

@@ -260,7 +260,7 @@ class KafkaClient(ClusterClient[ProducerConnection]):
         missing = {name: spec for name, spec in missing.items() if name not in withheld}
         not_made: dict[str, int | CoreRefused] = {}
         if missing:
-            defaults = None if await self.is_built_in_core() else await self._defaults()
+            defaults = None if await self.is_built_in_core() else await self.defaults()
             for name, spec in missing.items():
                 if (refusal := await self._create_topic(name, spec, defaults)) is not None:
                     self.limits.not_created(name, refusal)
@@ -316,7 +316,7 @@ class KafkaClient(ClusterClient[ProducerConnection]):
         node = self.node_at(connection.address)
         return await node_setting(connection.call, node, _RESTORED) or 0
 
-    async def _defaults(self) -> dict[str, str]:
+    async def defaults(self) -> dict[str, str]:
         """Return those of the cluster's defaults for new topics that it reveals. One node stands for all."""
         failure = CoreUnreachable("the cluster has not named any of its nodes yet")
         for address in self.candidates():

@@ -34,6 +34,7 @@ from tidegate_runtime.kafka_client.topic_settings import (
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.internal_streams import OWN_PREFIXES
 from tidegate_wire.kafka.messages import ErrorCode
+from tidegate_wire.kafka.retention_records import encode_retention
 from tidegate_wire.records import Compression
 from tidegate_wire.records.expansion import padded
 from tidegate_wire.records.recompression import recompressed_if_fits
@@ -72,8 +73,8 @@ class ClusterLimits:
         self._not_created: set[str] = set()
         self._unread: dict[str, Mapping[str, str]] = {}
         """The settings with which this bridge has created topics, until they are read back."""
-        self.unrecorded_retentions_ms: dict[str, int] = {}
-        """The retention of the streams that this bridge has created, until it is in `tidegate.retention`."""
+        self.unrecorded_retentions: dict[str, bytes] = {}
+        """For the streams that this bridge has created, the value that is still to go into `tidegate.retention`."""
         self._knows_node = False
         self.producer_expiration_ms: int | None = None
         """How old a producer's last timestamp may be before the cluster forgets it. None on the built-in core."""
@@ -191,7 +192,7 @@ class ClusterLimits:
             return
         wanted = topic_settings.wanted_retention(topic, spec.configs)
         if (retention_ms := topic_settings.retention_to_record(wanted, node)) is not None:
-            self.unrecorded_retentions_ms[topic] = retention_ms
+            self.unrecorded_retentions[topic] = encode_retention(retention_ms, is_default=wanted is None)
         if wanted is None and topic_settings.default_retention_ms(node) is None:
             _log.warning(
                 "core_limit",

@@ -12,8 +12,10 @@ import asyncio
 import math
 import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from itertools import chain
+from shlex import quote
 from typing import Any, Final
 
 import structlog
@@ -22,22 +24,24 @@ from tidegate_bridge.errors import CoreRefused, CoreUnreachable, refused
 from tidegate_bridge.kafka import api
 from tidegate_bridge.kafka.arrivals import CLOCK_KEY, Arrivals, Moment, Retained, retained_streams
 from tidegate_bridge.kafka.client import KafkaClient
+from tidegate_bridge.kafka.hold_memory import HoldMemory
 from tidegate_bridge.kafka.internal_streams import BATCH_BYTES_MAX, StreamReader
 from tidegate_bridge.kafka.lasting_state import LastingState
 from tidegate_bridge.kafka.limits import read_topic_settings, some
 from tidegate_bridge.kafka.ownership import StreamOwnership
 from tidegate_bridge.kafka.retention_store import RetentionStore, Settings, Topics
+from tidegate_bridge.kafka.sink_groups import SinkGroups
 from tidegate_runtime.kafka_client import topic_settings
 from tidegate_runtime.kafka_client.metadata import TopicInfo
 from tidegate_runtime.kafka_client.offsets import LATEST, offsets_request
 from tidegate_runtime.kafka_client.topic_settings import CLEANUP_POLICY, FOREVER, RETENTION
+from tidegate_runtime.sink_holds import KAFKA_WAIT_MS_MAX, Hold, held_from
 from tidegate_wire.errors import RefusedError, TidegateError
 from tidegate_wire.kafka.messages import ErrorCode, MessageError
+from tidegate_wire.kafka.retention_records import ARRIVALS_STREAM, HOLD_PREFIX
 from tidegate_wire.kafka.stream_owners import adopt_command
 from tidegate_wire.records import RecordBatchBuilder
 from tidegate_wire.uplink.json_fields import UplinkMessageError
-
-ARRIVALS_STREAM: Final = "tidegate.arrivals"
 
 ROUND_S_MIN: Final = 1.0
 ROUND_S_MAX: Final = 5.0
@@ -53,6 +57,8 @@ TOPICS_ASKED_MAX: Final = 50
 """The most topics in one DescribeConfigs, because events wait for the event loop while a response is decoded."""
 
 DELETE_TIMEOUT_MS: Final = 5_000
+
+_LONGER: Final = f"for {KAFKA_WAIT_MS_MAX // 86_400_000} days beyond their retention"
 
 _Offsets = dict[str, dict[int, int]]
 
@@ -76,6 +82,8 @@ class Retention:
         """Whether the cluster is known to allow what `tidegate stream fix` would do about a retention."""
         self._reader = StreamReader(client, ARRIVALS_STREAM)
         self._arrivals = Arrivals()
+        self._memory, self._groups = HoldMemory(), SinkGroups()
+        self._hold_warnings: list[str] = []
         self._reading = ""
         """The topic id of the stream that `_reader` reads."""
         self._clock_offset = -1
@@ -94,6 +102,7 @@ class Retention:
     def warnings(self) -> tuple[str, ...]:
         """The problems with retention that the monitor shows."""
         found = [] if self._obstacle is None else ["; ".join(self._obstacle)]
+        found += self._hold_warnings
         limits = self._client.limits
         # What the cluster forbids to correct needs no attention. `tidegate status` lists it as a weakened promise.
         fixable = limits.problems_with(RETENTION) if self._allows_unlimited else {}
@@ -170,8 +179,12 @@ class Retention:
         ends = await self._read_ends(own, {name: topics[name] for name in used | {one.name for one in identified}})
         if identified:
             now = Moment(cluster_ms, self._arrivals.running_ms(_monotonic_ms()))
+            waiting = await self._store.waiting({one.name: topics[one.name] for one in identified})
+            holds = await self._read_holds(own, {name: topics[name] for name in waiting}, ends, now)
+            identified = [_with_holds(one, holds) if one.name in waiting else one for one in identified]
             await self._take_checkpoints(own, identified, topics, ends, now)
-            await self._delete(own, [stream for stream in identified if topics[stream.name].may_delete], ends, now)
+            deletable = [stream for stream in identified if topics[stream.name].may_delete]
+            await self._delete(own, deletable, ends, now, holds)
         if len(identified) < len(streams):
             raise RefusedError("the cluster has no topic ids", hint=topic_settings.TOPIC_IDS_REMEDY)
         if forbidden := [stream.name for stream in streams if not topics[stream.name].may_delete]:
@@ -179,6 +192,32 @@ class Retention:
                 f"this bridge may not delete records of {some(forbidden)}",
                 hint=f"run `tidegate acl add BRIDGE --allow delete --stream {forbidden[0]}` for each of these streams",
             )
+
+    async def _read_holds(self, own: KafkaClient, topics: Topics, ends: _Offsets, now: Moment) -> list[Hold] | None:
+        """Return what the sinks hold of the streams that wait for them, or None if that is unknown."""
+        self._hold_warnings = []
+        if not topics:
+            return None
+        try:
+            groups = await self._groups.read(own, await own.describe_with_ids(None))
+        except CoreUnreachable:
+            return None
+        except RefusedError as error:
+            self._hold_warnings = [f"{error}, so {some(sorted(topics))} keep events {_LONGER}; {error.hint}"]
+            return None
+        holds, records = self._memory.update(
+            groups, {name: one.topic_id for name, one in topics.items()}, now.cluster_ms
+        )
+        if records:
+            await self._write(records)
+        for hold in (one for one in holds if one.group not in groups):  # `status` can't see such a group
+            firsts = ((hold.first_unread(name, index), end) for name in topics for index, end in ends[name].items())
+            if unread := sum(max(0, end - first) for first, end in firsts if first is not None):
+                self._hold_warnings.append(
+                    f"the {hold.sink} sink of group {hold.group} is stopped, and holds up to {unread:,} events "
+                    f"{_LONGER}; start it, or release them with `tidegate group delete {quote(hold.group)}`"
+                )
+        return holds
 
     async def _probe(self) -> None:
         if self._client.limits.problems_with(RETENTION) and time.monotonic() - self._probed_s >= PROBE_S:
@@ -203,6 +242,7 @@ class Retention:
         if topic is None or topic.topic_id != self._reading:
             await self._client.ensure_internal(ARRIVALS_STREAM)
             self._reader, self._arrivals = StreamReader(self._client, ARRIVALS_STREAM), Arrivals()
+            self._memory = HoldMemory()
             self._reading, self._clock_offset = "" if topic is None else topic.topic_id, -1
             await self._read_on()
         offset = await self._write({CLOCK_KEY: self._arrivals.clock_record(_monotonic_ms())})
@@ -228,7 +268,10 @@ class Retention:
                 if record.offset == offset and record.key == CLOCK_KEY.encode():
                     time_ms = record.timestamp_ms
                 try:
-                    self._arrivals.learn(record, _monotonic_ms())
+                    if (record.key or b"").startswith(HOLD_PREFIX.encode()):
+                        self._memory.learn(record)
+                    else:
+                        self._arrivals.learn(record, _monotonic_ms())
                 except UplinkMessageError as error:
                     self._reader.skips.record(record, str(error))
         return time_ms
@@ -272,7 +315,9 @@ class Retention:
         if records:
             await self._write(records)
 
-    async def _delete(self, own: KafkaClient, streams: Sequence[Retained], ends: _Offsets, now: Moment) -> None:
+    async def _delete(
+        self, own: KafkaClient, streams: Sequence[Retained], ends: _Offsets, now: Moment, holds: Sequence[Hold] | None
+    ) -> None:
         self._deleted = {stream.topic_id: self._deleted.get(stream.topic_id, {}) for stream in streams}
         to_delete = partial(self._arrivals.to_delete, now=now, deleted=self._deleted)
         due = [stream.name for stream in streams if to_delete(stream, ends=ends[stream.name])]
@@ -284,6 +329,9 @@ class Retention:
         if any(topic_settings.needs_retention_record(*one) for one in settings.items()):
             await self._store.read()
         current = {stream.name: stream for stream in retained_streams(topics, settings, self._store.records)}
+        current |= {
+            name: _with_holds(current[name], holds) for name in await self._store.waiting(topics) & current.keys()
+        }
         asked = {name: to_delete(stream, ends=ends[name]) for name, stream in current.items()}
         refusal = None
         async for response in _ask_leaders(own, asked, lambda due: api.delete_request(due, DELETE_TIMEOUT_MS)):
@@ -296,6 +344,11 @@ class Retention:
                         refusal = refused(f"deleting records of {topic.name}", one.error_code)
         if refusal is not None:
             raise refusal
+
+
+def _with_holds(stream: Retained, holds: Sequence[Hold] | None) -> Retained:
+    firsts = {index: held_from(holds, stream.name, index) for index in range(stream.partitions)}
+    return replace(stream, held={index: first for index, first in firsts.items() if first is not None})
 
 
 async def _describe(own: KafkaClient, names: Sequence[str] | None) -> dict[str, TopicInfo]:

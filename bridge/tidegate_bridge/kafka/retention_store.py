@@ -55,7 +55,7 @@ class RetentionStore:
         self._reading = ""
         """The topic id of the stream that `_reader` reads."""
         self._is_recording = False
-        self._unwritten: dict[RetentionKey, int] = {}
+        self._unwritten: dict[RetentionKey, bytes] = {}
         self._not_convertible: set[str] = set()
         self._stale_since_s: dict[tuple[RetentionKey, int], float] = {}
         self._missing_since_s: dict[str, float] = {}
@@ -92,13 +92,18 @@ class RetentionStore:
                 except UplinkMessageError as error:
                     self._reader.skips.record(record, str(error))
 
+    async def waiting(self, topics: Topics) -> set[str]:
+        """Return the streams whose recorded retention waits for sinks. Raises `CoreUnreachable`."""
+        default_ms = topic_settings.default_retention_ms(await self._client.defaults()) if topics else None
+        return {name for name, one in topics.items() if self.records.waits_for_sinks(name, one.topic_id, default_ms)}
+
     async def record_created(self) -> None:
         """Record the retention of the streams that this bridge has created. After a failure, `follow` does that."""
         with suppress(TidegateError, MessageError):
             await self._record_created()
 
     async def _record_created(self) -> None:
-        unrecorded = self._client.limits.unrecorded_retentions_ms
+        unrecorded = self._client.limits.unrecorded_retentions
         if self._is_recording or not (unrecorded or self._unwritten):  # the first record creates a stream too
             return
         self._is_recording = True
@@ -125,7 +130,7 @@ class RetentionStore:
             return  # an operator is converting it, or the record is stale and will be deleted
         try:
             await change_topic_setting(self._client.call_any, name, RETENTION, str(FOREVER), only_check=True)
-            await self._write({RetentionKey(name, topic_id, "bridge"): retention_ms})
+            await self._write({RetentionKey(name, topic_id, "bridge"): encode_retention(retention_ms, is_default=None)})
             await self.read()
             await change_topic_setting(self._client.call_any, name, RETENTION, str(FOREVER))
         except CoreRefused:  # the check of the stream's settings asks for `tidegate stream fix`
@@ -170,10 +175,9 @@ class RetentionStore:
                     remedy=f"run `tidegate stream alter {name} --retention 7d`, with the duration that you want",
                 )
 
-    async def _write(self, retentions_ms: Mapping[RetentionKey, int | None]) -> None:
+    async def _write(self, values: Mapping[RetentionKey, bytes | None]) -> None:
         await self._client.ensure_internal(RETENTION_STREAM)
-        for key, retention_ms in retentions_ms.items():
+        for key, value in values.items():
             builder = RecordBatchBuilder()
-            value = None if retention_ms is None else encode_retention(retention_ms)
             builder.append(time.time_ns() // 1_000_000, key.encode(), value)
             await self._client.produce(RETENTION_STREAM, 0, builder.build())

@@ -27,6 +27,7 @@ from tidegate_runtime.kafka_client.configs import SET_ON_TOPIC, ConfigResource, 
 from tidegate_runtime.kafka_client.conversation import ApiMissing
 from tidegate_runtime.kafka_client.metadata import TopicInfo
 from tidegate_runtime.kafka_client.topic_settings import ANY_CLIENT, COMPRESSION
+from tidegate_runtime.sink_holds import WAITS_SETTING
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.kafka.messages import ErrorCode, MessageError
 from tidegate_wire.kafka.retention_records import RETENTION_STREAM
@@ -182,8 +183,7 @@ class StreamCatalog:
         names, settings = list(topics), dict[str, dict[str, str]]()
         for start in range(0, len(names), TOPICS_ASKED_MAX):
             settings |= await self._settings(names[start : start + TOPICS_ASKED_MAX])
-        if not is_built_in:
-            await self._translate_retention(topics, settings)
+        waiting = await (self._waiting(names) if is_built_in else self._translate_retention(topics, settings))
         still = await self._describe(names) if names else {}
         return {
             name: StreamRecord(
@@ -191,6 +191,7 @@ class StreamCatalog:
                 topic_id=topics[name].topic_id,
                 partitions=len(topics[name].partitions),
                 settings=values,
+                waits_for_sinks=name in waiting,
             )
             for name, values in settings.items()
             if name in still and still[name].topic_id == topics[name].topic_id
@@ -216,13 +217,28 @@ class StreamCatalog:
             if not result.error_code.retriable
         }
 
-    async def _translate_retention(self, topics: Mapping[str, TopicInfo], settings: dict[str, dict[str, str]]) -> None:
-        """Put the retention by arrival in the place of Kafka's own. If it is not known, -1 keeps every event."""
+    async def _waiting(self, names: list[str]) -> set[str]:
+        """Return the streams of the built-in core whose retention waits for sinks."""
+        request = describe_configs_request(ConfigResource.TOPIC, names, [WAITS_SETTING])
+        results = (await self._client.call_any(request)).results if names else ()
+        return {one.resource_name for one in results if any(config.name == WAITS_SETTING for config in one.configs)}
+
+    async def _translate_retention(
+        self, topics: Mapping[str, TopicInfo], settings: dict[str, dict[str, str]]
+    ) -> set[str]:
+        """Put the retention by arrival in the place of Kafka's own, and return the streams in which it waits for sinks.
+
+        If the retention is not known, -1 keeps every event.
+        """
         store = RetentionStore(self._client)
         if any(topic_settings.needs_retention_record(*one) for one in settings.items()):
             with suppress(CoreRefused):
                 if RETENTION_STREAM in (await self._client.refresh([RETENTION_STREAM])).topics:
                     await store.read()
+        recorded = {
+            name: topics[name] for name in settings if topic_settings.needs_retention_record(name, settings[name])
+        }
         for name, values in settings.items():
             if (retention_ms := store.records.retention_ms(name, topics[name].topic_id, values)) is not None:
                 values[topic_settings.RETENTION] = str(retention_ms)
+        return await store.waiting(recorded)

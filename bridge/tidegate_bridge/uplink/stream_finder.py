@@ -112,7 +112,7 @@ class StreamFinder:
         settings = record.settings if record.cluster == self._client.cluster_id else record.retention
         # The others are optional, so that one which the cluster no longer accepts does not cost the retention.
         others = {name: value for name, value in settings.items() if name not in record.retention}
-        return TopicSpec(partitions=record.partitions, configs=record.retention, configs_if_known=others)
+        return TopicSpec(partitions=record.partitions, configs=record.chosen_retention, configs_if_known=others)
 
     def _may_create(self, edge: str, stream: str) -> bool:
         if stream == LOSS_STREAM:

@@ -97,6 +97,8 @@ class Node:
     """Waits until this node has caught up with the metadata that existed when it started."""
     refusals: RefusalLog
     """Logs authorization failures."""
+    holds_since_ms: int
+    """When this node's retention first waited for sinks."""
     growth: GrowthMeter
     scrub: ScrubStats
     """What the background check of all logs has done."""

@@ -38,12 +38,18 @@ A tombstone outlives its time by at most that fraction.
 # --- retention
 
 
-def retention_start(segments: Sequence[Segment], config: LogConfig, committed: Offset, now_ms: int) -> Offset:
-    """Return the offset below which retention deletes, or 0. The last segment is the active one."""
+def retention_start(
+    segments: Sequence[Segment], config: LogConfig, committed: Offset, now_ms: int, held: Offset | None = None
+) -> Offset:
+    """Return the offset below which retention deletes, or 0. The last segment is the active one.
+
+    From `held` on, age deletes nothing, because a sink has yet to copy the records. A limit on size still applies.
+    """
     start, newer_bytes = OFFSET_ZERO, sum(segment.size_bytes for segment in segments)
     for segment in segments if config.deletes else ():
         newer_bytes -= segment.size_bytes
         is_old = 0 <= config.retention_ms < now_ms - segment.last_append_ms
+        is_old = is_old and (held is None or segment.end_offset <= held)
         if segment is segments[-1]:
             has_expired = is_old and segment.size_bytes > 0
         else:
@@ -52,6 +58,15 @@ def retention_start(segments: Sequence[Segment], config: LogConfig, committed: O
             break
         start = segment.end_offset
     return start
+
+
+def bytes_from(segments: Iterable[Segment], offset: Offset) -> int:
+    """Estimate the size of the records from an offset on, as if all records of a segment were equally large."""
+    return sum(
+        one.size_bytes * (one.end_offset - max(offset, one.base_offset)) // (one.end_offset - one.base_offset)
+        for one in segments
+        if one.end_offset > max(offset, one.base_offset)
+    )
 
 
 def removable_segments(

@@ -88,6 +88,9 @@ class LogConfig:
     erased: frozenset[Erasure] = _setting(ERASED, frozenset())
     """The removed sites whose events must be erased. Kafka has no such setting, so it is reported only if set."""
 
+    waits_for_sinks: bool = False
+    """Whether `retention_ms` is the default, which deletes only what every sink has copied. It is not a setting."""
+
     @cached_property
     def codec(self) -> Compression | None:
         """The codec of new batches, or None if they keep the producer's."""
@@ -130,7 +133,7 @@ class LogConfig:
         Raises:
             InvalidLogConfig: a name is unknown, a value not allowed, or two of them exclude each other.
         """
-        by_name = {item.metadata["name"]: item for item in fields(cls)}
+        by_name = {item.metadata["name"]: item for item in fields(cls) if item.metadata}
         values: dict[str, Any] = {}
         for name, text in settings.items():
             item = by_name.get(name)
@@ -147,7 +150,7 @@ class LogConfig:
 
     def to_names(self) -> dict[str, str]:
         """Return every setting under Kafka's name, for DescribeConfigs."""
-        texts = {item.metadata["name"]: _text(getattr(self, item.name)) for item in fields(self)}
+        texts = {item.metadata["name"]: _text(getattr(self, item.name)) for item in fields(self) if item.metadata}
         return {name: text for name, text in texts.items() if text}
 
 

@@ -9,7 +9,7 @@ import json
 import re
 import shutil
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
@@ -52,6 +52,7 @@ from tidegate_core.partition.room import Room
 from tidegate_core.partition.storage import Storage
 from tidegate_core.partition.upkeep import (
     apply_retention,
+    backlog_bytes,
     compact_partition,
     erase_in_partition,
     keep_in_bounds,
@@ -59,6 +60,7 @@ from tidegate_core.partition.upkeep import (
 )
 from tidegate_runtime.failures import detached
 from tidegate_runtime.observability.metric import Distribution
+from tidegate_runtime.sink_holds import Hold
 from tidegate_runtime.tasks import cancel_and_wait, spawn
 from tidegate_wire.identifiers import NodeId
 from tidegate_wire.kafka.disk_state import DiskState
@@ -75,6 +77,9 @@ UPKEEP_INTERVAL_S: Final = 30.0
 
 ROOM_INTERVAL_S: Final = 1.0
 """How often the reserve is refilled, and how often retention is applied while the disk is full."""
+
+HOLDS_EVERY: Final = 5
+"""While the disk has room, the sinks' holds are looked up once in this many of those intervals."""
 
 NAME_BYTES_MAX: Final = 200
 """The longest partition name to which a suffix is added unshortened. File names may have 255 bytes."""
@@ -130,7 +135,11 @@ class LogManager:
             discard=self._discard,
             running_ms=self.clock.now_ms,
             check_room=self._room.check,
+            check_margin=self._room.check_margin,
         )
+        self.find_holds: Callable[[], Awaitable[Sequence[Hold] | None]] | None = None
+        """Looks up what the sinks hold. Until the node has set this, the holds are unknown."""
+        self._last_holds: Sequence[Hold] = ()
         self.news = self._storage.news
         self._partitions: dict[tuple[str, int], Partition] = {}
         self._unopened: dict[tuple[str, int], StorageError] = {}
@@ -465,16 +474,28 @@ class LogManager:
     async def _keep_room(self) -> None:
         """Refill the reserve. While the disk is full, free what may be deleted without waiting for the upkeep."""
         was_full = False
-        while True:
+        for number in itertools.count():
             await asyncio.sleep(ROOM_INTERVAL_S)
-            if (is_full := self._room.is_full) or was_full:  # the last round's deletions waited for checkpoints
+            is_full = self._room.is_full
+            holds = await self._holds() if is_full or was_full or number % HOLDS_EVERY == 0 else None
+            self._room.leave_margin(
+                [(one, sum(backlog_bytes(part, one) for part in self._partitions.values())) for one in self._last_holds]
+            )
+            if is_full or was_full:  # the last round's deletions waited for checkpoints
                 for partition in list(self._partitions.values()):
                     if partition.failure is None:
                         with suppress(OSError, PartitionError):  # the upkeep logs it
-                            apply_retention(partition, self.clock.now_ms())
+                            apply_retention(partition, self.clock.now_ms(), holds)
                     await asyncio.sleep(0)
             was_full = is_full
             await self._fill_reserve()
+
+    async def _holds(self) -> Sequence[Hold] | None:
+        if self.find_holds is None or not any(one.log.config.waits_for_sinks for one in self._partitions.values()):
+            return None
+        if (holds := await self.find_holds()) is not None:
+            self._last_holds = holds
+        return holds
 
     async def _run_upkeep(self) -> None:
         ends: dict[Partition, LogPosition] = {}
@@ -487,11 +508,14 @@ class LogManager:
                 await retired.forget(self._partitions)
             except (OSError, PartitionError) as error:
                 _logger.warning("upkeep_failed", topic=PRODUCERS_STREAM, partition=0, error=str(error))
+            holds, asked_s = await self._holds(), self._loop.time()
             for partition in list(self._partitions.values()):
+                if self._loop.time() - asked_s > HOLDS_EVERY * ROOM_INTERVAL_S:  # a compaction can take long
+                    holds, asked_s = await self._holds(), self._loop.time()
                 if partition.failure is not None:
                     continue
                 try:
-                    keep_in_bounds(partition, self.clock.now_ms(), self._producer_expiration_ms)
+                    keep_in_bounds(partition, self.clock.now_ms(), self._producer_expiration_ms, holds)
                     if ends.get(partition) == partition.log.end or partition.log.is_checkpoint_due:
                         partition.request_checkpoint()
                     await erase_in_partition(partition, self._files, self.clock.now_ms())

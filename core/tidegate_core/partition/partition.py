@@ -324,6 +324,7 @@ class Partition:
             raise CorruptBatchRefused(f"{self.topic}-{self.index}: from the leader: {error}") from error
         if not checked.headers:
             return
+        self._storage.check_margin(self.topic)
         if checked.compacted_to is not None:
             log.allow_gaps()
             log.compacted_to = checked.compacted_to

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Final
 
@@ -13,6 +13,7 @@ from tidegate_core.errors import DiskFull
 from tidegate_core.log.files import NO_ROOM_ERRORS
 from tidegate_core.log.priorities import pool_of
 from tidegate_core.log.reserve import Reserve
+from tidegate_runtime.sink_holds import Hold, margin_bytes
 from tidegate_wire.kafka.disk_state import FULL_BELOW_BYTES, FULL_DISK_REMEDY
 
 MEASURE_INTERVAL_S: Final = 0.01
@@ -46,6 +47,8 @@ class Room:
         self._now_s = now_s
         self._measured_s = float("-inf")
         self._is_full = False
+        self._total_bytes = total_bytes
+        self._margin_bytes = 0
 
     @property
     def is_full(self) -> bool:
@@ -59,6 +62,15 @@ class Room:
         """Raise DiskFull if new records of this stream have to wait for space."""
         if self.is_full and pool_of(topic) is None:
             raise DiskFull("the node's disk is full, so it refuses events", hint=FULL_DISK_REMEDY)
+
+    def leave_margin(self, backlogs: Collection[tuple[Hold, int]]) -> None:
+        """Leave the room in which sinks can copy their backlogs, given the bytes that each has yet to read."""
+        self._margin_bytes = margin_bytes(backlogs, self._total_bytes)
+
+    def check_margin(self, topic: str) -> None:
+        """Raise DiskFull if a follower's copy of this stream's records would take the room that a sink needs."""
+        if self._margin_bytes:
+            self.check(topic)
 
     @property
     def wants_reserve(self) -> bool:
@@ -82,14 +94,15 @@ class Room:
         except OSError:
             return  # the next write reports the error
         limit_bytes = min(max(self._free_bytes_min, FULL_BELOW_BYTES), total_bytes * FREE_SHARE_MAX)
-        was_full = self._is_full
-        self._is_full = self._free_bytes < limit_bytes * (RESUME_FACTOR if was_full else 1)
+        self._total_bytes, was_full = total_bytes, self._is_full
+        resume_bytes = max(limit_bytes, self._margin_bytes) + limit_bytes * (RESUME_FACTOR - 1)
+        self._is_full = self._free_bytes < (resume_bytes if was_full else max(limit_bytes, self._margin_bytes))
         if self._is_full and not was_full:
             _logger.error(
                 "disk_full",
                 directory=str(self._data_dir),
                 free_bytes=self._free_bytes,
-                resumes_at_bytes=round(limit_bytes * RESUME_FACTOR),
+                resumes_at_bytes=round(resume_bytes),
                 hint=FULL_DISK_REMEDY,
             )
         elif was_full and not self._is_full:

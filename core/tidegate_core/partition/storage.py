@@ -115,6 +115,8 @@ class Storage(Generic[P]):
     """The time by which segments and producers age: it does not jump when the date is set."""
     check_room: Callable[[str], None] = lambda _: None
     """Raises DiskFull if the disk is too full for new records of a topic."""
+    check_margin: Callable[[str], None] = lambda _: None
+    """Raises DiskFull if a follower's copy of a topic's records would take the room that a sink needs."""
     news: Mailbox[P] = field(default_factory=Mailbox)
     needs_repair: asyncio.Event = field(default_factory=asyncio.Event)
     """Set when damage is found in an unreplicated partition."""

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
 import structlog
 
 from tidegate_core.errors import PartitionDamaged, StorageError
-from tidegate_core.log.cleanup import due_erasures, plan_erasure, retention_start
+from tidegate_core.log.cleanup import bytes_from, due_erasures, plan_erasure, retention_start
 from tidegate_core.log.compaction import CompactionStopped, Compactor, Rewriter, plan_compaction
 from tidegate_core.log.damage import SegmentRepair
 from tidegate_core.log.erasure import Eraser, load_erased, save_erased
@@ -19,7 +20,9 @@ from tidegate_core.log.segment import Segment, segment_path
 from tidegate_core.log.swap import SWAP_SUFFIX, CleanedSegment, load_state, save_state
 from tidegate_core.partition.partition import Partition
 from tidegate_runtime.failures import detached
+from tidegate_runtime.sink_holds import Hold, held_from
 from tidegate_runtime.tasks import spawn_awaited
+from tidegate_wire.identifiers import Offset
 
 CHECKPOINT_POLL_S: Final = 0.05
 CHECKPOINT_WAIT_S: Final = 30.0
@@ -28,23 +31,42 @@ CHECKPOINT_WAIT_S: Final = 30.0
 _logger = structlog.get_logger()
 
 
-def keep_in_bounds(partition: Partition, now_ms: int, producer_expiration_ms: int) -> None:
+def keep_in_bounds(
+    partition: Partition, now_ms: int, producer_expiration_ms: int, holds: Sequence[Hold] | None = None
+) -> None:
     """Apply `segment.ms`, `retention.ms`, `retention.bytes` and the producers' expiration.
 
     Raises:
         StorageError: the disk failed; a later attempt may work.
     """
     partition.log.roll_if_old(now_ms)
-    apply_retention(partition, now_ms)
+    apply_retention(partition, now_ms, holds)
     if partition.set_aside:
         partition.note_set_aside()
     partition.producers.expire(now_ms - producer_expiration_ms)
 
 
-def apply_retention(partition: Partition, now_ms: int) -> None:
-    """Delete what is past `retention.ms` or `retention.bytes`. After a StorageError, a later attempt may work."""
+def _held_from(partition: Partition, holds: Sequence[Hold] | None) -> Offset | None:
+    """Return the log offset of the first record that retention keeps for a sink, if there is one."""
+    if not partition.log.config.waits_for_sinks:
+        return None
+    offset = held_from(holds, partition.topic, partition.index)
+    return None if offset is None else partition.client_offsets.to_log(offset)
+
+
+def backlog_bytes(partition: Partition, hold: Hold) -> int:
+    """Return roughly how much of a partition retention keeps for one sink."""
+    offset = _held_from(partition, [hold])
+    return 0 if offset is None else bytes_from(partition.log.segments, offset)
+
+
+def apply_retention(partition: Partition, now_ms: int, holds: Sequence[Hold] | None) -> None:
+    """Delete what is past `retention.ms` or `retention.bytes`. After a StorageError, a later attempt may work.
+
+    `holds` is None while it is unknown what the sinks have copied.
+    """
     log = partition.log
-    start = retention_start(log.segments, log.config, partition.high_watermark, now_ms)
+    start = retention_start(log.segments, log.config, partition.high_watermark, now_ms, _held_from(partition, holds))
     if partition.is_leader and start > log.log_start_offset:  # followers adopt the leader's log start
         partition.delete_before(start)
         partition.news.appended(partition)  # or the followers would keep their copies until the next record

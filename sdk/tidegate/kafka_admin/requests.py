@@ -26,11 +26,8 @@ from kio.schema.describe_quorum.v0 import request as describe_quorum
 from kio.schema.describe_quorum.v0.response import DescribeQuorumResponse
 from kio.schema.elect_leaders.v2 import request as elect_leaders
 from kio.schema.elect_leaders.v2.response import ElectLeadersResponse
-from kio.schema.find_coordinator.v2.request import FindCoordinatorRequest
 from kio.schema.find_coordinator.v2.response import FindCoordinatorResponse
-from kio.schema.list_groups.v3.request import ListGroupsRequest as ListGroupsRequestV3
 from kio.schema.list_groups.v3.response import ListGroupsResponse as ListGroupsResponseV3
-from kio.schema.list_groups.v4.request import ListGroupsRequest as ListGroupsRequestV4
 from kio.schema.list_groups.v4.response import ListGroupsResponse as ListGroupsResponseV4
 from kio.schema.list_offsets.v5.response import ListOffsetsResponse
 from kio.schema.list_partition_reassignments.v0 import request as list_reassignments
@@ -38,7 +35,6 @@ from kio.schema.list_partition_reassignments.v0.response import ListPartitionRea
 from kio.schema.metadata.v8.response import MetadataResponse
 from kio.schema.offset_commit.v7 import request as offset_commit
 from kio.schema.offset_commit.v7.response import OffsetCommitResponse
-from kio.schema.offset_fetch.v6 import request as offset_fetch
 from kio.schema.offset_fetch.v6.response import OffsetFetchResponse
 from kio.schema.types import BrokerId, GroupId, TopicName
 from kio.static.primitive import i8, i32, i64
@@ -46,6 +42,9 @@ from kio.static.primitive import i8, i32, i64
 from tidegate.event import StreamPartition
 from tidegate.kafka_admin.errors import RequestRefused
 from tidegate.kafka_admin.values import Allowed, DiskUsage, GroupInfo, GroupListing, MemberInfo, OffsetFound, QuorumInfo
+from tidegate_runtime.kafka_client.groups import committed_request as committed_request  # noqa: PLC0414 # exported
+from tidegate_runtime.kafka_client.groups import coordinator_request as coordinator_request  # noqa: PLC0414 # exported
+from tidegate_runtime.kafka_client.groups import groups_request as groups_request  # noqa: PLC0414 # exported
 from tidegate_runtime.kafka_client.metadata import node_or_none
 from tidegate_runtime.kafka_client.rights import ALTER_CLUSTER, DESCRIBE_CLUSTER, Right
 from tidegate_wire.kafka.messages import ErrorCode, MessageError, decode_message, milliseconds
@@ -193,11 +192,6 @@ def read_offsets(response: ListOffsetsResponse) -> dict[StreamPartition, OffsetF
 # --- groups
 
 
-def groups_request(version: int) -> ListGroupsRequestV3 | ListGroupsRequestV4:
-    """Asks a node for the groups that it coordinates; version 3 or 4."""
-    return ListGroupsRequestV4() if version == 4 else ListGroupsRequestV3()
-
-
 def read_groups(response: ListGroupsResponseV3 | ListGroupsResponseV4, node: int) -> list[GroupListing]:
     """Return the groups that `node` coordinates.
 
@@ -244,11 +238,6 @@ def read_described_groups(response: DescribeGroupsResponse) -> dict[str, GroupIn
     }
 
 
-def coordinator_request(group: str) -> FindCoordinatorRequest:
-    """Ask any node which node coordinates a group."""
-    return FindCoordinatorRequest(key=group, key_type=i8(0))
-
-
 def read_coordinator(response: FindCoordinatorResponse, group: str) -> int:
     """The coordinator's node id.
 
@@ -262,11 +251,6 @@ def read_coordinator(response: FindCoordinatorResponse, group: str) -> int:
         needs=Right("describe", group=group),
     )
     return int(response.node_id)
-
-
-def committed_request(group: str) -> offset_fetch.OffsetFetchRequest:
-    """Asks a group's coordinator for all of its offsets."""
-    return offset_fetch.OffsetFetchRequest(group_id=GroupId(group), topics=None)
 
 
 def read_committed(response: OffsetFetchResponse, group: str) -> dict[StreamPartition, int]:

@@ -13,7 +13,13 @@ from tidegate.kafka_admin.errors import RequestRefused
 from tidegate.kafka_admin.ownership import read_ownerships
 from tidegate.kafka_admin.values import TopicInfo
 from tidegate_runtime.kafka_client.stream_creation import OPTION_REFUSED
-from tidegate_runtime.kafka_client.topic_settings import REPLICAS, Problem
+from tidegate_runtime.kafka_client.topic_settings import (
+    REPLICAS,
+    RETENTION,
+    Problem,
+    default_retention_ms,
+    has_event_times,
+)
 
 
 async def gateway_streams(admin: KafkaAdmin) -> list[TopicInfo]:
@@ -49,8 +55,12 @@ async def correct(admin: KafkaAdmin, stream: str, problem: Problem, *, only_chec
     Raises:
         RequestRefused: the client lacks a permission.
     """
+    changes: dict[str, str | None] = dict(problem.fix)
+    if RETENTION in changes and has_event_times(stream) and not await streams.has_own_retention(admin, stream):
+        is_known = default_retention_ms(await streams.read_defaults(admin)) == int(problem.fix[RETENTION])
+        changes |= {RETENTION: None} if is_known else {}  # it stays the default, which waits for sinks
     try:
-        return "; ".join(await streams.store_settings(admin, stream, problem.fix, only_check=only_check))
+        return "; ".join(await streams.store_settings(admin, stream, changes, only_check=only_check))
     except RequestRefused as error:
         if error.code not in OPTION_REFUSED:
             raise

@@ -49,6 +49,7 @@ from tidegate_runtime.kafka_client.topic_settings import (
     Problem,
     StreamOptions,
 )
+from tidegate_runtime.sink_holds import WAITS_SETTING
 from tidegate_wire.internal_streams import OWN_PREFIXES
 from tidegate_wire.kafka.acls import Operation
 from tidegate_wire.kafka.messages import ErrorCode, milliseconds
@@ -102,6 +103,8 @@ class StreamReport:
     """It is empty if ACLs don't let this client read them. It lacks `retention.ms` if only that is unknown."""
     problems: tuple[Problem, ...] = ()
     """The settings that break one of Tidegate's promises. A stream of the built-in core has none."""
+    waits_for_sinks: bool = False
+    """Whether its retention by time is the default, which deletes only what every sink has copied."""
 
     @property
     def replicas(self) -> int:
@@ -149,11 +152,15 @@ async def describe_streams(admin: KafkaAdmin, topics: Sequence[TopicInfo]) -> li
         admin.is_built_in_core(),
     )
     effective = settings if is_built_in else await _effective(admin, settings)
+    waiting = (
+        set(await waiting_since(admin, list(settings))) if is_built_in else _with_default_retention(effective, settings)
+    )
     unenforced = [] if is_built_in else await unenforced_retentions(admin, list(settings))
     return [
         StreamReport(
             name=topic.name,
             settings=effective.get(topic.name, {}),
+            waits_for_sinks=topic.name in waiting,
             problems=() if is_built_in else _problems(topic, settings.get(topic.name, {}), unenforced),
             partitions=tuple(
                 PartitionReport(
@@ -171,6 +178,26 @@ async def describe_streams(admin: KafkaAdmin, topics: Sequence[TopicInfo]) -> li
         )
         for topic in topics
     ]
+
+
+async def waiting_since(admin: KafkaAdmin, names: Sequence[str]) -> dict[str, int]:
+    """Return the streams of the built-in core whose retention waits for sinks, with the time since when it does."""
+    stored = await _settings(admin, names, keys=(WAITS_SETTING,)) if names else {}
+    return {name: int(one[WAITS_SETTING].value) for name, one in stored.items() if WAITS_SETTING in one}
+
+
+def _with_default_retention(
+    effective: Mapping[str, Mapping[str, Setting]], stored: Mapping[str, Mapping[str, Setting]]
+) -> set[str]:
+    """Return the streams from which the bridges delete by a retention that nobody has chosen."""
+    recorded = (name for name in stored if topic_settings.needs_retention_record(name, _values(stored[name])))
+    return {name for name in recorded if RETENTION in effective[name] and effective[name][RETENTION].is_default}
+
+
+async def has_own_retention(admin: KafkaAdmin, name: str) -> bool:
+    """Whether a topic's `retention.ms` was set on it, and is not the cluster's default."""
+    stored = (await _settings(admin, [name], keys=(RETENTION,))).get(name, {})
+    return RETENTION not in stored or not stored[RETENTION].is_default
 
 
 async def read_problems(admin: KafkaAdmin, topics: Sequence[TopicInfo]) -> dict[str, tuple[Problem, ...]]:
@@ -201,7 +228,7 @@ async def maybe_compacted(admin: KafkaAdmin, names: Sequence[str]) -> set[str]:
 async def retained_by_arrival(admin: KafkaAdmin, names: Sequence[str]) -> set[str]:
     """Return those of the streams from which the bridges delete old events."""
     stored = await _settings(admin, names, keys=(RETENTION,))
-    return {name for name, kept_ms in (await _by_arrival(admin, stored)).items() if kept_ms not in (None, FOREVER)}
+    return {name for name, kept in (await _by_arrival(admin, stored)).items() if kept and int(kept.value) != FOREVER}
 
 
 async def unenforced_retentions(admin: KafkaAdmin, names: Sequence[str]) -> list[str]:
@@ -222,25 +249,29 @@ def _values(stored: Mapping[str, Setting]) -> dict[str, str]:
 async def _effective(admin: KafkaAdmin, stored: Mapping[str, dict[str, Setting]]) -> dict[str, dict[str, Setting]]:
     """Replace `retention.ms` with the retention by arrival."""
     effective = {name: dict(settings) for name, settings in stored.items()}
-    for name, retention_ms in (await _by_arrival(admin, stored)).items():
-        if retention_ms is None:
+    for name, kept in (await _by_arrival(admin, stored)).items():
+        if kept is None:
             del effective[name][RETENTION]
         else:
-            effective[name][RETENTION] = Setting(str(retention_ms), is_default=False)
+            effective[name][RETENTION] = kept
     return effective
 
 
-async def _by_arrival(admin: KafkaAdmin, stored: Mapping[str, Mapping[str, Setting]]) -> dict[str, int | None]:
+async def _by_arrival(admin: KafkaAdmin, stored: Mapping[str, Mapping[str, Setting]]) -> dict[str, Setting | None]:
     """Return the streams that have a retention by arrival. It is None if `tidegate.retention` can't be read."""
     values = {name: _values(settings) for name, settings in stored.items()}
     recorded = [name for name in values if topic_settings.needs_retention_record(name, values[name])]
-    records, ids = RetentionRecords(), {}
+    records, ids, default_ms = RetentionRecords(), {}, None
     if recorded:
         with suppress(CoreUnreachable, RequestRefused):
             records, ids = await retention.read_records(admin), await admin.topic_ids(recorded)
-    found = {name: records.retention_ms(name, ids.get(name, ""), values[name]) for name in values}
-    unknown = dict.fromkeys(set(recorded) - ids.keys())
-    return {name: retention_ms for name, retention_ms in found.items() if retention_ms is not None} | unknown
+            default_ms = topic_settings.default_retention_ms(await read_defaults(admin))
+    found: dict[str, Setting | None] = {
+        name: Setting(str(retention_ms), records.waits_for_sinks(name, ids.get(name, ""), default_ms))
+        for name in values
+        if (retention_ms := records.retention_ms(name, ids.get(name, ""), values[name])) is not None
+    }
+    return found | dict.fromkeys(set(recorded) - ids.keys())
 
 
 async def read_defaults(admin: KafkaAdmin) -> dict[str, str]:
@@ -305,7 +336,8 @@ async def create_stream(
         return Answer(ErrorCode.none, None)
 
     asked = StreamOptions(replicas=replicas, settings=settings)
-    retention_ms = await _retention_to_record(admin, name, topic_settings.wanted_retention(name, settings))
+    wanted = topic_settings.wanted_retention(name, settings)
+    retention_ms = await _retention_to_record(admin, name, wanted)
     has_owner = not name.startswith(OWN_PREFIXES) and not await admin.is_built_in_core()
     safeguards = await _safeguards(admin, name, asked)
     if has_owner:
@@ -319,7 +351,7 @@ async def create_stream(
     if has_owner:
         await ownership.write_owner(admin, name, Ownership.CREATED)
     if retention_ms is not None and topic_settings.needs_retention_record(name, answer.settings):
-        await retention.write_record(admin, name, retention_ms)
+        await retention.write_record(admin, name, retention_ms, is_default=wanted is None)
     return topic_settings.differences(name, answer.settings, _values((await _settings(admin, [name])).get(name, {})))
 
 
@@ -399,11 +431,11 @@ async def store_settings(
     """Change settings as `alter_settings` does, but fail if the retention can't count from arrival."""
     retention_ms = await _retention_to_record(admin, name, changes[RETENTION]) if RETENTION in changes else None
     if retention_ms is not None:
-        changes = {**changes, RETENTION: str(FOREVER)}
+        is_default, changes = changes[RETENTION] is None, {**changes, RETENTION: str(FOREVER)}
         await _store(admin, name, changes, only_check=True)
         await prepare_records(admin, retention.NEEDS, _NO_RETENTION, only_check=only_check)
         if not only_check:  # the record comes first, so that an earlier one never applies again
-            await retention.write_record(admin, name, retention_ms)
+            await retention.write_record(admin, name, retention_ms, is_default=is_default)
     return await _store(admin, name, changes, only_check=only_check)
 
 

@@ -12,7 +12,7 @@ from tidegate_wire.records import RecordBatchBuilder
 
 
 async def write_about(
-    admin: KafkaAdmin, stream: str, to: StreamPartition, what: str, record: Callable[[str], tuple[bytes, bytes]]
+    admin: KafkaAdmin, stream: str, to: StreamPartition, what: str, record: Callable[[str], tuple[bytes, bytes | None]]
 ) -> None:
     """Write the key and value that `record(topic_id)` returns. `what` begins an error's text.
 

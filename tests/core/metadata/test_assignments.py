@@ -91,7 +91,7 @@ def test_nothing_is_deleted_from_a_log_before_the_metadata_is_read() -> None:
 )
 def test_a_value_without_effect_is_kept_ignored_or_refused(name, quiet, ignored, refused) -> None:
     assert (kept_settings({name: quiet}), ignored_settings({name: quiet})) == ({name: quiet}, {})
-    assert config_of({name: quiet}, {}) == LogConfig()
+    assert config_of({name: quiet}, {}) == config_of({}, {})
     if ignored is not None:
         assert (kept_settings({name: ignored}), list(ignored_settings({name: ignored}))) == ({}, [name])
     with pytest.raises(InvalidLogConfig, match=name):
@@ -102,7 +102,9 @@ def test_a_value_without_effect_is_kept_ignored_or_refused(name, quiet, ignored,
 def test_every_setting_without_effect_is_described_with_a_value_that_is_taken() -> None:
     described = describe_settings(LogConfig(), {}, 3)
     assert not ignored_settings(described)
-    assert config_of({name: described[name] for name in (*FIXED_SETTINGS, "min.insync.replicas")}, {}) == LogConfig()
+    assert config_of({name: described[name] for name in (*FIXED_SETTINGS, "min.insync.replicas")}, {}) == config_of(
+        {}, {}
+    )
     assert described["min.insync.replicas"] == "2"
     assert describe_settings(LogConfig(), {"min.insync.replicas": "1"}, 3)["min.insync.replicas"] == "1"
     assert note_on("retention.ms") is None

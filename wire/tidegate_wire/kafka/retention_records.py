@@ -12,6 +12,10 @@ from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get,
 
 RETENTION_STREAM: Final = "tidegate.retention"
 
+ARRIVALS_STREAM: Final = "tidegate.arrivals"
+HOLD_PREFIX: Final = "sink:"
+"""With a group's name, the key under which the bridges remember a sink's hold in `ARRIVALS_STREAM`."""
+
 Author = Literal["operator", "bridge"]
 AUTHORS: Final[tuple[Author, ...]] = ("operator", "bridge")
 """In the order of their precedence."""
@@ -38,12 +42,13 @@ class RetentionKey(NamedTuple):
         return cls(*parts)
 
 
-def encode_retention(retention_ms: int) -> bytes:
-    """Return the value of a record. -1 means forever."""
-    return to_json({"retention_ms": retention_ms})
+def encode_retention(retention_ms: int, *, is_default: bool | None = False) -> bytes:
+    """Return the value of a record. -1 means forever. `is_default` is None if it is unknown who chose the retention."""
+    return to_json({"retention_ms": retention_ms} | ({} if is_default is None else {"is_default": is_default}))
 
 
-def decode_retention(value: bytes) -> int:
-    """Decode the value of a record, or raise UplinkMessageError."""
-    retention_ms: int = get(from_json(value, "retention"), "retention_ms", int)
-    return retention_ms
+def decode_retention(value: bytes) -> tuple[int, bool | None]:
+    """Decode a record's value into the arguments of `encode_retention`, or raise UplinkMessageError."""
+    fields = from_json(value, "retention")
+    is_default = fields.get("is_default")
+    return get(fields, "retention_ms", int), is_default if isinstance(is_default, bool) else None

@@ -20,6 +20,7 @@ RETENTION_SETTINGS: Final = ("cleanup.policy", "retention.ms", "retention.bytes"
 """These are recorded even if they are the cluster's defaults, which may change."""
 
 DELETED_IDS_MAX: Final = 100
+_DEFAULT_RETENTION: Final = str(7 * 86_400_000)
 
 _NOT_KEPT: Final = ("tidegate.", "leader.replication.", "follower.replication.")
 """Prefixes of settings that name offsets or replicas of one topic."""
@@ -45,6 +46,8 @@ class StreamRecord:
     partitions: int
     settings: Mapping[str, str]
     """It is empty if the cluster hides them. `retention.ms` counts from arrival, also on Apache Kafka."""
+    waits_for_sinks: bool = False
+    """Whether `retention.ms` is only the default. Setting it on a new topic would end the wait for sinks."""
     deleted_ids: tuple[str, ...] = ()
     """The ids of earlier topics with this name, oldest first."""
     has_defaults: bool = False
@@ -59,13 +62,21 @@ class StreamRecord:
         """The settings that decide how long events are kept."""
         return {name: self.settings[name] for name in RETENTION_SETTINGS if name in self.settings}
 
+    @property
+    def chosen_retention(self) -> dict[str, str]:
+        """The part of `retention` with which the stream is created again."""
+        return {
+            name: text for name, text in self.retention.items() if name != "retention.ms" or not self.waits_for_sinks
+        }
+
     def after(self, before: StreamRecord | None, now_ms: int, *, is_created: bool = False) -> Self:
         """Return the record that follows `before`, if this is how the stream looks now."""
         if before is None or before.cluster != self.cluster:
             return replace(self, has_defaults=is_created and not (before and before.settings))
         if before.topic_id == self.topic_id and (self.topic_id or not is_created):
             kept = {name: getattr(before, name) for name in ("deleted_ids", "has_defaults", "returned_ms", "earlier")}
-            return replace(self, settings=self.settings or before.settings, **kept)
+            known = self if self.settings else before
+            return replace(self, settings=known.settings, waits_for_sinks=known.waits_for_sinks, **kept)
         deleted_ids = (*before.deleted_ids, before.topic_id)[-DELETED_IDS_MAX:]
         return replace(self, deleted_ids=deleted_ids, returned_ms=now_ms, earlier=before.retention)
 
@@ -83,13 +94,16 @@ class StreamRecord:
         fields = from_json(value, "stream")
         if not 0 < (partitions := get(fields, "partitions", int)) < 2**31:
             raise UplinkMessageError(f"a stream can't have {partitions} partitions")
+        settings, has_defaults = _settings(fields, "settings"), get(fields, "has_defaults", bool, default=False)
+        was_default = has_defaults and settings.get("retention.ms") == _DEFAULT_RETENTION  # for earlier versions
         return cls(
             cluster=get(fields, "cluster", str),
             topic_id=get(fields, "topic_id", str),
             partitions=partitions,
-            settings=_settings(fields, "settings"),
+            settings=settings,
+            waits_for_sinks=get(fields, "waits_for_sinks", bool, default=was_default),
             deleted_ids=tuple(strings(get(fields, "deleted_ids", list, []), "deleted_ids")),
-            has_defaults=get(fields, "has_defaults", bool, default=False),
+            has_defaults=has_defaults,
             returned_ms=get(fields, "returned_ms", int, 0),
             earlier=_settings(fields, "earlier"),
         )

@@ -12,7 +12,10 @@ from tidegate.kafka_admin import GroupInfo, GroupListing, MemberInfo
 from tidegate.sink_report import INTERVAL_MS, SinkReport
 from tidegate_admin.observe.state.cluster import StreamTracker
 from tidegate_admin.observe.state.model import GroupPartitionView, GroupView, Health, MemberView
+from tidegate_admin.observe.state.model.cluster import HeldView
 from tidegate_admin.observe.state.rates import CounterRate, RateHistory
+from tidegate_admin.observe.state.retention import Expiry
+from tidegate_runtime.sink_holds import Commit, Hold, Partition, hold_of
 from tidegate_wire.kafka.offset_jumps import count_offsets
 
 GROUPS_MAX: Final = 1_000
@@ -47,6 +50,8 @@ class _Group:
     info: GroupInfo | None = None
     committed: Mapping[StreamPartition, int] = field(default_factory=dict)
     sink_reports: tuple[SinkReport, ...] = ()
+    commits: Mapping[Partition, Commit] = field(default_factory=dict)
+    """The offsets with their metadata, if the group is a sink."""
     is_unread: bool = False
     handled: int = 0
     rate: CounterRate = field(default_factory=lambda: CounterRate(_RATE_WINDOW_S))
@@ -63,7 +68,7 @@ class GroupTracker:
         self._times: dict[tuple[StreamPartition, int], int] = {}
         self._views: tuple[GroupView, ...] | None = None
         self._views_ms = 0
-        self._expiring_below: Mapping[StreamPartition, int] = {}
+        self._expiry = Expiry()
         self.left_out = 0
         """How many groups are beyond `GROUPS_MAX`."""
         self.growing: frozenset[str] = frozenset()
@@ -121,13 +126,43 @@ class GroupTracker:
             # Older ones are on partitions that the sink no longer reads.
             group.sink_reports = tuple(one for one in reports if reports[0].time_ms - one.time_ms < 2 * INTERVAL_MS)
 
-    def expiring(self, below: Mapping[StreamPartition, int]) -> None:
+    def take_commits(self, name: str, commits: Mapping[Partition, Commit]) -> None:
+        """Record a group's offsets with their metadata, from which follows what a sink holds."""
+        self.annotated(name, [one.metadata for one in commits.values() if one.metadata])
+        if (group := self._groups.get(name)) is not None:
+            group.commits = commits if group.sink_reports else {}
+
+    def expiring(self, expiry: Expiry) -> None:
         """Record the offsets below which retention will soon delete events."""
-        self._expiring_below, self._views = below, None
+        self._expiry, self._views = expiry, None
+
+    def _hold(self, group: _Group) -> Hold | None:
+        is_running = group.info is not None and bool(group.info.members)
+        return hold_of(group.listing.name, group.commits, is_running=is_running, since_ms=self._expiry.since_ms)
+
+    def _unread(self, hold: Hold | None) -> dict[StreamPartition, tuple[int, int]]:
+        """Return the range of offsets that a sink has yet to copy, also where it has never committed."""
+        if hold is None:
+            return {}
+        firsts = ((one, hold.first_unread(*one), self._streams.bounds(one)) for one in self._streams.partitions())
+        ranges = {one: (max(first, at[0]), at[1]) for one, first, at in firsts if first is not None and at is not None}
+        return {partition: (first, end) for partition, (first, end) in ranges.items() if first < end}
+
+    def _held(self, hold: Hold | None) -> tuple[HeldView, ...]:
+        unread = {one: span for one, span in self._unread(hold).items() if one in self._expiry.below_if_held}
+        held = []
+        for stream in self._streams.views() if unread else ():
+            if spans := {one: span for one, span in unread.items() if one.stream == stream.name}:
+                events = sum(self._streams.events_between(one, *span) for one, span in spans.items())
+                size_bytes = (stream.size_bytes or 0) * events // max(stream.events, events, 1)
+                is_overdue = any(first < self._expiry.below.get(one, 0) for one, (first, _) in spans.items())
+                held.append(HeldView(stream=stream.name, events=events, size_bytes=size_bytes, is_overdue=is_overdue))
+        return tuple(held)
 
     def lagging_streams(self) -> set[str]:
         """Return the streams in which a group has unread events."""
-        return {
+        held = {one.stream for group in self._groups.values() for one in self._unread(self._hold(group))}
+        return held | {
             partition.stream
             for group in self._groups.values()
             for partition, committed in group.committed.items()
@@ -204,16 +239,21 @@ class GroupTracker:
     # --- views
 
     def views(self, now_ms: int) -> tuple[GroupView, ...]:
-        """Return the views, ordered by name. They are rebuilt after a change, or else once a second."""
+        """Return the views, ordered by name. They are rebuilt after a change, or else once a second.
+
+        The group of a sink that was uninstalled or replaced is left out, because nobody expects it to read on.
+        """
         if self._views is None or not 0 <= now_ms - self._views_ms < VIEWS_INTERVAL_MS:
-            self._views = tuple(self._view(name, group, now_ms) for name, group in sorted(self._groups.items()))
+            shown = sorted(name for name, group in self._groups.items() if not _is_released(group))
+            self._views = tuple(self._view(name, self._groups[name], now_ms) for name in shown)
             self._views_ms = now_ms
         return self._views
 
     def _view(self, name: str, group: _Group, now_ms: int) -> GroupView:
         info = group.info
         members = () if info is None else info.members
-        partitions = self._partition_views(group, members)
+        hold = self._hold(group)
+        partitions = self._partition_views(group, members, hold)
         lags = [
             count_offsets(one.jumps, one.committed, one.high_watermark)
             for one in partitions
@@ -228,6 +268,7 @@ class GroupTracker:
             partitions=partitions,
             lag_events=lag,
             sink_reports=group.sink_reports,
+            held=self._held(hold),
             lag_s=self._lag_s(partitions, now_ms),
             rate_per_s=group.rate.per_s,
             history=group.history.values,
@@ -242,13 +283,18 @@ class GroupTracker:
             return Health.WARNING
         return Health.OK
 
-    def _partition_views(self, group: _Group, members: tuple[MemberInfo, ...]) -> tuple[GroupPartitionView, ...]:
+    def _partition_views(
+        self, group: _Group, members: tuple[MemberInfo, ...], hold: Hold | None
+    ) -> tuple[GroupPartitionView, ...]:
         owners = {partition: member.name for member in members for partition in member.partitions}
         views: list[GroupPartitionView] = []
         for partition in sorted(owners.keys() | group.committed.keys()):
             span = self._streams.span(partition)
             if span is None:
                 continue
+            below = self._expiry.below.get(partition)
+            if hold is not None and hold.first_unread(*partition) is not None:
+                below = self._expiry.below_if_held.get(partition, below)
             views.append(
                 GroupPartitionView(
                     stream=partition.stream,
@@ -256,12 +302,16 @@ class GroupTracker:
                     committed=group.committed.get(partition),
                     high_watermark=span[1],
                     log_start=span[0],
-                    expiring_below=self._expiring_below.get(partition),
+                    expiring_below=below,
                     member=owners.get(partition, ""),
                     jumps=span[2],
                 )
             )
         return tuple(views)
+
+
+def _is_released(group: _Group) -> bool:
+    return _state(group) == _NO_MEMBERS and any(report.is_released for report in group.sink_reports[:1])
 
 
 def _state(group: _Group) -> str:

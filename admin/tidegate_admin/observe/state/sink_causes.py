@@ -120,7 +120,7 @@ def sink_gaps(snapshot: Snapshot) -> Iterator[Finding]:
             continue
         kind, streams = sink_kind(group), f"stream {gaps.stream}" if gaps.stream else "several streams"
         why = "Retention deleted them before the sink could copy them."
-        hint = "Raise the stream's retention with `tidegate stream alter`, so that the sink has more time."
+        hint = "To make retention wait for sinks, run `tidegate stream alter NAME --unset retention.ms`."
         if gaps.was_emptied:
             why = "It was emptied or replaced, and retention has deleted them from the core."
             hint = "If you have a backup of the destination, stop the sink and restore that backup."
@@ -162,11 +162,7 @@ def _of_retention(notice: SinkNotice, service: ServiceName) -> tuple[str, str] |
         hint = "Until that is repaired, the disk forecast assumes that the sink deletes none of these rows."
         return f"can't keep {notice.topic}_retention_days", hint
     if notice.kind == sink_report.RETENTION_WAITS:
-        return "waits before it applies a shorter retention", (
-            "If that is a mistake, correct the setting. "
-            f"To apply every waiting retention now, run `{service.install_command} --yes`. "
-            "If you start the sink by hand, run `tidegate sink postgres retention` with its options instead."
-        )
+        return "needs a confirmation for a shorter retention", service.retention_advice
     return None
 
 

@@ -12,7 +12,14 @@ from tidegate.kafka_admin.errors import RequestRefused
 from tidegate.kafka_admin.ownership import read_ownerships
 from tidegate.kafka_admin.requests import check
 from tidegate.kafka_admin.stream_safety import gateway_streams
-from tidegate.kafka_admin.streams import StreamReport, add_partitions, alter_settings, create_stream, describe_streams
+from tidegate.kafka_admin.streams import (
+    StreamReport,
+    add_partitions,
+    alter_settings,
+    create_stream,
+    describe_streams,
+    read_defaults,
+)
 from tidegate.kafka_admin.values import TopicInfo
 from tidegate_admin.fleet.sites.sync import some_names
 from tidegate_admin.recovery.move.checks import Obstacle, missing_right
@@ -22,9 +29,11 @@ from tidegate_runtime.kafka_client.rights import Right
 from tidegate_runtime.kafka_client.stream_creation import OPTION_REFUSED, create_topic_request, read_created
 from tidegate_runtime.kafka_client.topic_settings import (
     CLEANUP_POLICY,
+    FOREVER,
     RETENTION,
     TIMESTAMP_TYPE,
     StreamOptions,
+    default_retention_ms,
     deletes,
     must_last,
     optional_setting,
@@ -105,7 +114,7 @@ async def plan_streams(old: Cluster, new: Cluster, topics: Sequence[TopicInfo]) 
             if name in there:
                 await _plan_changes(plan, new, report, there[name])
                 continue
-            requested = _carried_settings(report)
+            requested = await _without_default_retention(plan, new, report)
             accepted = await _accepted_settings(new, name, len(report.partitions), requested)
             plan.to_create[name] = len(report.partitions), accepted
             unknown |= {f"{setting} of {name}" for setting in requested.keys() - accepted.keys()}
@@ -126,6 +135,21 @@ def _carried_settings(report: StreamReport) -> dict[str, str]:
         if (name in _ALWAYS_CARRIED or not (setting.is_default or name.startswith(_NEVER_CARRIED)))
         and not (must_last(report.name) and name in RETENTION_SETTINGS)
     }
+
+
+async def _without_default_retention(plan: StreamPlan, new: Cluster, report: StreamReport) -> dict[str, str]:
+    """A retention that is set does not wait for sinks. So a default is carried only if the new cluster's is shorter."""
+    settings = _carried_settings(report)
+    if report.waits_for_sinks and RETENTION in settings:
+        default_ms = default_retention_ms(await new.call(read_defaults))
+        if default_ms is not None and (default_ms == FOREVER or 0 <= int(settings[RETENTION]) <= default_ms):
+            del settings[RETENTION]
+        else:
+            plan.notes.append(
+                f"{report.name} keeps its retention, which then does not wait for sinks; to use the new cluster's "
+                f"default, which does, run `tidegate stream alter {report.name} --unset {RETENTION}` there"
+            )
+    return settings
 
 
 async def _plan_changes(plan: StreamPlan, new: Cluster, requested: StreamReport, found: StreamReport) -> None:

@@ -50,6 +50,7 @@ from tidegate_core.cluster.groups.records import (
 )
 from tidegate_core.cluster.groups.rules import GroupRules, GroupState
 from tidegate_core.protocol.error_codes import KafkaError
+from tidegate_runtime.sink_holds import Commit, hold_of
 from tidegate_wire.kafka.messages import ErrorCode
 
 OFFSET_METADATA_BYTES_MAX: Final = 4096
@@ -441,7 +442,13 @@ class Coordinator:
         surplus = len(self.groups) - self._limits.groups_max // 2
         if surplus <= 0:
             return []
-        return heapq.nsmallest(surplus, filter(self._is_abandoned, self.offsets), key=self._last_used_ms)
+        unused = (name for name in self.offsets if self._is_abandoned(name) and not self._holds_events(name))
+        return heapq.nsmallest(surplus, unused, key=self._last_used_ms)
+
+    def _holds_events(self, group_id: str) -> bool:
+        """Whether retention may be waiting for the group's sink. Deleting the group would end that wait."""
+        commits = {key: Commit(one.offset, one.metadata) for key, one in self.offsets[group_id].items()}
+        return hold_of(group_id, commits, is_running=False, since_ms=0) is not None
 
     def offsets_expired(self, group_id: str, partitions: Iterable[TopicPartition]) -> list[Change]:
         """Return the changes that delete a surplus group's offsets, unless the group is in use again."""

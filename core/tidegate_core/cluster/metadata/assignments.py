@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
 from functools import lru_cache
 from typing import Final, NamedTuple
 
@@ -169,7 +170,8 @@ def config_of(settings: Mapping[str, str], default_settings: Mapping[str, str]) 
 
 @lru_cache(_CONFIGS_CACHED)
 def _config(settings: tuple[tuple[str, str], ...]) -> LogConfig:
-    return LogConfig.from_names(log_settings(dict(settings)))
+    config = LogConfig.from_names(log_settings(dict(settings)))
+    return replace(config, waits_for_sinks=config.deletes and "retention.ms" not in dict(settings))
 
 
 def config_before_metadata(topic: str) -> LogConfig:

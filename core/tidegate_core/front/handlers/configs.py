@@ -24,6 +24,7 @@ from tidegate_core.protocol.translate import Fields
 from tidegate_runtime.disks.usage import USAGE_SETTING
 from tidegate_runtime.enrolment.erasure import ERASED, ERASES
 from tidegate_runtime.kafka_client.configs import ConfigOperation, ConfigResource
+from tidegate_runtime.sink_holds import WAITS_SETTING
 from tidegate_runtime.tls.identity import certificate_expiries
 from tidegate_wire.kafka import acls
 from tidegate_wire.kafka.disk_state import DISK_STATE_SETTING
@@ -119,7 +120,12 @@ def _jumps_of(node: Node, name: str) -> dict[str, Any]:
 
 def _configs_of(node: Node, resource: Any, request: DescribeConfigsRequest) -> list[dict[str, Any]]:
     if resource.resource_type == ConfigResource.TOPIC:
-        return _topic_configs(node, resource, request)
+        configs = _topic_configs(node, resource, request)
+        if WAITS_SETTING in (resource.configuration_keys or ()):  # tools would copy it from a listing of all settings
+            own = node.image.topics[resource.resource_name].settings
+            if config_of(own, node.settings.topic_defaults).waits_for_sinks:
+                configs.append(_read_only(WAITS_SETTING, str(node.holds_since_ms), _Type.LONG))
+        return configs
     if resource.resource_type == ConfigResource.NODE:
         configs = _node_configs(node, resource.resource_name)
         if USAGE_SETTING in (resource.configuration_keys or ()):  # it is too long for a listing of all settings

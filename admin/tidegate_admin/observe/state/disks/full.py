@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from tidegate_admin.observe.state.finding import Finding
 from tidegate_admin.observe.state.model import NodeView, Snapshot
+from tidegate_admin.observe.state.sink_holds import held_text, release_hint
 from tidegate_admin.units import size
 from tidegate_runtime import causes
 from tidegate_wire.errors import TidegateError
@@ -56,6 +57,8 @@ def full_disks(snapshot: Snapshot) -> Iterator[Finding]:
             hint = f"{FULL_DISK_REMEDY[0].upper()}{FULL_DISK_REMEDY[1:]}."
             if (sql_bytes := _sql_bytes(snapshot, node)) > (node.disk_used_bytes or 0):
                 hint += f" PostgreSQL takes {size(sql_bytes)} there; see `tidegate manual data/retention`."
+            for group in (one for one in snapshot.groups if held_text(one)):
+                hint += f" The sink of group {group.name} lags.{held_text(group)}{release_hint(group)}"
             yield Finding(causes.DISK_NEARLY_FULL, f"node:{node.node_id}", text, hint, word=DISK_FULL)
 
 

@@ -122,6 +122,12 @@ def unread_events(group: GroupView) -> Counter[str]:
     return unread
 
 
+def _copies_nothing(group: GroupView) -> bool:
+    """Whether a sink is stopped, stuck or paused. The streams that it holds then grow as if they had no retention."""
+    reports = group.sink_reports[:1]
+    return not group.members or any(one.stuck_since_ms or (one.usage and one.usage.paused_since_ms) for one in reports)
+
+
 def _limit(value: int) -> float:
     return math.inf if value < 0 else value
 
@@ -138,6 +144,7 @@ class _Load:
             rate = self._rate(stream.events_per_day)  # a replica that catches up reports a higher one
             self._events_per_day[stream.name] = min(rate, self._events_per_day.get(stream.name) or rate)
         self._unread = {group.name: unread_events(group) for group in snapshot.groups if group.sink_reports}
+        self._idle_sinks = list(filter(_copies_nothing, snapshot.groups))
 
     def _rate(self, per_day: Sequence[int]) -> float:
         return self._rate_factor * per_day[self._index] if self._index < len(per_day) else 0
@@ -182,13 +189,14 @@ class _Load:
         unread = max((one[stream.name] for one in self._unread.values()), default=0)
         lag_days = unread / (self._events_per_day.get(stream.name) or 1)
         choices = () if stream.name.startswith(OWN_PREFIXES) else _STREAM_DAYS
+        is_held = any(one.stream == stream.name for group in self._idle_sinks for one in group.held)
         return Store(
             kind=STREAMS,
             name=stream.name,
             command=f"tidegate stream alter {quote(stream.name)}",
             size_bytes=stream.size_bytes,
             bytes_per_day=self._rate(stream.bytes_per_day),
-            retention_days=_limit(stream.retention_ms) / DAY_MS,
+            retention_days=math.inf if is_held else _limit(stream.retention_ms) / DAY_MS,
             late_days=30 / DAY_S,  # a node applies retention twice a minute, to segments of a tenth of its time
             late_share=0.1,
             age_days=stream.age_ms / DAY_MS,

@@ -89,6 +89,18 @@ class MemberView:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class HeldView:
+    """Describes what a stream's default retention keeps for one sink."""
+
+    stream: str
+    events: int = 0
+    size_bytes: int = 0
+    """An estimate from the average size of the stream's events. It is 0 if that is unknown."""
+    is_overdue: bool = False
+    """Whether some of the events have nearly or wholly used up their retention."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class GroupView:
     """Describes a consumer group."""
 
@@ -103,6 +115,8 @@ class GroupView:
     """How long ago the event that it reads next was written; 0 at the end."""
     sink_reports: tuple[SinkReport, ...] = ()
     """If the group is a sink, the last reports of its processes, the newest first."""
+    held: tuple[HeldView, ...] = ()
+    """If the group is a sink, the streams in which it lags and whose retention waits for it."""
     rate_per_s: float = 0.0
     history: tuple[float, ...] = ()
     health: Health = Health.UNKNOWN
