@@ -149,9 +149,12 @@ def install_sink(context: typer.Context, *, name: SinkName = None, values: Value
     """Install a sink as a service."""
     installation = installation_of(context, root, name)
     from tidegate_admin.install import sink
+    from tidegate_admin.install.sink_holds import releasing_replaced
 
-    show_notices(sink.install_sink(installation, parse_settings(values)))
-    start_service(installation)
+    with releasing_replaced(installation) as warnings:
+        show_notices(sink.install_sink(installation, parse_settings(values)))
+        start_service(installation)
+    show_notices(warnings)
 
 
 def install_postgres(
@@ -168,12 +171,15 @@ def install_postgres(
     """Install the PostgreSQL sink as a service."""
     installation = installation_of(context, root, name)
     from tidegate_admin.install import sink
+    from tidegate_admin.install.sink_holds import releasing_replaced
     from tidegate_cli.commands.sink_retention import RetentionQuestion
 
     question = RetentionQuestion(installation, given := parse_settings(values), yes=yes)
-    show_notices(sink.install_sink(installation, given, create_database=create_database, check=question.ask))
-    question.pass_on()
-    start_service(installation)
+    with releasing_replaced(installation) as warnings:
+        show_notices(sink.install_sink(installation, given, create_database=create_database, check=question.ask))
+        question.pass_on()
+        start_service(installation)
+    show_notices(warnings)
 
 
 def install_alarms(
@@ -220,7 +226,10 @@ def uninstall(context: typer.Context, *, root: Root = SYSTEM) -> None:
 
 def uninstall_sink(context: typer.Context, *, name: SinkName = None, root: Root = SYSTEM) -> None:
     """Remove a sink's service."""
-    _uninstall(installation_of(context, root, name))
+    from tidegate_admin.install.sink_holds import release_uninstalled
+
+    _uninstall(installation := installation_of(context, root, name))
+    show_notices(release_uninstalled(installation))
 
 
 def _uninstall(installation: Installation) -> None:
