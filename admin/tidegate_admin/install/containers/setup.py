@@ -27,6 +27,7 @@ from tidegate_admin.install.server.migration import migrate_gateway
 from tidegate_admin.install.server.progress import OnProgress, Progress, RestoreStep, ServiceStarted
 from tidegate_admin.install.server.record import OuterPorts
 from tidegate_admin.install.sink import install_sink
+from tidegate_admin.install.sink_holds import release_uninstalled
 from tidegate_admin.notices import Notice
 from tidegate_admin.recovery.backup.database.dumps import dumps_for
 from tidegate_admin.recovery.backup.database.restoring import restore_databases
@@ -193,6 +194,7 @@ class Setup:
         has_database = declared.creates_database and name == POSTGRES_SINK
         if _settings_in(changes) and not (name in declared.settings or name == "alarms" or has_database):
             service.uninstall()  # it is no longer declared, so it has no container either
+            self.on_notices(release_uninstalled(service))
             service.config.replace(service.config.with_suffix(".removed"))
             self._applied.save(name, values)
             self.on_notices([Notice("note", f"uninstalled {service.unit.stem}, because its settings were removed")])
