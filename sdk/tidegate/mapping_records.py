@@ -8,11 +8,13 @@ releases skip and report such a record.
 from __future__ import annotations
 
 import shlex
-from typing import Final
+from functools import cached_property
+from typing import Any, Final
 
 from tidegate.errors import ConfigError
 from tidegate.event import Event
 from tidegate.mappings import TopicMapping, TopicMappings
+from tidegate_runtime.mapping_copy import MappingCopy
 from tidegate_wire.mappings import MAPPINGS_STREAM
 from tidegate_wire.uplink.json_fields import UnreadableJsonError, from_json, to_json
 
@@ -52,15 +54,23 @@ def encode_mapping(mapping: TopicMapping) -> bytes:
     return value
 
 
-def _decode_mapping(topic: str, value: bytes) -> TopicMapping:
-    fields = from_json(value, "record")
+class _Trimmed(TopicMapping):
+    """A mapping in a reader's copy. If all its entries are for other sites, it still changes no rule of reading."""
+
+    @cached_property
+    def only_describes(self) -> bool:
+        return not self.settings_used or super().only_describes
+
+
+def _decode_mapping(topic: str, record: bytes | dict[str, Any]) -> TopicMapping:
+    value, fields = (record, from_json(record, "record")) if isinstance(record, bytes) else (b"", record)
     if (version := fields.get("version")) not in (1, 2, 3):
         raise ConfigError("its format is not version 1, 2 or 3, so it may be from a newer Tidegate")
     if len(value) > RECORD_BYTES_MAX[version]:
         raise ConfigError(f"it has more than {RECORD_BYTES_MAX[version]:,} bytes")
     if not isinstance(settings := fields.get("mapping"), dict):
         raise ConfigError("it has no object `mapping`")
-    return TopicMapping.parse(settings | {"topic": topic})
+    return (_Trimmed if fields.get("has_entries") else TopicMapping).parse(settings | {"topic": topic})
 
 
 class MappingRecords:
@@ -89,16 +99,16 @@ class MappingRecords:
 
     def _parse_all(self) -> None:
         for topic, record in self._unparsed.items():
-            self._parse(topic, record)
+            self._parse(topic, None if record.deleted else record.payload)
         self._unparsed.clear()
 
-    def _parse(self, topic: str, record: Event) -> None:
+    def _parse(self, topic: str, record: bytes | dict[str, Any] | None) -> None:
         self._by_filter.pop(topic, None)
         self._skipped.pop(topic, None)
-        if record.deleted:
+        if record is None:
             return
         try:
-            mapping = _decode_mapping(topic, record.payload)
+            mapping = _decode_mapping(topic, record)
         except (ConfigError, UnreadableJsonError) as error:
             reason = error.problem[:_SHOWN_CHARS_MAX]
         else:
@@ -123,6 +133,27 @@ class MappingRecords:
                 "check `tidegate mapping list`, and set again what is missing"
             )
         return problems
+
+
+class CopiedRecords(MappingRecords):
+    """The records of a reader's copy, which has only the mappings that match the events in the reader's streams."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.copy = MappingCopy()
+        self._parsed: dict[str, dict[str, Any]] = {}
+        self._is_changed = False
+
+    def take(self, record: Event) -> None:
+        """Apply the next record."""
+        self._is_changed |= self.copy.take(record.device.encode(), None if record.deleted else record.payload)
+
+    def _parse_all(self) -> None:
+        if self._is_changed:
+            before, self._parsed, self._is_changed = self._parsed, self.copy.mappings(), False
+            for topic in sorted({*before, *self._parsed}):
+                if before.get(topic) != self._parsed.get(topic):
+                    self._parse(topic, self._parsed.get(topic))
 
 
 def _skipped(topic: str, reason: str) -> str:

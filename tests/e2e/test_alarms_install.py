@@ -2,7 +2,7 @@
 
 import asyncio
 import json
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import pytest
 from paho.mqtt import publish
@@ -17,7 +17,7 @@ from tidegate_admin.fleet.desired.label_reader import LabelReader
 from tidegate_admin.recovery.backup.last import LastBackup
 from tidegate_admin.settings.loading import read_toml
 from tidegate_runtime.tls.identity import TlsIdentity
-from tidegate_wire.errors import RefusedError
+from tidegate_wire.errors import RefusedError, UnreachableError
 from tidegate_wire.kafka.acls import Operation
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -64,6 +64,12 @@ def ask(server, login, job):
     return asyncio.run(run())
 
 
+def labels_for(server, login):
+    with suppress(UnreachableError):  # until a bridge has copied them
+        return ask(server, login, lambda admin: LabelReader(admin).read_on())
+    return None
+
+
 def may(server, login, operation, streams):
     allowed = ask(server, login, lambda admin: admin.allowed(streams)).topics
     return {stream for stream in streams if operation in allowed[stream]}
@@ -81,7 +87,7 @@ def test_the_installed_service_raises_alarms_by_label_with_just_the_rights_that_
         assert "It is muted until" in server.must("alarms", "list").stdout
 
         own = Login.from_properties(server.etc / "alarms.properties")
-        secret = ["tidegate.commands", "tidegate.desired.accounts", "tidegate.producers"]
+        secret = ["tidegate.commands", "tidegate.convergence", "tidegate.desired.accounts", "tidegate.producers"]
         assert may(server, own, Operation.READ, ["events", *secret]) == {"events"}
         streams = [*ALARMS_WRITES, "events"]
         assert may(server, own, Operation.WRITE, [*streams, *secret, "tidegate.desired"]) == {*ALARMS_WRITES}
@@ -90,14 +96,14 @@ def test_the_installed_service_raises_alarms_by_label_with_just_the_rights_that_
         assert may(server, Login.from_settings({}, TlsIdentity.of(*files)), Operation.WRITE, streams) == {"events"}
 
         server.must("site", "label", "plant-1", "region=south")
-        assert ask(server, own, lambda admin: LabelReader(admin).read_on()) == {"plant-1": {"region": "south"}}
+        wait_until(lambda: labels_for(server, own) == {"plant-1": {"region": "south"}}, PATIENCE_S, "it has the label")
 
         # A reader's wildcards leave out the service's streams and group, and the roles change that.
         server.must("reader", "add", "other", "--stream=events", "--group=*")
         other = Login.from_properties(server.home / "other.properties")
         acls = [line.split() for line in server.must("acl", "list").stdout.splitlines()]
         assert ["other", "deny", "read", "group", "tidegate-alarms", "*"] in acls
-        with pytest.raises(RefusedError, match=r"may not read tidegate\.desired"):
+        with pytest.raises(RefusedError, match=r"may not read tidegate\.fleet\.sites"):
             ask(server, other, lambda admin: LabelReader(admin).read_on())
         assert "may not read" in server.run("alarms", "mutes", "--client-properties=other.properties").stderr
         doctor = ("doctor", "alarms", "--client-properties=other.properties")

@@ -86,6 +86,8 @@ class InternalStream(NamedTuple):
     """Says by key and value whether a record is an operator's change. Those return after a restore (ADR 0056)."""
     at_stake: str = ""
     """What happens without `settings`."""
+    has_secrets: bool = False
+    """Whether its records can hold password hashes, or the password of a site's proxy."""
     is_rewritten: bool = False
     """Whether its keys are written again all the time, so that it would fill a disk if it were kept forever."""
     bridge_may: str = "write,create"
@@ -142,6 +144,7 @@ INTERNAL_STREAMS: Final[Mapping[str, InternalStream]] = {
         Kind.OUTCOMES,
         {"retention.ms": str(OUTCOMES_KEPT_MS), "retention.bytes": "-1"},
         rules=[Rule("read", ["commander", "fleet"])],
+        has_secrets=True,
         at_stake=_COMMANDS_AT_STAKE,
     ),
     "tidegate.commands": InternalStream(
@@ -149,6 +152,7 @@ INTERNAL_STREAMS: Final[Mapping[str, InternalStream]] = {
         {"retention.ms": str(COMMANDS_KEPT_MS), "retention.bytes": "-1"},
         _CLUSTER_TIME,
         [Rule("read,write", ["commander"]), _FLEET_OWNS],
+        has_secrets=True,
         restored=_is_cancellation,
         at_stake=_COMMANDS_AT_STAKE,
     ),
@@ -185,6 +189,7 @@ INTERNAL_STREAMS: Final[Mapping[str, InternalStream]] = {
         _COMPACTED,
         _PROMPTLY,
         [_NOT_BY_BRIDGES],
+        has_secrets=True,
         restored=_is_any,
         at_stake=_DESIRED_AT_STAKE,
         bridge_may="create",
@@ -193,7 +198,8 @@ INTERNAL_STREAMS: Final[Mapping[str, InternalStream]] = {
         Kind.DESIRED,
         _COMPACTED,
         _PROMPTLY,
-        [Rule("read", ["fleet", "alarms"])],
+        [Rule("read", ["fleet"])],
+        has_secrets=True,
         at_stake="the gateway forgets how far its rollouts are",
         is_rewritten=True,
     ),
@@ -201,11 +207,28 @@ INTERNAL_STREAMS: Final[Mapping[str, InternalStream]] = {
         Kind.DESIRED,
         _COMPACTED,
         _PROMPTLY,
-        [_FLEET_OWNS, _ALARMS_READ, _NOT_BY_BRIDGES],
+        [_FLEET_OWNS, _NOT_BY_BRIDGES],
+        has_secrets=True,
         restored=_is_any,
         at_stake=_DESIRED_AT_STAKE,
         bridge_may="create",
     ),
+    "tidegate.fleet.readers": InternalStream(
+        Kind.MAPPINGS,
+        _COMPACTED,
+        restored=_is_any,
+        at_stake="readers of some streams get no mappings for new sites",
+        bridge_may="",
+    ),
+    "tidegate.fleet.sites": InternalStream(
+        None,
+        _COMPACTED,
+        _PROMPTLY,
+        [_ALARMS_READ],
+        at_stake="the alarm service lacks the sites' labels while no bridge runs",
+        is_rewritten=True,
+    ),
+    "tidegate.fleet.commands": InternalStream(None, {}, {"retention.ms": str(OUTCOMES_KEPT_MS)}),
     "tidegate.streams": InternalStream(
         Kind.STREAMS, _COMPACTED, _PROMPTLY, [_ALARMS_READ], at_stake="the gateway forgets which topics are its own"
     ),
@@ -278,6 +301,9 @@ INTERNAL_STREAMS: Final[Mapping[str, InternalStream]] = {
 
 FAMILIES: Final[Mapping[str, InternalStream]] = {
     "tidegate.commands.": INTERNAL_STREAMS["tidegate.commands"]._replace(rules=()),
+    "tidegate.mappings.": InternalStream(
+        Kind.MAPPINGS, _COMPACTED, _PROMPTLY, at_stake="a reader of some streams loses its mappings"
+    ),
     # A copy is only needed until the backlog has drained. Retention removes the keys that are no longer used.
     "tidegate.latest.": InternalStream(
         Kind.LATEST,
@@ -290,7 +316,13 @@ FAMILIES: Final[Mapping[str, InternalStream]] = {
         },
     ),
 }
-"""The prefixes of the streams that exist once for each command channel, or for each stream of events."""
+"""The prefixes of the streams that exist once for each command channel, reader, or stream of events."""
+
+SECRET_STREAMS: Final = (
+    *(name for name, row in INTERNAL_STREAMS.items() if row.has_secrets),
+    *(f"{prefix}*" for prefix, row in FAMILIES.items() if row.has_secrets),
+)
+"""The roles `monitor` and `alarms` may read none of these. A prefix ends in *."""
 
 
 def find_internal(stream: str) -> InternalStream | None:

@@ -16,6 +16,7 @@ from tidegate.alarms import ALARMS_GROUP
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.internal_streams import FAMILIES, INTERNAL_STREAMS, OWN_PREFIXES, Client, rights_of
 from tidegate_wire.kafka.stream_records import STREAMS_STREAM
+from tidegate_wire.mappings import COPY_PREFIX
 from tidegate_wire.uplink.latest import STREAM_LENGTH_MAX, latest_stream
 
 PURPOSES: Final = {
@@ -28,6 +29,7 @@ PURPOSES: Final = {
 }
 
 _INTERNAL, _GROUPS, _DEMO = "tidegate.*", "tidegate-*", "tidegate-demo-*"
+_WITHOUT_SECRETS: Final = tuple(name for name, row in INTERNAL_STREAMS.items() if not row.has_secrets)
 _PATTERN: Final = re.compile(r"[A-Za-z0-9._-]{1,249}\*?")
 _SEES_CLUSTER: Final = ("describe,describe-configs", "cluster", "")
 _WITHOUT_GROUP: Final = ("describe", "group", "tidegate-without-group")
@@ -95,7 +97,9 @@ def rules_of(component: str, tenant: Tenant) -> list[_Rule]:
             ]
         case "monitor":
             return [
-                *_on_topics("read,describe-configs", *streams, _INTERNAL),
+                *_on_topics("read,describe-configs", *streams),
+                *_on_topics("describe,describe-configs", _INTERNAL),
+                *_on_topics("read", *_WITHOUT_SECRETS, *_copies(streams)),
                 *_from_table("monitor"),
                 *_watching(groups),
             ]
@@ -107,7 +111,7 @@ def rules_of(component: str, tenant: Tenant) -> list[_Rule]:
 
 
 def _bridge(streams: Sequence[str]) -> list[_Rule]:
-    rows = {**INTERNAL_STREAMS, "tidegate.commands.*": FAMILIES["tidegate.commands."]}
+    rows = {**INTERNAL_STREAMS, **{f"{one}*": FAMILIES[one] for one in ("tidegate.commands.", COPY_PREFIX)}}
     return [
         *_on_topics("read,describe-configs", _INTERNAL),
         *((row.bridge_may, "topic", name) for name, row in rows.items() if row.bridge_may),

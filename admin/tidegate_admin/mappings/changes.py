@@ -18,6 +18,7 @@ from tidegate.mappings import TopicMapping
 from tidegate_admin.mappings.plan import Change, Plan
 from tidegate_admin.notices import Notice
 from tidegate_admin.trust.readers.grants import share_mappings
+from tidegate_admin.trust.readers.mapping_copies import update_copies
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_wire.errors import RefusedError
 from tidegate_wire.mappings import MAPPINGS_STREAM
@@ -61,12 +62,21 @@ class MappingRegistry:
             changed += [one for one in changed if one.before is None]  # readers skip these until others are removed
         batches = [_batch_of(one) for one in changed]
         if any(one.after for one in changes):
+            # This comes first, because a reader that sees the stream without having its copy stops.
+            self.notices += await share_mappings(self.admin)
             await self._create_stream()
-            self.notices += await share_mappings(self.admin)  # first, so that no reader misses a mapping
         for batch in batches:
             await self._write(batch)
+        if batches:
+            await self._update_copies()
         self.notices += plan.notices()
         return plan
+
+    async def _update_copies(self) -> None:
+        try:
+            await update_copies(self.admin)
+        except RequestRefused as error:
+            self.notices.append(Notice("note", f"readers of some streams get the change through a bridge: {error}"))
 
     async def _read(self) -> MappingRecords:
         return await read_mapping_records(self.core, self.login)

@@ -2,7 +2,7 @@
 
 Usually the bridge knows all three, and the batch passes at once. If the bridge must ask the core first, the batch
 waits. The edge's later batches with that producer id wait too, so that they stay in order. A batch with Sparkplug
-births waits in the same way while they are copied.
+births waits in the same way while they are copied, and so does one whose readers may need further mappings.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from tidegate_bridge.uplink.batch_checks import (
 )
 from tidegate_bridge.uplink.births import Births
 from tidegate_bridge.uplink.producers import Producers
+from tidegate_bridge.uplink.reader_mappings import ReaderMappings
 from tidegate_bridge.uplink.rollback_fence import RollbackFence
 from tidegate_bridge.uplink.stream_finder import StreamFinder
 from tidegate_runtime.backoff import Backoff
@@ -56,6 +57,7 @@ class BatchAuthorizer:
         *,
         fence: RollbackFence,
         births: Births,
+        mappings: ReaderMappings,
         retry_ms: int,
         chance: Chance,
     ) -> None:
@@ -66,6 +68,7 @@ class BatchAuthorizer:
         self._submit = submit
         self._fence = fence
         self._births = births
+        self._mappings = mappings
         self._retry_ms = retry_ms
         self._chance = chance
         self._queues: dict[tuple[str, int], deque[tuple[CheckedBatch, Settled]]] = {}
@@ -77,7 +80,7 @@ class BatchAuthorizer:
         queue = self._queues.get(key)
         if queue is not None:
             queue.append((batch, settled))
-        elif self._is_known(batch) and not batch.may_have_births:
+        elif self._is_known(batch) and not batch.may_have_births and not self._mappings.needs(batch):
             self._decide(batch, settled)
         else:
             self._queues[key] = deque([(batch, settled)])
@@ -126,6 +129,8 @@ class BatchAuthorizer:
             if failure is None:
                 if queue[0][0].may_have_births and self._refusal(queue[0][0]) is None:
                     await self._births.keep(queue[0][0])
+                if self._refusal(queue[0][0]) is None:
+                    await self._mappings.keep(queue[0][0])
                 self._decide(*queue[0])
                 queue.popleft()
                 continue

@@ -13,6 +13,7 @@ from tidegate_bridge.kafka.api import INTERNAL_SPEC
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.kafka.send_queue import Settled
 from tidegate_bridge.uplink.batch_checks import INTERNAL_ERROR, STREAM_NOT_ALLOWED, TOO_LARGE, CheckedBatch, refuse
+from tidegate_bridge.uplink.reader_mappings import ReaderMappings
 from tidegate_bridge.uplink.stream_finder import StreamFinder
 from tidegate_runtime.tasks import cancel_and_wait, spawn_for_client
 from tidegate_wire.errors import TidegateError
@@ -29,7 +30,8 @@ _RECORDS_A_STEP: Final = 128
 class LatestValues:
     """Takes batches of copies whose records are checked, so that each of them names the edge that sent it."""
 
-    def __init__(self, client: KafkaClient, streams: StreamFinder) -> None:
+    def __init__(self, client: KafkaClient, streams: StreamFinder, mappings: ReaderMappings) -> None:
+        self._mappings = mappings
         self._client = client
         self._streams = streams
         self._tasks: set[asyncio.Task[None]] = set()
@@ -59,6 +61,7 @@ class LatestValues:
         if (refusal := await self._refusal(batch.edge, batch.stream.removeprefix(LATEST_PREFIX))) is not None:
             return refuse(STREAM_NOT_ALLOWED, refusal)
         found = self._client.partition_count(batch.stream) or await self._client.ensure_internal(batch.stream)
+        await self._mappings.keep(batch)
         builder = RecordBatchBuilder(compression=Compression.ZSTD)
         for number, record in enumerate(read_records(batch.record_batch), start=1):
             topic = next(value for name, value in record.headers if name == HEADER_TOPIC.encode())

@@ -23,6 +23,7 @@ import structlog
 
 from tidegate_bridge.commands.convergence import Convergence
 from tidegate_bridge.commands.downlink import REQUEST_TIMEOUT_MS, Downlink
+from tidegate_bridge.commands.public_state import keep_public_state
 from tidegate_bridge.errors import Chance
 from tidegate_bridge.kafka.batch_lookup import BatchLookup
 from tidegate_bridge.kafka.batch_search import BatchSearch
@@ -50,6 +51,7 @@ from tidegate_bridge.uplink.handshake import Handshakes
 from tidegate_bridge.uplink.latest_values import LatestValues
 from tidegate_bridge.uplink.overload import Overload
 from tidegate_bridge.uplink.producers import Producers
+from tidegate_bridge.uplink.reader_mappings import ReaderMappings
 from tidegate_bridge.uplink.receipt_checks import ReceiptChecks
 from tidegate_bridge.uplink.report_intake import ReportIntake
 from tidegate_bridge.uplink.rollback_fence import Host, RollbackFence
@@ -150,7 +152,9 @@ class UplinkService:
             chance=chance,
         )
         self._births = Births(self.client, chance=chance)
-        self._latest = LatestValues(self.client, streams)
+        self._mappings = ReaderMappings(self.client, chance=chance)
+        self._keep_public_state = partial(keep_public_state, self.client, settings.command_channels, chance)
+        self._latest = LatestValues(self.client, streams, self._mappings)
         self._authorizer = BatchAuthorizer(
             self.client,
             self._producers,
@@ -158,6 +162,7 @@ class UplinkService:
             self._dispatcher.submit,
             fence=self._fence,
             births=self._births,
+            mappings=self._mappings,
             retry_ms=settings.retry_ms,
             chance=chance,
         )
@@ -248,6 +253,8 @@ class UplinkService:
             spawn(self.own_reports.run()),
             spawn(self._traces.run()),
             spawn(self._births.run()),
+            spawn(self._mappings.run()),
+            spawn(self._keep_public_state()),
             spawn(self._retention.run()),
             spawn(self._streams.catalog.run()),
             spawn(self.downlink.run()),

@@ -46,6 +46,7 @@ Examples:
 
 Create a login that may read the streams, and write it to NAME.properties. The SDK, the sinks, `kcat -F` and Java
 clients all accept that file. The reader may use the consumer group NAME, and every group that starts with NAME-.
+It gets only the mappings that match its own events, and learns nothing of the sites in other streams.
 A wildcard leaves out the groups of other readers, and the internal streams, which begin with `tidegate.` or `__`.
 
 If the reader exists, it gets the additional streams and groups, and keeps its credentials.
@@ -56,7 +57,7 @@ Examples:
   # Needs an installed gateway:
   {sudo}tidegate reader list --json
 
-List the users and certificates that may only read, with their streams and consumer groups.
+List the users and certificates that may only read, with all their rights.
 """
 
 REMOVE_HELP = """\b
@@ -72,8 +73,17 @@ Examples:
   # Needs an installed gateway:
   {sudo}tidegate reader repair
 
-Narrow the wildcards of readers that an earlier version added, so that they leave out the internal streams and the
-groups of other readers. Readers keep the right to read the mappings. It is safe to run at any time.
+Narrow the wildcards of readers and monitors that an earlier version added, and search the readers' streams for events
+whose mappings they lack. It is safe to run at any time.
+"""
+
+NARROW_HELP = """\b
+Examples:
+  # Needs an installed gateway with the reader dashboards:
+  {sudo}tidegate reader narrow dashboards
+
+Take away a reader's rights on the internal streams, which describe all sites. It keeps its events, and gets the
+mappings for them. A monitor or an alarm service loses only the streams with secrets.
 """
 
 Name = Annotated[str, typer.Argument(help="The reader's name.", show_default=False)]
@@ -90,6 +100,7 @@ def make_app() -> typer.Typer:
     app.command("list", help=LIST_HELP, short_help="List the readers.")(_list)
     app.command("remove", help=REMOVE_HELP, short_help="Remove a reader.")(_remove)
     app.command("repair", help=REPAIR_HELP, short_help="Narrow wildcards that cover too much.")(_repair)
+    app.command("narrow", help=NARROW_HELP, short_help="Hide other customers' sites from a reader.")(_narrow)
     return app
 
 
@@ -111,6 +122,10 @@ def _add(
         bool,
         typer.Option("--completeness", help="Also allow status reports and loss records, which show what is missing."),
     ] = False,
+    all_sites: Annotated[
+        bool,
+        typer.Option("--all-sites", help="Let it learn of all sites, also those in streams that it may not read."),
+    ] = False,
     output: Annotated[
         Path | None, typer.Option(metavar="FILE", help="The file to write; by default, NAME.properties.")
     ] = None,
@@ -122,7 +137,7 @@ def _add(
     from tidegate_admin.trust.readers.rights import reader_acls
 
     streams = [one.strip() for names in streams for one in names.split(",")]
-    acls = reader_acls(name, streams, groups or (), completeness=completeness)
+    acls = reader_acls(name, streams, groups or (), completeness=completeness, all_sites=all_sites)
     file = output or Path(f"{name}.properties")
 
     async def add(registry: ReaderRegistry) -> tuple[list[Path], list[str]]:
@@ -150,8 +165,8 @@ def _list(
     if as_json:
         typer.echo(json.dumps({"readers": [asdict(reader) for reader in readers]}))
     else:
-        rows = [(reader.name, ", ".join(reader.streams), ", ".join(reader.groups)) for reader in readers]
-        typer.echo(table(("name", "streams", "groups"), rows))
+        rows = [(one.name, *map(", ".join, (one.streams, one.groups, one.other_rights))) for one in readers]
+        typer.echo(table(("name", "streams", "groups", "other rights"), rows))
 
 
 @with_login
@@ -167,6 +182,13 @@ def _repair(*, core: Core, directory: Directory = None, login: LoginOptions) -> 
         say(f"repaired: {printable(problem)}")
     if not repaired:
         say("no reader's wildcard covers too much")
+
+
+@with_login
+def _narrow(name: Name, *, core: Core, login: LoginOptions) -> None:
+    streams = _ask(core, login, None, lambda registry: registry.narrow(name))
+    done = f"may no longer read {', '.join(streams)}" if streams else "has no such right to take away"
+    say(printable(f"{name} {done}"))
 
 
 def _ask(core: str, login: LoginOptions, directory: Path | None, ask: Callable[[ReaderRegistry], Awaitable[T]]) -> T:

@@ -12,7 +12,7 @@ from tidegate_wire.records import BatchHeader
 from tidegate_wire.uplink.event import EDGES_STREAM
 
 _POOLS: Final = {METADATA_TOPIC: Pool.RECOVERY, "__consumer_offsets": Pool.STATE, EDGES_STREAM: Pool.BULK}
-_GROW_WITH_EVENTS: Final = ("tidegate.latest.", "tidegate.batches")
+_GROW_WITH_EVENTS: Final = ("tidegate.latest.", "tidegate.batches", "tidegate.fleet.commands")
 
 
 def pool_of(topic: str) -> Pool | None:

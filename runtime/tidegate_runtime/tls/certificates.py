@@ -24,7 +24,7 @@ DEVICE_OF: Final = "tidegate device of "
 
 ROLE: Final = "tidegate role "
 """The prefix of the organizational unit in a certificate with a role. One of `ROLES` follows."""
-ROLES: Final = ("node", "bridge", "admin", "edge")
+ROLES: Final = ("node", "bridge", "admin", "edge", "reader")
 
 CA_NAME: Final = "Tidegate authority"
 """How the name of a gateway's CA begins."""

@@ -299,7 +299,7 @@ class ListenerContext(ssl.SSLContext):
         if self._edge is not None or own.role == "edge":
             if shown.role == "edge" and shown.name not in edge_names:
                 return "its certificate is that of an edge, and is not valid at another edge"
-            if shown.role in ("node", "bridge"):
+            if shown.role in ("node", "bridge", "reader"):
                 return f"its certificate is that of a {shown.role}, and is not valid at an edge"
         return None
 

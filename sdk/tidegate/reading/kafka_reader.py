@@ -65,6 +65,8 @@ class KafkaReader:
 
     mappings: TopicMappings | None = None
     """What the next events get as their `mappings`."""
+    admit: Callable[[list[Event]], bool] | None = None
+    """Says whether events may be delivered. If not, a later read gets them again."""
 
     def __init__(self, options: ReaderOptions, *, wait_for_streams: bool, stop: threading.Event | None = None) -> None:
         self.stop = stop or threading.Event()
@@ -163,6 +165,10 @@ class KafkaReader:
             if events and not events_max:
                 event = events.pop()
                 self._assignment.reposition(StreamPartition(event.stream, event.partition), event.offset)
+            if events and self.admit is not None and not self.admit(events):
+                for where, offset in {(one.stream, one.partition): one.offset for one in reversed(events)}.items():
+                    self._assignment.reposition(StreamPartition(*where), offset)
+                events = []
             is_drained = len(messages) < events_max and timeout_s > 0
             self.skips.pass_unreadable(is_drained=is_drained)
             if is_drained and not events:

@@ -51,7 +51,7 @@ def test_a_damaged_file_of_contexts_gives_a_warning_with_the_commands(tmp_path):
 def test_a_bridge_gets_the_denies_of_its_role_unless_its_login_has_another_use():
     assert {*OLD_BRIDGE, *missing_denies(OLD_BRIDGE, [])} == set(BRIDGE)
     desired = {"tidegate.desired", "tidegate.desired.accounts"}
-    assert {acl.name for acl in missing_denies(OLD_BRIDGE, ["tidegate.alarms"])} == desired
+    assert {acl.name for acl in missing_denies(OLD_BRIDGE, ["tidegate.alarms"])} == {*desired, "tidegate.erasures"}
     assert not missing_denies([*OLD_BRIDGE, *Rules("fleet", host="10.0.0.2").acls("b")], ["tidegate.alarms"])
     assert not missing_denies(Rules(allow=["write"], streams=["*"]).acls("producer"), [])
     for other in (Rules("alarms"), Rules(allow=["alter"], cluster=True)):

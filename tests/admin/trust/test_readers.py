@@ -12,7 +12,7 @@ from tidegate_admin.trust.readers.registry import ReaderRegistry
 from tidegate_admin.trust.readers.rights import Reader, reader_acls, readers_in
 from tidegate_wire.errors import ConfigError, RefusedError
 from tidegate_wire.kafka.acls import Acl, AclBook, Operation, ResourceType
-from tidegate_wire.mappings import MAPPINGS_STREAM
+from tidegate_wire.mappings import MAPPINGS_STREAM, copy_stream
 from tidegate_wire.uplink.latest import latest_stream
 
 LOGIN = ReaderLogin(name="anna", servers="a:1", protocol="SSL", authorities_pem="CA", identity_pem="KEY")
@@ -22,8 +22,9 @@ def test_only_names_that_can_change_nothing_are_readers():
     acls = reader_acls("anna", ["events", "plant-*"], ["night"], completeness=True)
     acls += reader_acls("bridge", ["events"], [], completeness=False)
     acls.append(Acl.from_words(["topic", "literal", "events", "User:bridge", "*", "write", "allow"]))
-    streams = ["events", "plant-*", "tidegate.edges", "tidegate.losses", "tidegate.mappings"]
-    anna = Reader("anna", streams, ["anna", "anna-*", "night"])
+    streams = ["events", "plant-*", "tidegate.edges", "tidegate.latest.events", "tidegate.latest.plant-*"]
+    streams += ["tidegate.losses", "tidegate.mappings.anna"]
+    anna = Reader("anna", streams, ["anna", "anna-*", "night"], ["write stream tidegate.watches"])
     assert readers_in(acls) == {"anna": anna}
 
 
@@ -87,8 +88,10 @@ def readable(acls, name, resource, names):
 )
 def test_a_wildcard_covers_events_their_latest_values_the_mappings_and_nothing_else(streams):
     events = {stream for stream in EVENTS if any(fnmatchcase(stream, pattern) for pattern in streams)}
-    meant = events | set(map(latest_stream, events)) | (set(streams) & set(INTERNAL)) | {MAPPINGS_STREAM}
-    everything = [*EVENTS, *map(latest_stream, EVENTS), *INTERNAL, MAPPINGS_STREAM]
+    meant = events | set(map(latest_stream, events)) | (set(streams) & set(INTERNAL))
+    mappings = [MAPPINGS_STREAM, *map(copy_stream, ("anna", "ann", "anna-2", "bob", "b.o_b"))]
+    meant |= set(mappings) if "*" in streams else {copy_stream("anna")}
+    everything = [*EVENTS, *map(latest_stream, EVENTS), *INTERNAL, *mappings]
     assert readable(granted(anna=(streams, [])), "anna", ResourceType.TOPIC, everything) == meant
 
 

@@ -14,7 +14,7 @@ from tests.support.markdown import manual, programs_of
 from tests.support.ports import free_port
 from tidegate import Login
 from tidegate.reading import mapping_follower
-from tidegate_wire.mappings import MAPPINGS_STREAM
+from tidegate_wire.mappings import MAPPINGS_STREAM, READERS_STREAM
 
 _REMOVAL = manual("data/mappings", "Remove a mapping")
 _LATER = ("data/value-times", "data/field-meanings", "data/dated-mappings", "data/sensor-names", "data/mapping-files")
@@ -64,7 +64,8 @@ def office(running, monkeypatch):
     monkeypatch.setattr(mapping_follower, "_LOOK_SHARE", 1)
     monkeypatch.setattr(mapping_follower, "_RETRY_S", 0.2)
     yield running
-    if MAPPINGS_STREAM in running.core.producer().list_topics(timeout=10).topics:
-        running.core.delete(MAPPINGS_STREAM)
+    for stream in running.core.producer().list_topics(timeout=10).topics:
+        if stream.startswith((MAPPINGS_STREAM, READERS_STREAM)):
+            running.core.delete(stream)
     for name in {acl["principal"] for acl in json.loads(running.run("acl list --json").stdout)["acls"]}:
         running.run(f"acl remove {shlex.quote(name)} --all")

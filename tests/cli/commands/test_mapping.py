@@ -16,7 +16,7 @@ from tests.cli.commands.tidegate import in_process
 from tests.support.markdown import programs_of
 from tests.support.waiting import wait_until
 from tidegate import BlockingConsumer, Table
-from tidegate.errors import RefusedError
+from tidegate.errors import RefusedError, UnreachableError
 from tidegate.mapping_store import read_mappings
 from tidegate.mappings import TopicMapping
 from tidegate.values import values_of
@@ -133,15 +133,15 @@ def test_logins_from_before_the_first_mapping_get_it_and_a_missing_right_is_repo
     assert "warning" not in office.run("reader list").stderr
     assert not [record for record in caplog.records if record.levelname == "WARNING"]
 
-    office.run(f"acl remove anna --allow read --stream {MAPPINGS_STREAM}")
-    event, problem = first_event(**anna)
+    office.run("acl remove anna --allow read --stream tidegate.mappings.anna")
+    event, problem = first_event(**anna, mappings="optional")
     assert (event.mappings, f"acl add anna --allow read --stream {MAPPINGS_STREAM}" in problem) == (None, True)
     with pytest.raises(RefusedError, match="mappings can't be read"):
-        first_event(**anna, mappings="required")
+        first_event(**anna)
     with pytest.raises(RefusedError):
         asyncio.run(read_mappings(anna["core"], anna["login"]))
-    office.run(f"acl add anna --deny read --stream {MAPPINGS_STREAM}")
-    assert f"denies {MAPPINGS_STREAM} to anna" in office.run(f"mapping set 'plant/#' {SETTINGS}").stderr
+    office.run("acl add anna --deny read --stream 'tidegate.*'")
+    assert "allow anna no mappings" in office.run(f"mapping set 'plant/#' {SETTINGS}").stderr
 
 
 @pytest.mark.slow
@@ -272,3 +272,36 @@ def test_every_setting_of_a_mapping_is_an_option():
     flags = set(re.findall(r"^  --([\w-]+)", in_process("mapping", "set", "-h").stdout, re.MULTILINE))
     singular = {"fields": "field", "sensors": "sensor"}
     assert flags >= {singular.get(name, name).replace("_", "-") for name in TopicMapping.model_fields} - {"topic"}
+
+
+@pytest.mark.slow
+def test_an_event_that_a_logins_copy_does_not_cover_is_held_back_and_then_delivered(office, monkeypatch, caplog):
+    """No bridge runs here, so nothing adds a new topic to the copy."""
+    monkeypatch.setattr(mapping_follower, "_WAIT_S_MAX", 1)
+    anna, stream = office.user("anna"), office.core.new_stream(1)
+    office.run(f"acl add anna --allow read --stream {stream}")
+    office.run(f"mapping set 'plant/#' {SETTINGS}")
+    office.produce(stream, PAYLOAD)
+    with BlockingConsumer(stream, until_end=True, mappings="optional", **anna) as careless:
+        assert "oven" not in fields(next(iter(careless)))
+        assert "reader repair" in careless.mappings_problem
+        assert "reader repair" in caplog.text
+    with BlockingConsumer(stream, **anna) as consumer:
+        with pytest.raises(UnreachableError, match="does not cover the topic 'plant/line-1/data'"):
+            next(iter(consumer))
+    office.run("reader repair")
+    with BlockingConsumer(stream, **anna) as consumer:
+        assert fields(next(iter(consumer)))["oven"] == 181.5
+
+
+@pytest.mark.slow
+def test_a_site_with_more_topics_than_a_copy_records_still_gets_each_mapping(office, monkeypatch):
+    monkeypatch.setattr("tidegate_runtime.mapping_copy.SITE_BYTES_MAX", 1)
+    anna, stream = office.user("anna"), office.core.new_stream(1)
+    for number in range(4):
+        office.produce(stream, json.dumps({"c": 10}), topic=f"jobs/{number}")
+    office.run(f"acl add anna --allow read --stream {stream}")
+    for number in (1, 2):
+        office.run(f"mapping set jobs/{number} --field 'c scale={number + 1}'")
+    with BlockingConsumer(stream, until_end=True, **anna) as consumer:
+        assert [fields(event)["c"] for event in consumer] == [10, 20, 30, 10]

@@ -9,9 +9,10 @@ from tidegate.kafka_admin import KafkaAdmin, RequestRefused
 from tidegate.kafka_admin.client import try_again
 from tidegate.kafka_admin.stream_tail import StreamTail
 from tidegate_admin.cluster.stream_append import append_records
-from tidegate_runtime.desired.progress import LEASE_KEY, SiteProgress
+from tidegate_runtime.desired.progress import SiteProgress
 from tidegate_runtime.desired.records import DESIRED_STREAM, PROGRESS_STREAM, STREAMS, decode
 from tidegate_runtime.desired.state import DesiredState
+from tidegate_wire.kafka.acls import Operation
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.uplink.json_fields import UplinkMessageError
 
@@ -20,11 +21,12 @@ Records = Mapping[str, bytes | None]
 
 
 class ProgressReader:
-    """Follows `tidegate.convergence`."""
+    """Follows `tidegate.convergence`, or the copy of it that has no secrets."""
 
-    def __init__(self, admin: KafkaAdmin) -> None:
+    def __init__(self, admin: KafkaAdmin, stream: str = PROGRESS_STREAM) -> None:
+        self.stream = stream
         self.sites: dict[str, SiteProgress] = {}
-        self._tail = StreamTail(admin, PROGRESS_STREAM)
+        self._tail = StreamTail(admin, stream)
 
     async def read_on(self) -> dict[str, SiteProgress]:
         """Return each site's progress. Raises `TidegateError`."""
@@ -33,8 +35,9 @@ class ProgressReader:
             async for record in self._tail.read_on():
                 values[(record.key or b"").decode(errors="replace")] = record.value
         finally:
-            values.pop(LEASE_KEY, None)
             for site, value in values.items():
+                if "/" in site:  # the lease, or labels
+                    continue
                 self.sites.pop(site, None)
                 with suppress(UplinkMessageError):
                     self.sites |= {site: decode(SiteProgress, value)} if value else {}
@@ -72,6 +75,11 @@ class DesiredStore:
     async def write(self, stream: str, records: Records) -> None:
         """Append records to a stream."""
         await append_records(self._admin, stream, records.items())
+
+
+async def may_read(admin: KafkaAdmin, *streams: str) -> bool:
+    """Whether no ACL closes one of these streams to this login. Raises `TidegateError`."""
+    return all(Operation.READ in one for one in (await admin.allowed(streams)).topics.values())
 
 
 def is_denied(error: RequestRefused) -> bool:

@@ -1,7 +1,8 @@
 """Brings up to date what an earlier version has left outside its services: ACLs, the desired state and alert rules.
 
-It runs whenever a bridge is installed or upgraded, so each step does nothing the second time. No step grants a right,
-takes away one that could be in use, or replaces a file that the operator has edited.
+It runs whenever a bridge is installed or upgraded, so each step does nothing the second time. No step replaces a file
+that the operator has edited. The only rights in use that a step takes away are those of monitors, and of this server's
+alarm service, on the streams with secrets. The bridge gives both what they need in other streams.
 """
 
 from __future__ import annotations
@@ -22,11 +23,13 @@ from tidegate_admin.install.installation import shipped
 from tidegate_admin.notices import Notice
 from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_admin.trust.contexts.store import ContextFile
-from tidegate_admin.trust.readers.exclusions import exclusions
-from tidegate_admin.trust.readers.grants import change_acls
-from tidegate_admin.trust.readers.rights import principal
+from tidegate_admin.trust.readers.exclusions import exclusions, watchers
+from tidegate_admin.trust.readers.exposure import exposures
+from tidegate_admin.trust.readers.grants import change_acls, narrow
+from tidegate_admin.trust.readers.rights import ALARMS_READER, pattern_of, principal
 from tidegate_runtime.files import replace_file
 from tidegate_wire.errors import TidegateError
+from tidegate_wire.internal_streams import SECRET_STREAMS
 from tidegate_wire.kafka.acls import Acl, AclFilter, Operation, Permission, ResourceType
 
 _RELEASED_RULES: Final = {
@@ -41,7 +44,7 @@ _RELEASED_RULES: Final = {
 """The SHA-256 of each release's alerts.yml."""
 _RULE_NAME: Final = re.compile(rb"alert: (Tidegate\w+)")
 _CREATED_BY_BRIDGES: Final = frozenset({"tidegate.convergence", "tidegate.streams"})
-_CREATED_ON_USE: Final = frozenset({*ALARMS_WRITES, "tidegate.mappings"})
+_CREATED_ON_USE: Final = frozenset({*ALARMS_WRITES, "tidegate.mappings", "tidegate.erasures"})
 """These new streams share their first letter with a stream of 0.3.0. A reader's exclusions cover the other new ones."""
 
 
@@ -65,6 +68,8 @@ def missing_denies(acls: Collection[Acl], streams: Collection[str]) -> set[Acl]:
     narrowed = {acl.principal for acl in needed & existing}
     unused = {*_CREATED_BY_BRIDGES, *_CREATED_ON_USE.difference(streams)}
     denies = {acl for acl in needed if acl.principal in narrowed and acl.name in unused}
+    watching = watchers(acls)
+    denies |= {acl for acl in needed if acl.principal in watching and pattern_of(acl) in SECRET_STREAMS}
     exempt = {principal("*"), *(acl.principal for acl in acls if _is_beyond_a_bridge(acl))}
     has_alarms = not set(ALARMS_WRITES).isdisjoint(streams)
     for who, host in {(acl.principal, acl.host) for acl in acls if acl.operation is Operation.WRITE}:
@@ -98,6 +103,9 @@ async def _close_new_streams(root: Path) -> list[Notice]:
                 return []
             denies = missing_denies(acls, (await admin.describe_cluster()).topics)
             await change_acls(admin, denies=denies)
+            for found in exposures(acls, None):
+                if found.has_secrets and found.name == ALARMS_READER:  # one on another machine may not be upgraded yet
+                    await narrow(admin, found)
     except (TidegateError, OSError) as error:
         remedy = "`tidegate reader repair`, and `tidegate acl add NAME --role bridge` for each bridge that has ACLs"
         return [Notice("warning", f"the ACLs were not updated: {error}; an administrator can run {remedy}")]

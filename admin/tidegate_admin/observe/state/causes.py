@@ -18,6 +18,7 @@ from tidegate_admin.observe.state.disks.findings import filling_disks, has_count
 from tidegate_admin.observe.state.disks.full import are_reports_refused
 from tidegate_admin.observe.state.finding import Finding, some
 from tidegate_admin.observe.state.load_causes import overloads
+from tidegate_admin.observe.state.login_causes import logins
 from tidegate_admin.observe.state.model import EdgeView, GroupView, Health, LossView, Snapshot, Source
 from tidegate_admin.observe.state.resend_causes import core_losses, open_checks
 from tidegate_admin.observe.state.sink_causes import (
@@ -442,6 +443,7 @@ FINDERS: Final[tuple[Callable[[Snapshot], Iterator[Finding]], ...]] = (
     left_out_streams,
     sink_notices,
     alarm_service,
+    logins,
     groups,
 )
 """The functions to call while the core answers. `alerts.py` adds `integrity`, and `of_edge` for the worst edges."""

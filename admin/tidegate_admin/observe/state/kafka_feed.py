@@ -16,6 +16,7 @@ from tidegate.errors import ConfigError, TidegateError
 from tidegate.event import StreamPartition
 from tidegate.kafka_admin import EARLIEST, LATEST, KafkaAdmin, move_leader, reset_offsets
 from tidegate.watermarks.partition_ends import report_offset
+from tidegate_admin.fleet.desired.store import may_read
 from tidegate_admin.observe.state.auditor import Auditor, AuditScope
 from tidegate_admin.observe.state.ca_folder import CaFolderReader
 from tidegate_admin.observe.state.commands import OPEN_MAX, is_of_commands
@@ -28,6 +29,7 @@ from tidegate_admin.observe.state.tracing import batch_trace_or_reason, trace_of
 from tidegate_admin.observe.state.tracker import FeedState
 from tidegate_admin.units import count
 from tidegate_runtime.address import AddressError
+from tidegate_runtime.desired.public import PUBLIC_COMMANDS_STREAM, Copied
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.uplink.commands import COMMANDS_STREAM, OUTCOMES_STREAM
@@ -143,18 +145,30 @@ class KafkaFeed:
             await asyncio.sleep(LOOK_S)
 
     async def _read_commands(self, tasks: asyncio.TaskGroup) -> None:
-        """Read the command streams. Each channel is a stream, and may be created at any time."""
-        state = self._state
+        """Read the command streams. Each channel is a stream, and may be created at any time.
+
+        They hold secrets, so a login with the role `monitor` reads the bridges' copy instead.
+        """
+        state, uses_copy = self._state, None
+        while uses_copy is None:
+            try:
+                uses_copy = not await may_read(self._admin, COMMANDS_STREAM, OUTCOMES_STREAM)
+            except TidegateError:
+                await asyncio.sleep(LOOK_S)
         readers: dict[str, InternalStreamReader] = {}
         while True:
-            streams = {view.name for view in self._snapshot.streams if is_of_commands(view.name)}
+            names = {view.name for view in self._snapshot.streams}
+            originals = set(filter(is_of_commands, names))
+            streams = names & {PUBLIC_COMMANDS_STREAM} if uses_copy else originals
             for stream in streams - readers.keys():
                 readers[stream] = InternalStreamReader(stream, Source.COMMANDS, state, self._take_command, self._login)
                 tasks.create_task(readers[stream].run())
             for reader in readers.values():
                 reader.note_skipped()
-            if unseen := {COMMANDS_STREAM, OUTCOMES_STREAM} - streams:
+            if unseen := {COMMANDS_STREAM, OUTCOMES_STREAM} - originals:
                 state.failed(Source.COMMANDS, f"there is no stream {min(unseen)}, or no ACL allows Read on it")
+            elif not streams and any(state.streams.beginnings(OUTCOMES_STREAM, latest=True).values()):
+                state.failed(Source.COMMANDS, f"no bridge has copied the commands to {PUBLIC_COMMANDS_STREAM}")
             elif state.commands.has_overflowed:
                 state.failed(
                     Source.COMMANDS, f"more than {count(OPEN_MAX)} commands are pending, so some are not shown"
@@ -230,7 +244,12 @@ class KafkaFeed:
         self._changed.set()
 
     def _take_command(self, event: Event, _is_new: bool) -> None:
-        self._state.commands.take(event.stream, event.offset, event.event_time_ms, event.device, event.payload)
+        if event.stream == PUBLIC_COMMANDS_STREAM:
+            with contextlib.suppress(ValueError):
+                original = Copied.decode(event.device)
+                self._state.commands.take(original.stream, original.offset, original.time_ms, "", event.payload)
+        else:
+            self._state.commands.take(event.stream, event.offset, event.event_time_ms, event.device, event.payload)
         self._changed.set()
 
     def _take_alarm(self, event: Event, _is_new: bool) -> None:

@@ -13,20 +13,26 @@ from tidegate.damage import read_damage
 from tidegate.errors import TidegateError
 from tidegate.event import StreamPartition
 from tidegate.kafka_admin import EARLIEST, LATEST, ApiMissing, ClusterInfo, DiskUsage, KafkaAdmin, PartitionInfo
+from tidegate.kafka_admin.access import list_acls
 from tidegate.kafka_admin.jumps import read_jumps, read_jumps_below
 from tidegate.kafka_admin.requests import METADATA_TOPIC, committed_request, read_committed
 from tidegate.kafka_admin.user_streams import UserStreams
 from tidegate.watches import write_watch
 from tidegate.watermarks.partition_ends import RESTORES_PARTITION
-from tidegate_admin.fleet.desired.store import ProgressReader
+from tidegate_admin.fleet.desired.store import ProgressReader, may_read
 from tidegate_admin.observe.state.disks.backups import read_backups
 from tidegate_admin.observe.state.disks.full import read_disk_state
+from tidegate_admin.observe.state.login_causes import wide_logins
 from tidegate_admin.observe.state.model import Difference, LinkState, Source
 from tidegate_admin.observe.state.retention import expiring_offsets
 from tidegate_admin.observe.state.sink_causes import sink_kind
 from tidegate_admin.observe.state.tracker import FeedState, own_streams_missing
 from tidegate_admin.observe.state.watches import WatchSchedule
+from tidegate_admin.trust.readers.grants import find_exposures
+from tidegate_runtime.desired.public import PUBLIC_SITES_STREAM
+from tidegate_runtime.desired.records import PROGRESS_STREAM
 from tidegate_runtime.disks.usage import USAGE_SETTING, NodeUsage, usage_in
+from tidegate_wire.kafka.acls import AclFilter
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.records.errors import BatchError
 from tidegate_wire.records.header import BatchHeader
@@ -37,6 +43,7 @@ CLUSTER_INTERVAL_S: Final = 1.0
 GROUPS_INTERVAL_S: Final = 2.0
 DISKS_INTERVAL_S: Final = 5.0
 RETENTION_INTERVAL_S: Final = 10.0
+LOGINS_INTERVAL_S: Final = 60.0
 
 STARTS_EVERY: Final = 5
 """Log starts change only with retention, so they are fetched at every fifth poll of the high watermarks."""
@@ -77,12 +84,13 @@ class Poller:
             tasks.create_task(self._every(GROUPS_INTERVAL_S, self.read_groups, when_connected=True))
             tasks.create_task(self._every(DISKS_INTERVAL_S, self._disks, when_connected=True))
             tasks.create_task(self._every(DISKS_INTERVAL_S, self._differences, when_connected=True))
+            tasks.create_task(self._every(LOGINS_INTERVAL_S, self._logins, when_connected=True))
             tasks.create_task(self._every(CLUSTER_INTERVAL_S, self._ask_edges, when_connected=True))
 
     async def poll_once(self) -> None:
         """Ask for everything once, and ask the edges for nothing."""
         await self._cluster()
-        await asyncio.gather(self._probe(), self.read_groups(), self._disks(), self._differences())
+        await asyncio.gather(self._probe(), self.read_groups(), self._disks(), self._differences(), self._logins())
 
     async def _every(
         self, interval_s: float, ask: Callable[[], Awaitable[None]], *, when_connected: bool = False
@@ -128,11 +136,20 @@ class Poller:
     async def _differences(self) -> None:
         """Read which sites are not in their desired state. A stream without a leader is an alert of its own."""
         with contextlib.suppress(TidegateError):
+            stream = PROGRESS_STREAM if await may_read(self._admin, PROGRESS_STREAM) else PUBLIC_SITES_STREAM
+            if stream != self._progress.stream:
+                self._progress = ProgressReader(self._admin, stream)
             self._state.differences = tuple(
                 Difference(site, subject, track.state, track.reason, track.target)
                 for site, progress in sorted((await self._progress.read_on()).items())
                 for subject, track in progress.differences()
             )
+
+    async def _logins(self) -> None:
+        """Find the logins that see too much. Many clusters have no ACLs, or don't show them to this login."""
+        with contextlib.suppress(TidegateError):
+            acls = await list_acls(self._admin, AclFilter())
+            self._state.wide_logins = tuple(wide_logins(acls, await find_exposures(self._admin, acls)))
 
     async def _missing_streams(self, unseen: tuple[str, ...]) -> tuple[str, ...]:
         """Return which of the gateway's unlisted streams really do not exist. ACLs may hide some."""

@@ -33,6 +33,7 @@ from tidegate_admin.observe.state.model import (
     Snapshot,
     Source,
 )
+from tidegate_admin.observe.state.model.snapshot import WideLogin
 from tidegate_admin.observe.state.open_alarms import AlarmTracker
 from tidegate_admin.observe.state.reports import BridgeTracker, decode_edge, decode_loss
 from tidegate_admin.observe.state.resend_sites import sites_of_restore
@@ -69,6 +70,7 @@ class FeedState:
         self.ca_folder = CaFolderView()
         self.backups: BackupsView | None = None
         self.differences: tuple[Difference, ...] = ()
+        self.wide_logins: tuple[WideLogin, ...] = ()
         self.skipped_records: dict[str, int] = {}
         self.audited: tuple[AuditResult, ...] = ()
         self._freshness = {source: Freshness(stale_after_ms=STALE_AFTER_MS.get(source, 10_000)) for source in Source}
@@ -191,6 +193,7 @@ class FeedState:
             lacks_bridge=self.lacks_bridge(now_ms),
             ca_folder=self.ca_folder,
             differences=self.differences,
+            wide_logins=self.wide_logins,
             complete_up_to_ms=self.edges.complete_up_to_ms(),
             bridges=self.bridges.views(now_ms),
             streams=streams,

@@ -11,7 +11,7 @@ from tidegate.kafka_admin.groups import GroupReport, commit_offsets, describe_al
 from tidegate.kafka_admin.jumps import read_bounds
 from tidegate_admin.fleet.sites.sync import some_names
 from tidegate_admin.recovery.move.cluster import Cluster
-from tidegate_admin.trust.readers.rights import ALARMS_READER, readers_in
+from tidegate_admin.trust.readers.rights import ALARMS_READER, options_for, readers_in
 from tidegate_runtime.hints import as_root
 from tidegate_wire.errors import RefusedError
 from tidegate_wire.kafka.acls import Acl, AclFilter
@@ -77,7 +77,7 @@ async def login_notes(old: Cluster, new: Cluster, *, is_former: bool) -> list[st
     absent = {acl.principal.removeprefix("User:") for acl in old_acls if acl.principal not in there}
     notes = []
     for reader in (readers[name] for name in sorted(absent & readers.keys())):
-        words = [word for stream in reader.streams for word in ("--stream", stream)]
+        words = options_for(reader)
         others = [group for group in reader.groups if group not in (reader.name, f"{reader.name}-*")]
         words += [word for group in others for word in ("--group", group)]
         command = shlex.join(["tidegate", "reader", "add", reader.name, *words, "--renew"])

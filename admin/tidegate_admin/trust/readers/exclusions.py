@@ -12,9 +12,18 @@ from typing import Final
 
 from tidegate.alarms import ALARMS_GROUP
 from tidegate_admin.trust.readers.properties import group_prefix
-from tidegate_admin.trust.readers.rights import Reader, is_own_wildcard, own_groups, principal, readers_in
-from tidegate_wire.internal_streams import INTERNAL_STREAMS, OWN_PREFIXES
+from tidegate_admin.trust.readers.rights import (
+    ALL_SITES,
+    Reader,
+    is_own_wildcard,
+    own_groups,
+    pattern_of,
+    principal,
+    readers_in,
+)
+from tidegate_wire.internal_streams import INTERNAL_STREAMS, OWN_PREFIXES, SECRET_STREAMS
 from tidegate_wire.kafka.acls import CLUSTER, Acl, Operation, Permission, ResourceType, parse_pattern
+from tidegate_wire.mappings import COPY_PREFIX, MAPPINGS_STREAM
 from tidegate_wire.uplink.latest import LATEST_PREFIX, STREAM_LENGTH_MAX, latest_stream
 
 REPAIR_HINT: Final = "run `tidegate reader repair`"
@@ -30,30 +39,63 @@ _MONITOR: Final = (
     (ResourceType.GROUP, "*", Operation.DESCRIBE),
     (ResourceType.TOPIC, "*", Operation.READ),
 )
-"""A reader with these rights was given the role `monitor`, which is meant to read everything."""
+"""A reader with these rights was given the role `monitor`, which is meant to read all but the secrets."""
+_ALARMS: Final = ((ResourceType.GROUP, ALARMS_GROUP, Operation.READ),)
 
 
 def exclusions(acls: Collection[Acl]) -> set[Acl]:
     """Return the denies that the readers among `acls` need.
 
-    A user whose ACLs were all added by hand gets none. Neither does a monitor, unless it is the alarm service.
+    A monitor loses only the streams with secrets, and so does an alarm service whose ACLs were all added by hand. Any
+    other such user gets no deny.
     """
     readers = _added_readers(acls)
-    allowed = {(a.principal, a.resource, a.name, a.operation) for a in acls if a.permission is Permission.ALLOW}
-    return {
+    monitors = _with_rights(acls, _MONITOR)
+    of_readers = {
         Acl(resource, *parse_pattern(pattern), principal(name), "*", Operation.READ, Permission.DENY)
         for name, reader in readers.items()
-        if ALARMS_GROUP in reader.groups or not all((principal(name), *right) in allowed for right in _MONITOR)
+        if ALARMS_GROUP in reader.groups or principal(name) not in monitors
         for resource, patterns in (
             (ResourceType.TOPIC, _excluded_streams(reader.streams)),
             (ResourceType.GROUP, _excluded_groups(reader, readers)),
         )
         for pattern in patterns
     }
+    others = watchers(acls) - {acl.principal for acl in of_readers if acl.resource is ResourceType.TOPIC}
+    return of_readers | {
+        Acl(ResourceType.TOPIC, *parse_pattern(pattern), who, "*", Operation.READ, Permission.DENY)
+        for who in others - {principal("*")}
+        for pattern in _excluded_secrets([one for one in acls if one.principal == who])
+    }
+
+
+def watchers(acls: Collection[Acl]) -> set[str]:
+    """Return the principals that have the role `monitor` or `alarms`."""
+    return _with_rights(acls, _MONITOR) | _with_rights(acls, _ALARMS)
+
+
+def _with_rights(acls: Iterable[Acl], rights: Iterable[tuple[ResourceType, str, Operation]]) -> set[str]:
+    allowed = {(a.principal, a.resource, a.name, a.operation) for a in acls if a.permission is Permission.ALLOW}
+    return {who for who, *_ in allowed if all((who, *right) in allowed for right in rights)}
+
+
+def _excluded_secrets(acls: Iterable[Acl]) -> list[str]:
+    """A stream that another role names stays, and so does everything for a login that may write everywhere."""
+    on_topics = [one for one in acls if (one.resource, one.permission) == (ResourceType.TOPIC, Permission.ALLOW)]
+    if any(one.operation in (Operation.WRITE, Operation.ALL) and one.name == "*" for one in on_topics):
+        return []
+    read = {pattern_of(one) for one in on_topics if one.operation in (Operation.READ, Operation.ALL)}
+    named = {one for one in read if one.startswith(OWN_PREFIXES)}
+    return [
+        secret
+        for secret in SECRET_STREAMS
+        if any(_covers(one, secret) for one in read - named)
+        and not any(_covers(one, secret) or _covers(secret, one) for one in named)
+    ]
 
 
 def excess_rights(acls: Collection[Acl]) -> list[str]:
-    """Describe what readers may read only because their wildcards lack the exclusions."""
+    """Describe what readers and monitors may read only because their wildcards lack the exclusions."""
     reach = {
         ResourceType.TOPIC: "read internal streams",
         ResourceType.GROUP: "use the groups of other readers or sinks",
@@ -113,9 +155,10 @@ def _excluded_groups(reader: Reader, readers: Mapping[str, Reader]) -> Iterator[
 
 def _excluded_streams(streams: Collection[str]) -> Iterator[str]:
     named = {one for one in streams if one.startswith(OWN_PREFIXES) and not is_own_wildcard(one)}
+    named |= {MAPPINGS_STREAM} if ALL_SITES in streams else set()
     of_events = (one for one in streams if not one.startswith(OWN_PREFIXES) and len(one) <= STREAM_LENGTH_MAX)
     kept = named | set(map(latest_stream, of_events))
-    wildcards = [one for one in streams if one.endswith("*") and one not in named]
+    wildcards = [one for one in streams if one.endswith("*") and one not in (*named, ALL_SITES)]
     for prefix in OWN_PREFIXES:
         if not any(_covers(one, prefix) or one.startswith(prefix) for one in wildcards):
             continue
@@ -128,6 +171,8 @@ def _excluded_streams(streams: Collection[str]) -> Iterator[str]:
         yield from (stream for stream in known if stream not in kept)
         if LATEST_PREFIX.startswith(prefix):
             yield from _all_but(LATEST_PREFIX, kept)
+        if COPY_PREFIX.startswith(prefix) and COPY_PREFIX[len(prefix)] in initials and MAPPINGS_STREAM not in kept:
+            yield from _all_but(COPY_PREFIX, kept)
 
 
 def _all_but(prefix: str, kept: Collection[str]) -> Iterator[str]:

@@ -32,9 +32,10 @@ from tidegate_admin.trust.readers.exclusions import (
     owns_sink_groups,
     shared_groups,
 )
-from tidegate_admin.trust.readers.grants import change_acls, share_mappings
+from tidegate_admin.trust.readers.exposure import Exposure, exposures
+from tidegate_admin.trust.readers.grants import change_acls, copy_mappings, find_exposures, narrow, share_mappings
 from tidegate_admin.trust.readers.properties import ReaderLogin, companion_paths, group_prefix, reader_files
-from tidegate_admin.trust.readers.rights import Reader, principal, readers_in
+from tidegate_admin.trust.readers.rights import ALL_SITES, Reader, pattern_of, principal, readers_in
 from tidegate_runtime.enrolment.site_list import StoredSiteList
 from tidegate_runtime.enrolment.tokens import GATEWAY_NAME
 from tidegate_runtime.files import replace_file
@@ -42,7 +43,7 @@ from tidegate_runtime.kafka_client.client_files import GROUP_PREFIX_KEY, ClientP
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.tls.certificates import pem_blocks
 from tidegate_wire.errors import ConfigError, RefusedError, TidegateError
-from tidegate_wire.kafka.acls import Acl, AclFilter, Operation, ResourceType
+from tidegate_wire.kafka.acls import Acl, AclFilter, Operation, Permission, ResourceType
 from tidegate_wire.mappings import MAPPINGS_STREAM
 
 CERTIFICATE_DAYS: Final = 365
@@ -62,21 +63,29 @@ class ReaderRegistry:
         self._ca_dir = next(filter(self._trusts, ca_dirs), None)
 
     async def readers(self) -> list[Reader]:
-        """All readers, by name. The mappings go without saying. Warns of wildcards that cover too much."""
+        """All readers, by name. Warns of wildcards that cover too much."""
         acls = await list_acls(self._admin, AclFilter())
         for problem in excess_rights(acls):
             self._warn(f"{problem}; {REPAIR_HINT}")
-        return [
-            replace(reader, streams=[one for one in reader.streams if one != MAPPINGS_STREAM] or reader.streams)
-            for reader in readers_in(acls).values()
-        ]
+        return list(readers_in(acls).values())
+
+    async def narrow(self, name: str) -> list[str]:
+        """Take away a login's rights to read about other customers, or to read secrets. Return those streams."""
+        acls = await list_acls(self._admin, AclFilter(principal=principal(name)))
+        if not acls:
+            raise RefusedError(f"there is no reader {name!r}", hint="`tidegate reader list` shows the readers")
+        wide = {acl for acl in acls if acl.permission is Permission.ALLOW and pattern_of(acl) == ALL_SITES}
+        found = next(iter(exposures(set(acls) - wide, None)), Exposure(name, frozenset(), has_secrets=False))
+        if (found := found._replace(acls=found.acls if found.has_secrets else found.acls | wide)).acls:
+            await narrow(self._admin, found)
+        return found.streams
 
     async def repair(self) -> list[str]:
-        """Narrow the wildcards of readers that an earlier version added. Return what they could read until now."""
+        """Narrow old wildcards, and complete the copies of the mappings. Return what readers could read until now."""
         acls = await list_acls(self._admin, AclFilter())
         await change_acls(self._admin, denies=exclusions(acls).difference(acls))
         if MAPPINGS_STREAM in (await self._admin.describe_cluster()).topics:  # a wildcard may have covered it
-            self.notices += await share_mappings(self._admin)
+            self.notices += await share_mappings(self._admin, searches_all=True)
         for name in readers_in(acls):
             self._note_name(name, is_taken=True)
         for name, group, owner in sorted(shared_groups(acls)):
@@ -131,6 +140,7 @@ class ReaderRegistry:
                 f"with the group {group}, the reader {user} could change the offsets of the reader {owner}",
                 hint="choose another name or group; each reader owns the groups NAME and NAME-*",
             )
+        await self._check_exposure(name, before, acls)
         if has_credentials and not renew:
             await self._grant(name, everyones, acls)
             return []
@@ -151,6 +161,15 @@ class ReaderRegistry:
             raise
         return paths
 
+    async def _check_exposure(self, name: str, before: Collection[Acl], acls: Collection[Acl]) -> None:
+        """Refuse new rights by which a reader would learn of the sites in streams that it may not read."""
+        for found in await find_exposures(self._admin, [*before, *acls]):
+            if not found.has_secrets and (new := found._replace(acls=found.acls.difference(before)).streams):
+                raise RefusedError(
+                    f"with {', '.join(new)}, {name} would learn of the sites in streams that it may not read",
+                    hint="if the reader is your own, and not a customer's, add --all-sites",
+                )
+
     async def _grant(self, name: str, before: Collection[Acl], acls: Sequence[Acl]) -> None:
         """Add a reader's ACLs with its exclusions, and with those that keep other readers out of its groups."""
         needed = exclusions([*before, *acls])
@@ -158,6 +177,11 @@ class ReaderRegistry:
         denies.difference_update(before)
         await change_acls(self._admin, denies=denies, acls=acls, outdated=exclusions(before) - needed)
         self._note_name(name, is_taken=True)
+        for found in exposures([acl for acl in (*before, *acls) if acl.principal == principal(name)], None):
+            if found.has_secrets:  # the alarm service is installed again, and so no longer needs them
+                await narrow(self._admin, found)
+        if MAPPINGS_STREAM in (await self._admin.describe_cluster()).topics:
+            self.notices += await share_mappings(self._admin)
         if self._ca_dir:
             self.notices += await asyncio.to_thread(reserve_names, self._ca_dir)
         if any(acl.resource is ResourceType.TOPIC for acl in denies) and any(
@@ -202,6 +226,7 @@ class ReaderRegistry:
         left = [acl for acl in before if acl.principal != principal(name)]
         await change_acls(self._admin, outdated=exclusions(before).intersection(left) - exclusions(left))
         self._note_name(name, is_taken=False)
+        await copy_mappings(self._admin, left)
         if has_certificate := self._has_certificate(name):
             await asyncio.to_thread(self._revoke, name)
         return has_password or has_certificate
@@ -260,7 +285,7 @@ class ReaderRegistry:
         if not login.password:
             assert self._ca_dir is not None
             is_left = self._has_certificate(login.name)
-            issued = pki.issue(self._ca_dir, login.name, days=CERTIFICATE_DAYS, renew=is_left)
+            issued = pki.issue(self._ca_dir, login.name, days=CERTIFICATE_DAYS, renew=is_left, role="reader")
             login = replace(login, identity_pem=issued.key.read_text() + issued.certificate.read_text())
         files = reader_files(login, output)
         with Rollback() as rollback:

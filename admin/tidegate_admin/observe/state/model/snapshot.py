@@ -14,6 +14,15 @@ from tidegate_admin.observe.state.open_alarms import AlarmsView
 from tidegate_wire.uplink.bridge_report import Refusal
 
 
+@dataclass(frozen=True, slots=True)
+class WideLogin:
+    """A login that can read about other customers, or can read secrets."""
+
+    name: str
+    text: str
+    hint: str
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Hop:
     """Sums up one stage of the pipeline: `devices`, `edges`, `bridges`, `core` or `groups`."""
@@ -57,6 +66,7 @@ class Snapshot:
     """How many edges or groups, at least, are beyond the limit of what is tracked."""
     ca_folder: CaFolderView = field(default_factory=CaFolderView)
     differences: tuple[Difference, ...] = ()
+    wide_logins: tuple[WideLogin, ...] = ()
     bridges: tuple[BridgeView, ...] = ()
     streams: tuple[StreamView, ...] = ()
     user_streams: frozenset[str] = frozenset()
