@@ -27,6 +27,7 @@ _BESIDES_INTERNAL_STREAMS: Final[Mapping[Client, Sequence[tuple[str, str, str]]]
     "bridge": (
         ("write,create,describe-configs", "TOPIC", "*"),
         ("read", "TOPIC", "tidegate.*"),
+        ("describe", "GROUP", "*"),  # on Apache Kafka, retention waits for the sinks' groups
         ("describe-configs", "CLUSTER", ""),
     ),
     "monitor": (("read,describe-configs", "TOPIC", "*"), *_SEE_CLUSTER),

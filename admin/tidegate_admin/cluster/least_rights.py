@@ -79,7 +79,7 @@ def rules_of(component: str, tenant: Tenant) -> list[_Rule]:
     streams, groups = tenant.streams, tenant.groups
     match component:
         case "bridge":
-            return _bridge(streams)
+            return [*_bridge(streams), *(("describe", "group", group) for group in ("tidegate-sink-*", *groups))]
         case "sink":
             return [
                 *_on_topics("read", *streams, *_copies(streams), STREAMS_STREAM),

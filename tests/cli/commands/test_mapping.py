@@ -277,7 +277,7 @@ def test_every_setting_of_a_mapping_is_an_option():
 @pytest.mark.slow
 def test_an_event_that_a_logins_copy_does_not_cover_is_held_back_and_then_delivered(office, monkeypatch, caplog):
     """No bridge runs here, so nothing adds a new topic to the copy."""
-    monkeypatch.setattr(mapping_follower, "_WAIT_S_MAX", 1)
+    monkeypatch.setattr("tidegate.reading.mapping_follower._WAIT_S_MAX", 1)
     anna, stream = office.user("anna"), office.core.new_stream(1)
     office.run(f"acl add anna --allow read --stream {stream}")
     office.run(f"mapping set 'plant/#' {SETTINGS}")
@@ -289,8 +289,7 @@ def test_an_event_that_a_logins_copy_does_not_cover_is_held_back_and_then_delive
     with BlockingConsumer(stream, **anna) as consumer:
         with pytest.raises(UnreachableError, match="does not cover the topic 'plant/line-1/data'"):
             next(iter(consumer))
-    office.run("reader repair")
-    with BlockingConsumer(stream, **anna) as consumer:
+        office.run("reader repair")
         assert fields(next(iter(consumer)))["oven"] == 181.5
 
 

@@ -28,6 +28,7 @@ from tidegate_admin.observe.state.sink_causes import (
     sink_notices,
     sink_service,
 )
+from tidegate_admin.observe.state.sink_holds import held_text, release_hint
 from tidegate_admin.trust.ca.revocations import REVOCATION_MS
 from tidegate_admin.units import age, count, number_of, size, span, when
 from tidegate_runtime import causes
@@ -353,8 +354,12 @@ def _if_unused(group: GroupView) -> str:
 
 
 def _is_stopped_sink(group: GroupView) -> bool:
-    """A sink with `until_end` exits by itself. One that does not report may be such a sink, so only its lag counts."""
-    return group.state == "Empty" and bool(group.sink_reports) and not group.sink_reports[0].until_end
+    """A sink with `until_end` exits by itself. One that does not report may be such a sink, so only its lag counts.
+
+    A sink that has read nothing has no member either while it waits for its first stream.
+    """
+    is_service = any(report.holds or not report.until_end for report in group.sink_reports[:1])
+    return group.state == "Empty" and is_service and bool(group.partitions or group.held)
 
 
 def sinks(snapshot: Snapshot) -> Iterator[Finding]:
@@ -371,15 +376,16 @@ def sinks(snapshot: Snapshot) -> Iterator[Finding]:
             continue
         sink = f"The {reports[0].sink} sink of group {group.name}"
         hint = f"{where_services_are_managed()}, {read_log(str(sink_service(group)))}."
+        held, release = held_text(group), release_hint(group)
         if _is_stopped_sink(group):
-            text = f"{sink} is stopped, or can't start. It lags by {_lag(group)}."
-            yield Finding(causes.SINK_STOPPED, subject, text, f"{hint} {_if_unused(group)}")
+            text = f"{sink} is stopped, or can't start." + (held or f" It lags by {_lag(group)}.")
+            yield Finding(causes.SINK_STOPPED, subject, text, hint + (release or f" {_if_unused(group)}"))
         elif group.members and (stuck := next((one for one in reports if one.stuck_since_ms), None)):
-            text = f"{sink} is stuck: {stuck.problem}."
-            yield Finding(causes.SINK_STUCK, subject, text, hint, stuck.stuck_since_ms)
+            text = f"{sink} is stuck: {stuck.problem}.{held}"
+            yield Finding(causes.SINK_STUCK, subject, text, hint + release, stuck.stuck_since_ms)
         elif group.members and group.lag_events and now_ms - reports[0].time_ms > causes.SINK_STUCK_MS:
             text = f"{sink} has not reported for {age(reports[0].time_ms, now_ms)}, and lags by {_lag(group)}."
-            yield Finding(causes.SINK_STUCK, subject, text, hint)
+            yield Finding(causes.SINK_STUCK, subject, text + held, hint + release)
         if recent := [one for one in reports if one.set_aside_ms and now_ms - one.set_aside_ms < causes.RECENT_MS]:
             events = number_of(max(one.set_aside for one in recent), "events")
             text = f"{sink} has set {events} aside, the last one {when(recent[0].set_aside_ms or 0, now_ms)}."
@@ -412,10 +418,10 @@ def groups(snapshot: Snapshot) -> Iterator[Finding]:
         elif group.state == "Empty" and not _is_stopped_sink(group):
             text = f"Group {name} has no members, and lags by {_lag(group)}."
             yield Finding(causes.GROUP_WITHOUT_MEMBERS, subject, text, f"Start its consumer. {_if_unused(group)}")
-        elif group.state != "Empty" and group.health is Health.WARNING:
-            yield Finding(
-                causes.GROUP_FALLS_BEHIND, subject, f"Group {name} lags by {_lag(group)}, and rising.", describe
-            )
+        elif group.state != "Empty" and (group.health is Health.WARNING or any(one.is_overdue for one in group.held)):
+            rising = ", and rising" if group.health is Health.WARNING else ""
+            text = f"Group {name} lags by {_lag(group)}{rising}.{held_text(group)}"
+            yield Finding(causes.GROUP_FALLS_BEHIND, subject, text, describe + release_hint(group))
 
 
 FINDERS: Final[tuple[Callable[[Snapshot], Iterator[Finding]], ...]] = (

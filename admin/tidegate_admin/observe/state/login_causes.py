@@ -22,7 +22,7 @@ def wide_logins(acls: Collection[Acl], exposures: Iterable[Exposure]) -> Iterato
         name, streams = one.name, some(one.streams)
         narrow = f"run `{shlex.join(['tidegate', 'reader', 'narrow', name])}`"
         if one.has_secrets:
-            text = f"The login {name} of a monitor or an alarm service can read passwords and password hashes in {streams}."
+            text = f"The monitor or alarm service {name} can read passwords and password hashes in {streams}."
             yield WideLogin(name, text, f"Upgrade Tidegate where it is used, and then {narrow}.")
         else:
             keep = shlex.join(["tidegate", "reader", "add", name, "--stream", min(readers[name]), "--all-sites"])

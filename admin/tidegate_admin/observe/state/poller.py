@@ -24,7 +24,7 @@ from tidegate_admin.observe.state.disks.backups import read_backups
 from tidegate_admin.observe.state.disks.full import read_disk_state
 from tidegate_admin.observe.state.login_causes import wide_logins
 from tidegate_admin.observe.state.model import Difference, LinkState, Source
-from tidegate_admin.observe.state.retention import expiring_offsets
+from tidegate_admin.observe.state.retention import read_expiry
 from tidegate_admin.observe.state.sink_causes import sink_kind
 from tidegate_admin.observe.state.tracker import FeedState, own_streams_missing
 from tidegate_admin.observe.state.watches import WatchSchedule
@@ -32,6 +32,7 @@ from tidegate_admin.trust.readers.grants import find_exposures
 from tidegate_runtime.desired.public import PUBLIC_SITES_STREAM
 from tidegate_runtime.desired.records import PROGRESS_STREAM
 from tidegate_runtime.disks.usage import USAGE_SETTING, NodeUsage, usage_in
+from tidegate_runtime.kafka_client.groups import commits_in
 from tidegate_wire.kafka.acls import AclFilter
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.records.errors import BatchError
@@ -262,8 +263,7 @@ class Poller:
             except TidegateError:
                 self._state.groups.annotated(group, None)
             else:
-                parts = (part for topic in response.topics or () for part in topic.partitions)
-                self._state.groups.annotated(group, [part.metadata for part in parts if part.metadata])
+                self._state.groups.take_commits(group, commits_in(response))
 
         await asyncio.gather(*map(read, coordinators))
         return offsets
@@ -274,7 +274,7 @@ class Poller:
             self._retention_streams, self._retention_due_s = set(), now_s + RETENTION_INTERVAL_S
         if not streams <= self._retention_streams:
             self._retention_streams |= streams
-            self._state.groups.expiring(await expiring_offsets(self._admin, self._retention_streams, wall_ms()))
+            self._state.groups.expiring(await read_expiry(self._admin, self._retention_streams, wall_ms()))
 
     async def _event_time(self, partition: StreamPartition, offset: int) -> None:
         """Fetch the time in the header of the event's batch.
