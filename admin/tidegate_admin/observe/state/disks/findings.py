@@ -12,6 +12,7 @@ from tidegate_admin.observe.state.disks.outlook import OTHER, PARQUET, POSTGRES,
 from tidegate_admin.observe.state.finding import Finding
 from tidegate_admin.observe.state.model import GroupView, Snapshot
 from tidegate_admin.observe.state.sink_causes import failing_retentions, sink_service
+from tidegate_admin.observe.state.sink_holds import held_text, release_hint
 from tidegate_admin.units import format_duration, number_of, size
 from tidegate_runtime import causes
 from tidegate_runtime.disks.rates import DAY_MS
@@ -141,7 +142,9 @@ def paused_sinks(snapshot: Snapshot) -> Iterator[Finding]:
             text += f" Retention deletes its {loss}"
             if first.left_days < first.whole_days / 2:
                 yield Finding(causes.PAUSE_OUTLASTS_RETENTION, subject, f"The paused {sink} will lose {loss}", hint)
-        yield Finding(causes.SINK_PAUSED, subject, text, hint, usage.paused_since_ms)
+        yield Finding(
+            causes.SINK_PAUSED, subject, text + held_text(group), hint + release_hint(group), usage.paused_since_ms
+        )
 
 
 def _sql_remedy(snapshot: Snapshot, group: GroupView, usage: SinkUsage) -> str:
@@ -176,7 +179,7 @@ def _deadlines(snapshot: Snapshot, group: GroupView, paused_ms: int) -> Iterator
         )
         oldest_days = stream.age_ms / DAY_MS
         lag_days = unread[stream.name] / events_per_day if events_per_day else oldest_days
-        if stream.retention_ms >= 0:
+        if stream.retention_ms >= 0 and stream.name not in {one.stream for one in group.held}:
             days = stream.retention_ms / DAY_MS
             yield _Deadline(days - min(oldest_days, max(lag_days, paused_ms / DAY_MS)), days, stream.name)
         if stream.retention_bytes >= 0 and bytes_per_day:
