@@ -5,6 +5,7 @@ from tidegate_wire.internal_streams import FAMILIES, INTERNAL_STREAMS
 
 RECORDS = {
     "tidegate.mappings": "mapping: set remove name unname",
+    "tidegate.erasures": "sink postgres: erase",
     "tidegate.alarms.state": "alarms: mute unmute retire",
     "tidegate.desired": "config: apply rollback; site: upgrade label desired",
     "tidegate.desired.accounts": "device: add passwd acl remove sync adopt",
@@ -28,7 +29,7 @@ OTHER_COMMANDS = {
     ),
     "returns as metadata": "stream: create alter fix; user: add remove; acl: add remove; reader: add remove repair",
     "the restore names it": "stream: delete move; command: send; core: uninstall; bridge: uninstall",
-    "the restore prints it": "group: reset delete; sink postgres: erase remap reload retention retry",
+    "the restore prints it": "group: reset delete; sink postgres: remap reload retention retry",
     "the other nodes have it, or it is part of the data": (
         "node: add drain; quorum: add remove; cluster: reopen; server: rebalance; server quorum: add remove"
     ),
