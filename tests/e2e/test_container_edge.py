@@ -169,7 +169,7 @@ def test_a_new_site_without_an_account_refuses_devices_and_says_what_to_do(serve
 
 def test_an_open_container_stays_open_after_its_upgrade_and_status_lists_it_until_its_first_account(server, tmp_path):
     def status():
-        return " ".join(server.run("status").stdout.split())
+        return " ".join(server.run("status", "--all").stdout.split())
 
     edge, listed = Container(tmp_path), "lock: it admits clients without a login"
     listen = f"--listen=0.0.0.0:{edge.ports['devices']}"
