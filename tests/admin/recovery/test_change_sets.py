@@ -19,7 +19,7 @@ from tidegate_admin.recovery.backup.change_sets import (
     other_nodes,
     relocated,
 )
-from tidegate_admin.recovery.backup.folder import pack_entries
+from tidegate_admin.recovery.backup.folder import Entry, pack_entries
 from tidegate_admin.recovery.backup.last import KeptChanges, LastBackup, Standby
 from tidegate_admin.recovery.backup.revisions import LostRevision
 from tidegate_wire.errors import ConfigError, IntegrityError
@@ -230,3 +230,9 @@ def test_a_recovery_takes_only_the_newest_change_set_and_only_if_it_has_the_lost
     assert recovered(251, LATER) is None
     assert recovered(200, at(200), LATER, damaged=[250]) is None
     assert recovered(200, at(200), at(250, ca="b")) is None
+
+
+def test_a_change_set_with_encrypted_files_has_a_format_that_earlier_versions_refuse():
+    files = replace(SAMPLE, entries=[*SAMPLE.entries, Entry("encrypted-files", 0o600, b"secret")])
+    assert json.loads(files.encode().partition(b"\n")[0])["format_version"] == 2
+    assert decode_change_set(files.encode(), FILE) == files
