@@ -18,9 +18,11 @@ from tidegate_core.cluster.replication.hosted_replica import HostedReplica
 from tidegate_core.front.node import Node
 from tidegate_core.front.server import KafkaServer
 from tidegate_core.log.history import expiring_offset
+from tidegate_core.partition.upkeep import held_offset
 from tidegate_core.protocol.versions import Api
 from tidegate_core.raft.messages import Role
 from tidegate_runtime.observability.metric import Metric, Readiness, Reading, Sample, counter, gauge, histogram
+from tidegate_runtime.sink_holds import is_released
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.kafka.offset_jumps import OffsetJump
 
@@ -305,8 +307,11 @@ def _of_groups(node: Node) -> list[Reading]:
             members += len(group.members)
         for group_id, committed in coordinator.offsets.items():
             room = GROUP_OFFSETS_MAX - len(offsets)
-            shown = list(committed.items())[:room]
-            left_out += len(committed) - len(shown)
+            positions = [(key, one) for key, one in committed.items() if one.offset >= 0]
+            if any(is_released(one.metadata) for _, one in positions):  # nobody expects an uninstalled sink to read on
+                continue
+            shown = positions[:room]
+            left_out += len(positions) - len(shown)
             offsets += [((group_id, topic, str(index)), offset.offset) for (topic, index), offset in shown]
     return [
         GROUPS.by(states),
@@ -342,11 +347,12 @@ async def _of_partitions(node: Node) -> list[Reading]:
         partition, replica = hosted.partition, hosted.replica
         labels = (partition.topic, str(partition.index))
         start, end = partition.client_span
+        held = held_offset(partition, node.logs.last_holds)
         row: Iterable[float] = (
             start,
             partition.client_offsets.end_at(partition.log_end_offset),
             end,
-            min(end, partition.client_offsets.end_at(expiring_offset(partition.log, now_ms))),
+            min(end, partition.client_offsets.end_at(expiring_offset(partition.log, now_ms, held))),
             partition.size_bytes,
             replica.is_leader,
             replica.epoch,

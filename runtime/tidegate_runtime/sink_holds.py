@@ -72,6 +72,11 @@ def has_report(metadata: str) -> bool:
     return metadata.startswith('{"sink":')
 
 
+def is_released(metadata: str) -> bool:
+    """Return whether an offset's metadata is the report of a sink that was uninstalled or replaced."""
+    return has_report(metadata) and _decode(metadata).get("is_released") is True
+
+
 def hold_of(group: str, commits: Mapping[Partition, Commit], *, is_running: bool, since_ms: int) -> Hold | None:
     """Return what a group holds, or None if it is no sink, or is a one-off, released or abandoned one.
 

@@ -37,6 +37,7 @@ from tidegate_runtime.container_volume import lasting_host_name
 from tidegate_runtime.files import replace_file
 from tidegate_runtime.kafka_client.client_files import read_bytes
 from tidegate_wire.errors import ConfigError, TidegateError
+from tidegate_wire.internal_streams import streams_of
 from tidegate_wire.kafka.acls import Acl, Operation, Permission, ResourceType, parse_pattern
 from tidegate_wire.kafka.stream_records import STREAMS_STREAM
 from tidegate_wire.uplink.event import EDGES_STREAM
@@ -209,6 +210,8 @@ async def _provide_login(
         name, settings["stream"] or [DEFAULT_STREAM], groups, completeness=service.component == "sink-postgres"
     )
     noun = "sink"
+    if service.component == "sink-postgres":
+        acls += reader_acls(name, streams_of("erasures", "read"), [], completeness=False)[:1]
     if service.component == "alarms":
         noun, acls = "service", list(dict.fromkeys([*acls, *Rules("alarms").acls(name)]))
     file.parent.mkdir(parents=True, exist_ok=True)
@@ -236,8 +239,8 @@ async def _provide_login(
 def _rights(name: str, streams: Sequence[str], groups: Sequence[str], *, completeness: bool) -> list[Acl]:
     """To tell the users' streams from other topics, a sink needs the edges' reports and the topics' settings."""
     if _ALL_STREAMS not in streams:
-        return reader_acls(name, streams, groups, completeness=completeness)
-    acls = reader_acls(name, [*streams, EDGES_STREAM], groups, completeness=completeness)
+        return reader_acls(name, streams, groups, completeness=completeness, all_sites=True)
+    acls = reader_acls(name, [*streams, EDGES_STREAM], groups, completeness=completeness, all_sites=True)
     topics = parse_pattern(_ALL_STREAMS)
     acls.append(Acl(ResourceType.TOPIC, *topics, principal(name), "*", Operation.DESCRIBE_CONFIGS, Permission.ALLOW))
     return list(dict.fromkeys(acls))

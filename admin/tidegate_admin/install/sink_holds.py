@@ -56,22 +56,22 @@ def releasing_replaced(service: Installation) -> Iterator[list[Notice]]:
 
 
 def _release(sink: _Sink, successor: _Sink | None, service: Installation) -> list[Notice]:
-    async def release() -> None:
+    async def release() -> bool:
         core = ",".join(sink.settings.core)
         async with asyncio.timeout(TIMEOUT_S), KafkaAdmin(core, login=_login(core, sink)) as admin:
             if successor and successor.settings.core == sink.settings.core:
                 await _hold_first(admin, sink, successor, service)
-            await sink_groups.release_unless_running(admin, sink.group)
+            return await sink_groups.release_unless_running(admin, sink.group)
 
     try:
-        asyncio.run(release())
+        reason = "" if asyncio.run(release()) else "another process still works in it"
     except (TidegateError, TimeoutError) as error:
-        text = (
-            f"the streams may still keep their events for this sink's group ({str(error) or 'no answer'}); "
-            f"to release them, run `tidegate group delete {quote(sink.group)}`"
-        )
-        return [Notice("warning", text)]
-    return []
+        reason = str(error) or "the core does not answer"
+    text = (
+        f"the streams may still keep their events for the sink's earlier group ({reason}); "
+        f"to release them, run `tidegate group delete {quote(sink.group)}`"
+    )
+    return [Notice("warning", text)] if reason else []
 
 
 async def _hold_first(admin: KafkaAdmin, sink: _Sink, successor: _Sink, service: Installation) -> None:

@@ -20,7 +20,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from itertools import pairwise
 from typing import Any, Final, NamedTuple
 
 from tidegate_runtime.kafka_client import topic_settings
@@ -186,7 +185,7 @@ class Arrivals:
         offsets = [ends.get(partition, newest.get(partition, 0)) for partition in range(stream.partitions)]
         if any(offset > newest.get(partition, 0) for partition, offset in enumerate(offsets)):
             is_covered = len(ordered) > 1 and _is_spent(known[ordered[1][1]], stream, now)
-            slot = ordered[0][1] if is_covered else _free_slot(ordered, keeps_oldest=bool(stream.held))
+            slot = ordered[0][1] if is_covered else _free_slot(ordered)
             # A bridge that knows only format 1 reads `end_offsets`. It trusts one clock, so it gets nothing to delete.
             value = {"topic_id": stream.topic_id, "ends": offsets, "running_ms": now.running_ms, "end_offsets": []}
             records[f"{stream.name}/{slot}"] = to_json(value)
@@ -231,11 +230,10 @@ def _is_spent(checkpoint: Checkpoint, stream: Retained, now: Moment) -> bool:
     return _deletable(checkpoint, stream, now) == checkpoint.ends[: stream.partitions]
 
 
-def _free_slot(ordered: list[tuple[int, int]], *, keeps_oldest: bool) -> int:
+def _free_slot(ordered: list[tuple[int, int]]) -> int:
     """Choose a slot, given the time and the slot of each checkpoint, oldest first."""
     if unused := set(range(SLOTS)) - {slot for _, slot in ordered}:
         return min(unused)
-    # The retention was raised, or waits for a sink. Give up the checkpoint whose records the next one covers soonest.
-    # The oldest one has to reach the bound of that wait.
-    pairs = pairwise(ordered[1:] if keeps_oldest else ordered)
-    return min((later_ms - time_ms, slot) for (time_ms, slot), (later_ms, _) in pairs)[1]
+    # The retention was raised, or waits for a sink. Give up the checkpoint whose neighbours are closest to each other.
+    # The checkpoints then stay evenly spread, and the oldest one reaches the bound of the wait.
+    return min((ordered[at + 1][0] - ordered[at - 1][0], ordered[at][1]) for at in range(1, len(ordered) - 1))[1]

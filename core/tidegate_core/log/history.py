@@ -145,12 +145,13 @@ def _latest_by_walking(log: Log, segment: Segment, end: LogPosition) -> tuple[Of
     return _first_at_or_after(log, segment, largest_ms, end) if largest_ms >= 0 else None
 
 
-def expiring_offset(log: Log, now_ms: int) -> Offset:
-    """Return the offset below which records have nearly used up their retention time or size."""
+def expiring_offset(log: Log, now_ms: int, held: Offset | None = None) -> Offset:
+    """Return the offset below which records have nearly used up their retention. Age spares those from `held` on."""
     config, offset, newer_bytes = log.config, log.log_start_offset, log.size_bytes
     for segment in log.segments if config.deletes else ():
         newer_bytes -= segment.size_bytes
         is_old = 0 <= RETENTION_NEARLY_USED * config.retention_ms < now_ms - segment.last_append_ms
+        is_old = is_old and (held is None or segment.end_offset <= held)
         if not (is_old or 0 <= RETENTION_NEARLY_USED * config.retention_bytes < newer_bytes):
             break
         offset = max(offset, segment.end_offset)

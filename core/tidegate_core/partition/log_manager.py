@@ -139,7 +139,8 @@ class LogManager:
         )
         self.find_holds: Callable[[], Awaitable[Sequence[Hold] | None]] | None = None
         """Looks up what the sinks hold. Until the node has set this, the holds are unknown."""
-        self._last_holds: Sequence[Hold] = ()
+        self.last_holds: Sequence[Hold] = ()
+        """What the sinks held when that was last known. No deletion rests on this."""
         self.news = self._storage.news
         self._partitions: dict[tuple[str, int], Partition] = {}
         self._unopened: dict[tuple[str, int], StorageError] = {}
@@ -479,7 +480,7 @@ class LogManager:
             is_full = self._room.is_full
             holds = await self._holds() if is_full or was_full or number % HOLDS_EVERY == 0 else None
             self._room.leave_margin(
-                [(one, sum(backlog_bytes(part, one) for part in self._partitions.values())) for one in self._last_holds]
+                [(one, sum(backlog_bytes(part, one) for part in self._partitions.values())) for one in self.last_holds]
             )
             if is_full or was_full:  # the last round's deletions waited for checkpoints
                 for partition in list(self._partitions.values()):
@@ -494,7 +495,7 @@ class LogManager:
         if self.find_holds is None or not any(one.log.config.waits_for_sinks for one in self._partitions.values()):
             return None
         if (holds := await self.find_holds()) is not None:
-            self._last_holds = holds
+            self.last_holds = holds
         return holds
 
     async def _run_upkeep(self) -> None:

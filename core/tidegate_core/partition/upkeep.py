@@ -46,7 +46,7 @@ def keep_in_bounds(
     partition.producers.expire(now_ms - producer_expiration_ms)
 
 
-def _held_from(partition: Partition, holds: Sequence[Hold] | None) -> Offset | None:
+def held_offset(partition: Partition, holds: Sequence[Hold] | None) -> Offset | None:
     """Return the log offset of the first record that retention keeps for a sink, if there is one."""
     if not partition.log.config.waits_for_sinks:
         return None
@@ -56,7 +56,7 @@ def _held_from(partition: Partition, holds: Sequence[Hold] | None) -> Offset | N
 
 def backlog_bytes(partition: Partition, hold: Hold) -> int:
     """Return roughly how much of a partition retention keeps for one sink."""
-    offset = _held_from(partition, [hold])
+    offset = held_offset(partition, [hold])
     return 0 if offset is None else bytes_from(partition.log.segments, offset)
 
 
@@ -66,7 +66,7 @@ def apply_retention(partition: Partition, now_ms: int, holds: Sequence[Hold] | N
     `holds` is None while it is unknown what the sinks have copied.
     """
     log = partition.log
-    start = retention_start(log.segments, log.config, partition.high_watermark, now_ms, _held_from(partition, holds))
+    start = retention_start(log.segments, log.config, partition.high_watermark, now_ms, held_offset(partition, holds))
     if partition.is_leader and start > log.log_start_offset:  # followers adopt the leader's log start
         partition.delete_before(start)
         partition.news.appended(partition)  # or the followers would keep their copies until the next record

@@ -1,11 +1,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
 from tests.core.groups.driver import SESSION_MS, GroupDriver, join_request, rules, subscription
+from tidegate.sink_report import SinkReport
 from tidegate_core.cluster.groups.coordinator import Change, Coordinator, CoordinatorLimits, GroupRemoval, OffsetChange
 from tidegate_core.cluster.groups.group import GroupRules, GroupState
 from tidegate_core.cluster.groups.messages import (
@@ -297,6 +299,17 @@ def test_offsets_of_a_group_without_members_expire_after_their_commit_where_room
     clock.now_ms += 1
     apply_expired(subject)
     assert (subject.groups, subject.offsets) == ({}, {})
+
+
+def test_the_group_of_a_sink_that_holds_events_never_makes_room() -> None:
+    clock = Clock()
+    subject = coordinator(clock, groups_max=1)
+    for name, is_released in (("stopped", False), ("uninstalled", True)):
+        report = SinkReport(sink="mqtt", time_ms=NOW_MS, holds=not is_released, is_released=is_released)
+        apply(subject, [OffsetChange(OffsetKey(name, "t", 0), replace(offset(), metadata=report.encode()))])
+    clock.now_ms += 400 * DAY_MS
+    apply_expired(subject)
+    assert list(subject.offsets) == ["stopped"]
 
 
 def test_offsets_of_a_consumer_group_are_kept_until_it_was_empty_for_the_retention_time_where_room_is_needed() -> None:

@@ -11,6 +11,7 @@ from tidegate_core.log.cleanup import (
     CompactionState,
     OffsetMap,
     StoredRecord,
+    bytes_from,
     due_erasures,
     merged_groups,
     plan_erasure,
@@ -51,14 +52,20 @@ def test_retention_deletes_all_that_is_committed_and_beyond_a_limit_and_nothing_
         count, committed, now_ms = chance.randint(1, 5), chance.randrange(0, 60, 5), chance.randrange(8)
         segments = log_of(*chance.choices([1, 2], k=count), appended_ms=sorted(chance.choices(range(6), k=count)))
         limit_ms, limit_bytes = (chance.choice([UNLIMITED, UNLIMITED, 0, 1, 3]) for _ in range(2))
+        held = chance.choice([None, chance.randrange(0, 60, 5)])
         start = retention_start(
-            segments, LogConfig(retention_ms=limit_ms, retention_bytes=limit_bytes), committed, now_ms
+            segments, LogConfig(retention_ms=limit_ms, retention_bytes=limit_bytes), committed, now_ms, held
         )
         for at, segment in enumerate(segments, 1):
             is_old = limit_ms != UNLIMITED and segment.last_append_ms + limit_ms < now_ms
+            is_old &= held is None or segment.end_offset <= held
             left_bytes = [later.size_bytes for later in segments[at:]]
             is_surplus = limit_bytes != UNLIMITED and bool(left_bytes) and sum(left_bytes) >= limit_bytes
             assert (segment.base_offset < start) == (segment.end_offset <= committed and (is_old or is_surplus))
+
+
+def test_the_size_from_an_offset_counts_a_share_of_its_segment():
+    assert [bytes_from(log_of(100, 1000, 0), offset) for offset in (0, 9, 10, 13, 20)] == [1100, 1010, 1000, 700, 0]
 
 
 def test_a_young_segment_protects_those_after_it():

@@ -76,6 +76,3 @@ async def _expiring(
             offset = max(offset, offset_before(part.jumps, end, safe))
         expiring[partition] = offset
     return expiring
-
-
-expiring_offsets = read_expiry

@@ -16,9 +16,10 @@ from tidegate_admin.service_names import INSTANCE, ServiceName
 from tidegate_admin.units import number_of
 from tidegate_runtime import causes
 from tidegate_runtime.hints import as_root, settings_folder, where_tidegate_runs
+from tidegate_runtime.sink_holds import SINK_KINDS
 from tidegate_wire.internal_streams import OWN_PREFIXES
 
-_KINDS: Final = ("postgres", "parquet", "mqtt")
+_KINDS: Final = SINK_KINDS
 """The kinds of sink, in the order in which they are proposed for a stream."""
 _KIND_IN_GROUP: Final = re.compile(rf"{sink_report.CLIENT_ID}-({'|'.join(_KINDS)})")
 
@@ -33,6 +34,7 @@ _HEADLINES: Final = {
     "upgrade": "has an unfinished upgrade",
     "layout": "has values that are not in the chosen layout",
     "replication": "has tables that can't be replicated",
+    "erase_fails": "may hold readings that were erased",
     sink_report.MAPPINGS_UNREAD: "does not apply all mappings",
 }
 """By the kind of notice. Any other kind is a problem with a payload."""
@@ -45,6 +47,7 @@ _NEXT_STEPS: Final = {
     "upgrade": "",
     "layout": "",
     "replication": "",
+    "erase_fails": "Then restart the sink.",
     sink_report.MAPPINGS_UNREAD: "",
 }
 """An empty text means that the notice's detail has the next step."""
