@@ -265,7 +265,7 @@ def test_a_copy_replaces_its_own_site_with_the_data_and_a_new_key(gateway, tmp_p
     spare = copy_of(old, tmp_path / "spare")
     refusal = f"site replace {site}" if is_reusable else f"a copy of the SD card of {site}"
     assert refusal in boot(save(spare, used, serial="b2"))
-    one_time = gateway.registry.open_replacement(site, hosts=[], hours=1)
+    one_time = operate(gateway, "site", "replace", site, with_core=True).stdout
     assert boot(save(spare, used if is_reusable else one_time)) == site
     assert (spare / DATA / "event-log.db").read_text() == "the backlog"
     assert key_of(spare) != key_of(old)

@@ -133,7 +133,7 @@ def test_edge_install_stops_a_topic_with_readings_only_if_that_is_meant(server, 
     site.must(*site.edge_join(server.token("ford")))
     send(site, "a")
     site.must("edge", "install")
-    settings, typo = (site.etc / "edge.toml").read_text(), '--set=forward=["flwo"]'
+    settings, typo = (site.etc / "edge.toml").read_text(), "--set=forward=flwo"
     refused = site.run("edge", "install", typo)
     assert (refused.returncode, "forward does not match flow" in refused.stderr) == (4, True), refused.stderr
     assert (site.etc / "edge.toml").read_text() == settings
@@ -143,7 +143,7 @@ def test_edge_install_stops_a_topic_with_readings_only_if_that_is_meant(server, 
     site.must("edge", "install", "--set=forward=")
     send(site, "c")
     assert [payload for payload, _ in stored(server, "ford", 3)] == ["a", "b", "c"]
-    site.must("edge", "install", typo, '--set=local=["flow"]')
+    site.must("edge", "install", typo, "--set=local=flow")
 
 
 def test_a_replacement_needs_the_inherited_ports_and_not_the_default_ones(server, tmp_path, monkeypatch):
