@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import time
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 from tidegate import Consumer
 from tidegate.kafka_admin import KafkaAdmin
+from tidegate.kafka_errors import MissingRightError
 from tidegate.site_state import LastReports, SiteStatus
 from tidegate.watches import write_watch
 from tidegate_runtime.kafka_client.login import Login
@@ -45,17 +47,18 @@ async def ask_backlog(
         TidegateError: the cluster does not answer, or the status reports may not be read.
     """
     reports, ends = LastReports(), dict[int, int]()
-    streams = (BRIDGES_STREAM, EDGES_STREAM)
-    async with Consumer(*streams, core=core, until_end=True, wait_for_streams=True, login=login) as consumer:
-        async for event in consumer:
-            if event.stream == BRIDGES_STREAM:
-                reports.add_bridge(event)
-                continue
+    read = partial(Consumer, core=core, until_end=True, wait_for_streams=True, login=login)
+    async with read(EDGES_STREAM) as edges:
+        async for event in edges:
             ends[event.partition] = event.offset + 1
             if event.device == name:
                 reports.add_edge(event)
-    now_ms, is_fresh = time.time_ns() // 1_000_000, False
-    site = reports.sites(now_ms).get(name)
+    with suppress(MissingRightError):  # a sender of commands may lack it, and the site's own report then decides
+        async with read(BRIDGES_STREAM) as bridges:
+            async for event in bridges:
+                reports.add_bridge(event)
+    sites = partial(reports.sites, time.time_ns() // 1_000_000, has_read_bridges=bool(reports.bridges()))
+    site, is_fresh = sites().get(name), False
     if may_be_dead and not (site and site.online and site.report and site.report.backlog_events):
         return ""
     if site and site.online:
@@ -65,7 +68,7 @@ async def ask_backlog(
                 async for event in later:
                     if event.device == name:
                         reports.add_edge(event)
-                        site, is_fresh = reports.sites(now_ms).get(name), True
+                        site, is_fresh = sites().get(name), True
                         if not backlog_at_risk(site, is_fresh=True, has_edge=has_edge):
                             break  # otherwise a later report may show that the events were only in flight
     return backlog_at_risk(site, is_fresh=is_fresh, has_edge=has_edge)
