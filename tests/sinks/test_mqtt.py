@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 
 from tests.sinks.mqtt_rig import broker, opened, subscriber, write
+from tests.sinks.proxies import OnlyMqtt311, proxy
 from tests.sinks.rig import DEADLINE_S, batch_of, event, hostile_events, sink, tidegate
 from tests.support.peers import require_peer
 from tests.support.relay import Relay
@@ -27,6 +28,14 @@ async def test_any_payload_and_name_is_published_under_its_edge(tmp_path):
     assert [message.payload for message in messages] == [one.payload for one in events]
     assert {"plant-7/t", "plant-7/%2B/%23", "plant-7/a%00b"} <= {message.topic for message in messages}
     assert ("tidegate-id", events[0].id) in messages[0].properties.UserProperty
+
+
+async def test_a_broker_that_hangs_up_on_mqtt_5_gets_mqtt_311(tmp_path):
+    with broker(tmp_path) as port, proxy(OnlyMqtt311, port) as server:
+        async with opened(server.port) as target:
+            assert (await target.check()).endswith("3.1.1")
+            await target.write(batch_of([event(0), event(1)]))
+    assert target.counts.written == 2
 
 
 async def test_a_prefix_and_retained_messages(tmp_path):

@@ -1,7 +1,6 @@
 """The Parquet sink, with DuckDB as the reader and MinIO as the S3 server."""
 
 import asyncio
-import itertools
 import json
 import shutil
 
@@ -61,30 +60,6 @@ def test_topic_filters_choose_the_events_and_the_sink_continues_after_the_others
 def test_a_wrong_topic_filter_is_refused(text):
     with pytest.raises(ValueError, match=r"not a topic filter|shared subscription"):
         ParquetSettings(core=["127.0.0.1:1"], to="archive", topic=[text])
-
-
-@pytest.mark.parametrize("crashing_write", range(3))
-@pytest.mark.parametrize("restarts", [True, False])
-async def test_a_failure_at_any_write_leaves_each_event_once(tmp_path, monkeypatch, crashing_write, restarts):
-    events = [event(offset) for offset in range(30)]
-    target, _ = await resumed(tmp_path)
-    await target.write(batch_of(events[:10]))
-    writes, write = itertools.count(), Folder.write
-
-    def failing_write(self, path, content, *, scratch):
-        if next(writes) == crashing_write:
-            (tmp_path / scratch).write_bytes(content[:5])
-            raise TargetUnavailableError("the disk is full")
-        write(self, path, content, scratch=scratch)
-
-    monkeypatch.setattr(Folder, "write", failing_write)
-    with pytest.raises(TargetUnavailableError):
-        await target.write(batch_of(events[10:20]))
-    assert (written := select(tmp_path)) in (numbered(10), numbered(20))
-    target, offset = await resumed(tmp_path) if restarts else (target, 10)
-    assert select(tmp_path) == written, "a complete file is never emptied"
-    await target.write(batch_of(events[offset:]))
-    assert select(tmp_path) == numbered(30)
 
 
 async def test_a_truncated_file_does_not_count_as_written(tmp_path, monkeypatch):

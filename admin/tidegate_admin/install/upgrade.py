@@ -12,6 +12,7 @@ from typing import Final
 from tidegate_admin.components import ComponentName, component_named
 from tidegate_admin.install import remote_upgrades
 from tidegate_admin.install.installation import Installation
+from tidegate_admin.killed import check_not_killed
 from tidegate_admin.service_names import ServiceName, installed_services
 from tidegate_admin.settings.models import settings_model
 from tidegate_edge.upgrade.installer import State
@@ -132,4 +133,7 @@ def _restart(unit: str) -> None:
 
 
 def _run(*command: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False)
+    """The exit code is an answer, as that of `systemctl is-active` is. A killed program has given none."""
+    done = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False)
+    check_not_killed(command[0], done.returncode)
+    return done

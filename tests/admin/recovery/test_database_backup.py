@@ -4,18 +4,25 @@
 
 import os
 import shutil
+import signal
+from contextlib import suppress
 from itertools import count
 
 import pytest
 
 from tests.admin.install.server_files import alerts, folder, new, server  # noqa: F401 # fixtures
 from tests.admin.recovery.sinks import install
+from tests.support.killing import killed_at_end, killed_midway
 from tests.support.postgres import PASSWORD, Postgres, pgbouncer, query, row_count
 from tests.support.tmpfs import small_disk
 from tidegate_admin.install.server.layout import ServerLayout
+from tidegate_admin.recovery.backup.database.dumping import dump_databases
+from tidegate_admin.recovery.backup.database.dumps import dumps_for
+from tidegate_admin.recovery.backup.database.loading import plan_load
 from tidegate_admin.recovery.backup.folder import find_backup
 from tidegate_admin.recovery.backup.report import backup_report
 from tidegate_admin.trust.contexts.store import ContextFile
+from tidegate_wire.errors import TidegateError
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres")]
 
@@ -74,6 +81,45 @@ def test_the_database_returns_with_its_roles_grants_and_settings(server, databas
     assert (row_count(database.of_reader), query(database.dsn, "SHOW timezone")) == (100, [("Asia/Tokyo",)])
     query(database.of_owner, "ALTER TABLE readings ADD unit text; CREATE TABLE further ()")
     assert query(database.admin, "SELECT rolconnlimit FROM pg_roles WHERE rolname = user") == [(77,)]
+
+
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM], ids=lambda number: number.name)
+def test_a_killed_pg_dump_leaves_no_dump_and_the_backup_says_so(server, database, folder, number, monkeypatch):
+    database.add(50_000)  # the dump fills the pipe, so pg_dump can't finish before the signal
+    with killed_midway("pg_dump", number):
+        done = server.run("server", "backup", folder)
+    assert (f"the dump of {database.name} failed" in done.stderr, [*folder.rglob("database.dump")]) == (True, [])
+    assert alerts(server, monkeypatch)
+
+
+def test_no_dump_counts_whichever_of_its_programs_is_killed(server, database, tmp_path):
+    layout = ServerLayout(server.root)
+    for first in count(1):
+        (backup := tmp_path / f"backup-{first}").mkdir()
+        with killed_at_end(
+            lambda call, words, first=first: call == first or (call > first and words[0].endswith("pg_dump"))
+        ) as killed:
+            coverage = dump_databases(layout, ["sink-postgres"], backup, 10**9)["sink-postgres"]
+        assert (coverage.is_failure, any(backup.iterdir())) == (bool(killed), not killed), killed
+        if not killed:
+            break
+    assert first > 5
+
+
+def test_no_restore_succeeds_whichever_of_its_programs_is_killed(server, database, folder):
+    query(database.dsn, "CREATE MATERIALIZED VIEW report AS SELECT count(*) FROM readings")
+    server.must("server", "backup", folder)
+    layout, (dump,) = ServerLayout(server.root), dumps_for(find_backup(folder))
+    programs = set()
+    for number in count(1):
+        with killed_at_end(lambda call, _, number=number: call == number) as killed, suppress(TidegateError):
+            plan_load(layout, dump, ["sink-postgres"], replace=True).run()
+            assert not killed, "the restore has succeeded"
+            break
+        assert killed, "the restore has failed by itself"
+        programs.update(killed)
+        assert row_count(database.dsn) == 100, f"the database is gone after call {number}"
+    assert (programs, query(database.dsn, "TABLE report")) == ({"psql", "pg_restore"}, [(100,)])
 
 
 def test_the_readings_of_a_sink_that_was_uninstalled_since_return_too(server, database, folder, new):

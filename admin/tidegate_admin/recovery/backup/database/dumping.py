@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from tidegate_admin.install.server.layout import ServerLayout
+from tidegate_admin.killed import ProgramKilledError
 from tidegate_admin.recovery.backup.database.dumps import ARCHIVE_NAME, FOLDER_PREFIX, ROLES_NAME, Dump, Record
 from tidegate_admin.recovery.backup.database.extensions import database_settings, preloaded_libraries
 from tidegate_admin.recovery.backup.database.programs import Client
@@ -91,7 +92,7 @@ def _dump(targets: Sequence[Target], path: Path, limit_bytes: int) -> Dump:
 
 def _write_archive_patiently(client: Client, file: Path, limit_bytes: int) -> str:
     for _ in range(_ATTEMPTS - 1):
-        with suppress(RefusedError):
+        with suppress(RefusedError, ProgramKilledError):
             return _write_archive(client, file, limit_bytes)
     return _write_archive(client, file, limit_bytes)
 

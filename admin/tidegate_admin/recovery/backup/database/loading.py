@@ -163,14 +163,16 @@ class Load:
         server = self.server.on("template1" if name == "postgres" else "postgres")
         # A worker that is running a job is not expected to start again.
         workers = {kind for kind, state in _workers(server, name).items() if state != "active"}
-        aside = self._set_aside(server)
+        aside = self._name_aside(server)
         try:
+            self._set_aside(server, aside)
             notices = [Notice("note", f"the former database {name} is now called {aside}"), *self._load(server)]
         except BaseException as error:
-            server.execute(f"""
-                DROP DATABASE IF EXISTS {quoted(name)} WITH (FORCE);
-                ALTER DATABASE {quoted(aside)} RENAME TO {quoted(name)};
-            """)
+            if aside in _databases(server):  # psql may have been killed before or after it renamed the database
+                server.execute(f"""
+                    DROP DATABASE IF EXISTS {quoted(name)} WITH (FORCE);
+                    ALTER DATABASE {quoted(aside)} RENAME TO {quoted(name)};
+                """)
             if isinstance(error, TidegateError | OSError) and (stopped := _stopped_workers(server, name, workers)):
                 raise RefusedError(f"{error}; {stopped}") from error
             raise
@@ -210,15 +212,17 @@ class Load:
             except RefusedError as error:
                 yield Notice("warning", f"a view stays empty until `{statement}` works: {error}")
 
-    def _set_aside(self, server: Client) -> str:
+    def _name_aside(self, server: Client) -> str:
         name, taken = self.dump.record.name, _databases(server)
         stem = name.encode()[:_NAME_BYTES_MAX].decode(errors="ignore")
-        aside = next(one for number in count(1) if (one := f"{stem}_replaced_{number}") not in taken)
+        return next(one for number in count(1) if (one := f"{stem}_replaced_{number}") not in taken)
+
+    def _set_aside(self, server: Client, aside: str) -> None:
+        name = self.dump.record.name
         server.execute(f"""
             SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = {literal(name)};
             ALTER DATABASE {quoted(name)} RENAME TO {quoted(aside)};
         """)
-        return aside
 
     def _create_roles(self, server: Client) -> None:
         """A new role of a sink gets the sink's password, which may have changed since the dump."""

@@ -18,6 +18,7 @@ from typing import IO, Any, Final, Self
 from psycopg import sql
 from psycopg.conninfo import make_conninfo
 
+from tidegate_admin.killed import check_not_killed
 from tidegate_runtime.hints import install_postgresql
 from tidegate_wire.errors import ConfigError, RefusedError
 
@@ -65,7 +66,10 @@ def literal(text: str) -> str:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Client:
-    """Its methods raise `RefusedError` with a program's own message, and `ConfigError` if it is not installed."""
+    """Its methods raise `RefusedError` with a program's own message, and `ConfigError` if it is not installed.
+
+    They raise `ProgramKilledError` if a signal kills the program.
+    """
 
     parameters: Mapping[str, str]
     """libpq's parameters, without the password, because every user can read a command line."""
@@ -131,7 +135,8 @@ class Client:
             except BaseException:
                 process.terminate()
                 raise
-            if code := process.wait():
+            check_not_killed(program, code := process.wait())
+            if code:
                 errors.seek(0)
                 text = " ".join(errors.read(_ERROR_BYTES_MAX).decode(errors="replace").split())
                 raise RefusedError(text or f"{program} has exited with code {code}")
