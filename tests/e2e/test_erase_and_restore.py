@@ -6,8 +6,9 @@ import pytest
 from paho.mqtt import publish
 
 from tests.e2e.servers import TWO_STREAMS, lose
+from tests.sinks.postgres_rig import tables_with
 from tests.support.gateway import Gateway
-from tests.support.postgres import Postgres, query
+from tests.support.postgres import Postgres, query, row_count
 from tests.support.server import PATIENCE_S
 from tests.support.waiting import wait_until
 
@@ -30,6 +31,7 @@ def test_erased_readings_return_neither_with_the_dump_nor_by_the_sites_resend(tm
 
         plant.must(*plant.edge_join(server.token("plant")))
         server.must("sink", "postgres", "install", f"--set=dsn={dsn}")
+        server.must("acl", "remove", "sink-postgres", "--allow=read", "--stream=tidegate.erasures")  # as before 0.7.0
         send("probe", "91")
         wait_for_rows("91")
         server.must("server", "backup", tmp_path / "backups")
@@ -37,9 +39,9 @@ def test_erased_readings_return_neither_with_the_dump_nor_by_the_sites_resend(tm
         send("probe", "92")
         send("tank", "1")
         wait_for_rows("1", "91", "92")
-        selection = ("--site=plant", "--device=probe", "--all-time", "--yes")
-        erased = server.must("sink", "postgres", "erase", "--config", server.etc / "sink-postgres.toml", *selection)
-        assert "warning" not in erased.stderr
+        config = f"--config={server.etc / 'sink-postgres.toml'}"
+        erase = ("sink", "postgres", "erase", config, "--site=plant", "--all-time", "--yes")
+        assert "warning" not in server.must(*erase, "--device=probe").stderr
 
         lose(server)
         query(dsn, "DROP SCHEMA public CASCADE; CREATE SCHEMA public")
@@ -48,3 +50,11 @@ def test_erased_readings_return_neither_with_the_dump_nor_by_the_sites_resend(tm
         wait_for_rows("91")
         server.must("server", "restore", tmp_path / "backups")
         wait_for_rows("1", "2")
+
+        wait_until(lambda: row_count(dsn, "readings_complete"), PATIENCE_S, "the site has a complete time")
+        server.must(*erase)
+        server.must("sink", "postgres", "reload", config)  # it also updates the complete times
+        assert tables_with(dsn, "plant") == []
+        send("probe", "3")
+        wait_for_rows("3")
+        wait_until(lambda: row_count(dsn, "readings_complete"), PATIENCE_S, "the site has a complete time again")

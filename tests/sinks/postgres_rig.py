@@ -51,6 +51,11 @@ def sequences(dsn):
     return [row[0] for row in query(dsn, "SELECT sequence FROM readings ORDER BY 1")]
 
 
+def tables_with(dsn, name):
+    tables = query(dsn, "SELECT tablename FROM pg_tables WHERE schemaname = 'public'")
+    return [table for (table,) in tables if row_count(dsn, f"{table} AS r WHERE r::text ~ '{name}'")]
+
+
 def wait_for_rows(dsn, count):
     wait_until(lambda: row_count(dsn) >= count, DEADLINE_S, f"the table has {count} rows")
 

@@ -72,7 +72,7 @@ def test_the_postgres_pages(server, postgres):
     text += manual("data/completeness", "Report only on complete hours")
     text = text.replace("-iu postgres psql sensors", f"psql {postgres.dsn('sensors')}")
     # tests/machines runs --create-database.
-    _, psql, install, dashboards, remap, reload, retention, schema = programs_of(text, "sh")
+    _, psql, install, dashboards, remap, reload, retention, confirmation, schema = programs_of(text, "sh")
     dsn = postgres.dsn("sensors")
     gaps, problems, report = programs_of(text, "sql")
     shell(server, f"{install.strip()} --set metrics_listen=127.0.0.1:0")
@@ -88,6 +88,7 @@ def test_the_postgres_pages(server, postgres):
     shell(server, reload)
     assert row_count(dsn, "readings_fields") == 1
     shell(server, retention)
+    shell(server, confirmation)
     assert "grafana" in shell(server, schema)
     server.kill()
     assert query(dsn, report) == query(dsn, gaps) == query(dsn, problems) == []

@@ -9,7 +9,7 @@ from uuid import uuid4
 
 import pytest
 
-from tests.sinks.postgres_rig import keep_up, message, opened, replay
+from tests.sinks.postgres_rig import keep_up, message, opened, replay, tables_with
 from tests.sinks.rig import (
     DEADLINE_S,
     PARTITION,
@@ -47,11 +47,6 @@ async def erase(dsn, scope):
 
 def values(dsn):
     return [row[0] for row in query(dsn, "SELECT value FROM readings_fields ORDER BY 1")]
-
-
-def tables_with(dsn, name):
-    tables = query(dsn, "SELECT tablename FROM pg_tables WHERE schemaname = 'public'")
-    return [table for (table,) in tables if row_count(dsn, f"{table} AS r WHERE r::text ~ '{name}'")]
 
 
 def reading(offset, sequence, received_ms, device="probe"):
