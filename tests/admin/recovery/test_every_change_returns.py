@@ -6,6 +6,7 @@ from tidegate_wire.internal_streams import FAMILIES, INTERNAL_STREAMS
 RECORDS = {
     "tidegate.mappings": "mapping: set remove name unname",
     "tidegate.erasures": "sink postgres: erase",
+    "tidegate.fleet.readers": "reader: add remove repair narrow",
     "tidegate.alarms.state": "alarms: mute unmute retire",
     "tidegate.desired": "config: apply rollback; site: upgrade label desired",
     "tidegate.desired.accounts": "device: add passwd acl remove sync adopt",
@@ -16,7 +17,8 @@ RECORDS = {
 OTHER_STREAMS = {
     "the CA's folder has the original": "sites",
     "edges send it again": "edges losses births latest.",
-    "a service derives it": "outcomes convergence streams alarms alarms.open producers watches batches",
+    "a service derives it": "outcomes convergence streams alarms alarms.open producers watches batches "
+    "mappings. fleet.sites fleet.commands",
     "it exists only on Apache Kafka": "retention arrivals",
     "the bridge's settings name the new cluster": "moves",
 }
