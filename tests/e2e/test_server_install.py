@@ -100,7 +100,8 @@ def test_a_reader_keeps_its_password_until_it_is_renewed_or_removed(server):
     server.must("reader", "add", "ops", "--stream", "events")
     assert "keeps its credentials" in server.must("reader", "add", "ops", "--stream=plant-*", "--group=night").stderr
     readers = json.loads(server.must("reader", "list", "--json").stdout)["readers"]
-    assert {"name": "ops", "streams": ["events", "plant-*"], "groups": ["night", "ops", "ops-*"]} in readers
+    streams = ["events", "plant-*", "tidegate.latest.events", "tidegate.latest.plant-*", "tidegate.mappings.ops"]
+    assert {"name": "ops", "streams": streams, "groups": ["night", "ops", "ops-*"], "other_rights": []} in readers
     assert FIRST_EVENT in tail("ops.properties").stdout
     server.must("reader", "add", "ops", "--stream", "events", "--renew", "--output", "new.properties")
     assert tail("ops.properties").returncode == 4
@@ -152,7 +153,7 @@ def test_a_wildcard_leaves_out_internal_streams_also_for_a_reader_of_an_earlier_
     server.must("acl", "remove", "wide", "--allow", "read", "--stream", "tidegate.edges")
     assert not may_read("tidegate.edges")
     server.must("acl", "add", "wide", "--role", "monitor")
-    assert "deny" not in server.must("acl", "list", "wide").stdout
+    assert (may_read("tidegate.producers"), may_read("tidegate.outcomes")) == (True, False)
     server.must("reader", "remove", "wide")
 
 
@@ -201,7 +202,8 @@ def test_a_sink_service_gets_its_own_login_and_install_succeeds_only_if_it_works
         server.must("mapping", "set", "tags/#", "--name", "tag")
         server.must("acl", "remove", "sink-postgres", "--allow", "read", "--stream", "tidegate.mappings")
         remedy = "acl add sink-postgres --allow read --stream tidegate.mappings"
-        wait_until(lambda: remedy in server.run("status").stdout, PATIENCE_S, "status says that mappings are unread")
+        log = server.root / "tidegate-sink-postgres.log"
+        wait_until(lambda: remedy in log.read_text(), PATIENCE_S, "the sink stops, and says which right it lacks")
         server.must("sink", "postgres", "uninstall")
 
 

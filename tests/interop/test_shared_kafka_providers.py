@@ -51,7 +51,7 @@ def test_sites_a_sink_and_alarms_work_beside_another_teams_topic(cluster, postgr
     orders, operator = kafka.settings("orders"), ["--client-properties", kafka.login("operator")]
 
     checked = as_component(kafka, "operator", "doctor")
-    assert "up to 26 partitions in 23 topics" in checked
+    assert "up to 30 partitions in 27 topics" in checked
     assert [words for words in provider.weakened if words not in checked] == []
     assert kafka.topics() == {"orders"}
 

@@ -106,7 +106,7 @@ def issue(
         list[str] | None,
         typer.Option(help="A DNS name or IP address that clients connect to; may be repeated."),
     ] = None,
-    role: Annotated[str | None, typer.Option(metavar="node|bridge|admin|edge", help="Its role on the core.")] = None,
+    role: Annotated[str | None, typer.Option(metavar="node|bridge|admin|edge|reader", help="Its role.")] = None,
     expires_s: Annotated[float, lifetime_option("How long it is valid.", s_min=DAY_S)] = YEAR_S,
     renew: Annotated[
         bool, typer.Option("--renew", help="Replace the existing certificate, keeping its hosts and role.")

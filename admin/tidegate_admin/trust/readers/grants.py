@@ -168,6 +168,7 @@ def _moved_exclusions(before: Collection[Acl], after: Collection[Acl]) -> tuple[
     changed = {acl.principal for acl in set(before) ^ set(after) if acl.permission is Permission.ALLOW}
     due = {acl for acl in exclusions(before) if acl.principal in changed}
     had = due.intersection(before)
-    readers = {acl.principal for acl in had} | (changed & watchers(after) - {acl.principal for acl in due})
+    lacking = {acl.principal for acl in due} & watchers(before)
+    readers = {acl.principal for acl in had} | (changed & watchers(after) - lacking)
     needed = {acl for acl in exclusions(after) if acl.principal in readers}
     return needed - had, had.intersection(after) - needed
