@@ -154,3 +154,17 @@ def test_a_gateway_keeps_every_reading_through_its_whole_life(user, record_prope
         check_bridges(user, "bridge-1", "bridge-1.2")
         user.check_bridge_lacks_keys()
     record_property("readings", len(user.acknowledged))
+
+
+def test_a_gateway_whose_backups_lack_the_cas_key_waits_for_that_key(user):
+    user.type(*commands("Start the gateway")[:-1])
+    user.admin("tidegate server backup /backups --without-ca-key --daily --keep 1")
+    user.type("docker compose exec -T admin cat /var/lib/tidegate-ca/pki/authority.key > authority.key")
+    user.type("docker compose kill", "docker compose down --volumes")
+    start_again, *restore = commands("Give a restore the CA's key")
+    user.type(start_again)
+    wait_until(lambda: "--ca-key FILE" in user.type("docker compose logs admin"), DEADLINE_S, "it asks", every_s=2)
+    assert "gw.example.com is restored" in user.type(restore[0], f"{restore[1]} --wait 0")
+    user.type("docker compose up --wait")
+    assert "tidegate edge join" in user.admin("tidegate site add plant-2")
+    user.check_bridge_lacks_keys()

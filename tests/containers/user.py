@@ -122,13 +122,13 @@ class User:
         return {one["HostPort"] for ports in bindings for found in ports.values() for one in found or ()}
 
     def check_bridge_lacks_keys(self):
-        """No file that the bridge's container can read has the operator's key or the CA's, and it sees no backup."""
+        """The bridge's container can read no file, such as a backup, that has the operator's key or the CA's."""
         keys = self.admin("cat /var/lib/tidegate/etc/tidegate/tls/admin.key /var/lib/tidegate-ca/pki/authority.key")
         lines = re.findall(r"BEGIN PRIVATE KEY-----\s+(\S+)", keys)
         assert len(set(lines)) == 2
         search = ("python", "-c", SEARCH, *lines)
         assert self.engine.docker("exec", f"{self.project}-bridge-1", *search) == ""
-        assert "files.tar" in self.engine.docker("exec", f"{self.project}-admin-1", *search)
+        assert "operator.key" in self.engine.docker("exec", f"{self.project}-admin-1", *search)
 
     def open_ports(self, address, ports=()):
         def is_open(port):

@@ -52,7 +52,8 @@ def test_an_older_backup_gets_the_newest_changes_and_settings_of_its_own_gateway
     other.must("server", "backup", tmp_path / "others")
     (path := find_backup(tmp_path / "others").path).rename(folder / f"{path.name[:-5]}9999Z")
 
-    assert "bridge.toml has its latest changes" in new.must("server", "restore", older).stderr
+    printed = new.must("server", "restore", older, "--ca-key", server.etc / "pki/authority.key").stderr
+    assert "bridge.toml has its latest changes" in printed
     assert region(new) == "south"
     assert ["= 77" in (new.etc / name).read_text() for name in ("bridge.toml", "bridge.toml.earlier")] == [True, False]
     assert (new.etc / "pki/labels.json").stat().st_mode & 0o777 == 0o600
