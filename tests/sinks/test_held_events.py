@@ -35,7 +35,9 @@ class Aging:
 
     def __init__(self, directory, size=1):
         self.directory, self.clock, self.days = directory, JumpingClock(directory / "clock"), 0
-        options = ["--group-initial-delay-ms=0", "--group-session-timeout-min-ms=1000"]
+        # Nothing is compacted, because under libfaketime a compaction's pauses last as long as the days that passed.
+        (config := directory / "core.toml").write_text(f'[topic_defaults]\n"min.compaction.lag.ms" = "{2**50}"\n')
+        options = ["--group-initial-delay-ms=0", "--group-session-timeout-min-ms=1000", f"--config={config}"]
         self.cluster = Cluster(directory, size, options=options)
         for plan in self.cluster.plans.values():
             plan.env = self.clock.env | {"FAKETIME_DONT_FAKE_MONOTONIC": "0", "FAKETIME_DISABLE_SHM": "1"}
@@ -47,7 +49,7 @@ class Aging:
             self.core.produce(stream, 10, partitions=1)
 
     def events(self):
-        return {one["name"]: one["events"] for one in self.operator.json("stream list")}
+        return {one["name"]: one["events"] for one in self.operator.json("stream list")["streams"]}
 
     def skip_days(self, days):
         self.days += days
@@ -142,25 +144,24 @@ def test_replaced_and_uninstalled_sinks_hold_nothing(tmp_path, monkeypatch):
         assert "group " not in aging.attention().lower()
 
 
-def test_at_the_upgrade_only_an_abandoned_sink_stops_holding(tmp_path):
+@pytest.mark.parametrize(("silent_days", "left"), [(6, 11), (8, 0)])
+def test_at_the_upgrade_only_an_abandoned_sink_stops_holding(tmp_path, silent_days, left):
     aging = Aging(tmp_path)
-    with ExitStack() as stack:
+    with aging.cluster:
         with parts_of(V0_6_0.python_path()):
-            stack.enter_context(aging.cluster).start()
-        aging.fill("abandoned", "stopped")
-        for stream, days in (("abandoned", -8), ("stopped", -1)):
-            (clock := JumpingClock(tmp_path / f"{stream}.clock")).jump(days * DAY_S)
-            arguments = ["sink", "parquet", f"--core={aging.core.address}", f"--stream={stream}", f"--group={stream}"]
-            arguments += [f"--to={tmp_path / stream}", "--batch-wait-s=0.1"]
-            env = clock.env | {"PYTHONPATH": V0_6_0.python_path()}
-            with TidegatePart(arguments, tmp_path, name=stream, env=env) as process:
-                report = wait_until(lambda: report_of(aging.core, stream), DEADLINE_S, "it reports")  # noqa: B023
-                assert (report.holds, process.terminate()) == (False, 0)
-            aging.core.produce(stream, 1, partitions=1, first=11)
+            aging.cluster.start()
+        aging.fill("events", "unread")
+        arguments = ["sink", "parquet", f"--core={aging.core.address}", "--stream=events", "--group=old"]
+        env = {"PYTHONPATH": V0_6_0.python_path()}
+        with TidegatePart([*arguments, f"--to={tmp_path / 'files'}", "--batch-wait-s=0.1"], tmp_path, env=env) as old:
+            report = wait_until(lambda: report_of(aging.core, "old"), DEADLINE_S, "the sink reports")
+            assert (report.holds, old.terminate()) == (False, 0)
+        aging.core.produce("events", 1, partitions=1, first=11)
         aging.cluster.stop(1)
+        aging.skip_days(silent_days)
         aging.cluster.start()
         aging.skip_days(8)
-        aging.expect(abandoned=0, stopped=11)
+        aging.expect(events=left, unread=0)
 
 
 def test_every_node_knows_the_holds_of_other_coordinators(tmp_path):
@@ -184,7 +185,7 @@ def test_a_full_core_refuses_events_and_leaves_postgres_room_to_drain_it(tmp_pat
             producer.produce("events", os.urandom(50_000), "pump", on_delivery=lambda error, _: errors.append(error))
         assert producer.flush(DEADLINE_S) == 0
         assert {one.code() for one in errors if one} <= {KafkaError.KAFKA_STORAGE_ERROR, KafkaError._MSG_TIMED_OUT}
-        return errors.count(None)
+        return sum(one is None for one in errors)
 
     with ExitStack() as stack:
         (home := Path(stack.enter_context(tempfile.TemporaryDirectory()))).chmod(0o755)
@@ -205,7 +206,7 @@ def test_a_full_core_refuses_events_and_leaves_postgres_room_to_drain_it(tmp_pat
             stored += count
             time.sleep(0.5)  # the pace of a fleet, so that the node measures in between
         assert disk.free_bytes > 120 * MIB  # the sink pauses at 64 MiB, and the node alone would stop at 10 MiB
-        assert "It holds" in Operator(core.address).run("status", 1).stdout
+        assert "It holds" in in_process("status", "--core", core.address).stdout
         with sink("postgres", core, *options, name="again") as process:
             wait_until(lambda: row_count(dsn) == stored + count, DEADLINE_S, "the sink drains the stream")
             wait_until(lambda: deliver(1), DEADLINE_S, "the node accepts events again", every_s=1)

@@ -122,7 +122,11 @@ async def find_group(admin: KafkaAdmin, name: str) -> GroupReport:
     """Describe a group. If it does not exist, raise `RequestRefused` with the nearest name."""
     report = await describe_group(admin, name)
     if not report.exists:
-        near = difflib.get_close_matches(name, [one.name for one in await admin.list_groups()], 1)
+        kinds = {one.name: one.protocol_type for one in await admin.list_groups()}
+        if kinds.get(name) in ("share", "streams"):  # Apache Kafka describes these only through requests of their own
+            text = f"{name!r} is a {kinds[name]} group, and Tidegate manages only consumer groups"
+            raise RequestRefused(text, ErrorCode.group_id_not_found, hint=f"use Kafka's kafka-{kinds[name]}-groups")
+        near = difflib.get_close_matches(name, list(kinds), 1)
         hint = f"did you mean {near[0]!r}?" if near else "`tidegate group list` shows the groups"
         raise RequestRefused(f"the cluster has no group {name!r}", ErrorCode.group_id_not_found, hint=hint)
     return report
