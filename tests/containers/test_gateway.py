@@ -159,6 +159,8 @@ def test_a_gateway_keeps_every_reading_through_its_whole_life(user, record_prope
 def test_a_gateway_whose_backups_lack_the_cas_key_waits_for_that_key(user):
     user.type(*commands("Start the gateway")[:-1])
     user.admin("tidegate server backup /backups --without-ca-key --daily --keep 1")
+    assert "The old CA is retired" in user.type(*commands("Replace the CA"))  # so only the change set can be opened
+    user.check_bridge_lacks_keys()
     user.type("docker compose exec -T admin cat /var/lib/tidegate-ca/pki/authority.key > authority.key")
     user.type("docker compose kill", "docker compose down --volumes")
     start_again, *restore = commands("Give a restore the CA's key")
