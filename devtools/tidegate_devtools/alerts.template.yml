@@ -528,7 +528,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} can't write to its destination"
           description: >-
-            The sink's events wait in the core until retention deletes them. First: run `tidegate status`, or look for
+            The sink's events wait in the core. First: run `tidegate status`, or look for
             `sink_waits_for_target` in the sink's log. Both give the destination's error.
 
       - alert: TidegateSinkPaused
@@ -538,8 +538,8 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is paused, because its disk is nearly full"
           description: >-
-            The sink's events wait in the core until retention deletes them. It resumes when there is room. First: run
-            `tidegate status`, which gives the time that is left, and a retention that fits.
+            The sink's events wait in the core. It resumes when there is room. First: run
+            `tidegate status`, which shows what the sink holds, and a retention that fits.
 
       - alert: TidegateSinkSetsEventsAside
         expr: >-

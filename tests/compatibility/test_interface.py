@@ -1,6 +1,7 @@
 """The public interface of every release still exists, and the check notices when a part of it goes."""
 
 import dataclasses
+import tomllib
 
 import psycopg
 import pytest
@@ -8,7 +9,7 @@ import pytest
 import tidegate.errors
 from tests.compatibility import interface
 from tests.compatibility.lists import breaks, derive_lists, file_of, read_list
-from tests.support.commits import RELEASES, V0_4_0
+from tests.support.commits import CHECKOUT, RELEASES, V0_4_0
 from tests.support.postgres import Postgres
 from tidegate import Consumer, Event
 from tidegate_admin.components import COMPONENTS
@@ -20,12 +21,15 @@ from tidegate_cli.commands import stream
 from tidegate_core.settings import CoreSettings
 from tidegate_edge.settings import EdgeSettings
 
+INTENDED = tomllib.loads((CHECKOUT / "tests/compatibility/intended_breaks.toml").read_text("utf-8"))
+
 
 def broken(kind, current):
-    """Compare `current` with those subjects of all releases that begin with `kind`."""
+    """Compare `current` with those subjects of all releases that begin with `kind`. Intended breaks are left out."""
     lists = [{key: words for key, words in read_list(one).items() if key.startswith(kind)} for one in RELEASES]
     assert any(lists)
-    return sorted({problem for released in lists for problem in breaks(released, current)})
+    found = {problem for released in lists for problem in breaks(released, current)}
+    return sorted(found.difference(*INTENDED.values()))
 
 
 @pytest.fixture(scope="module")
@@ -57,6 +61,11 @@ def test_all_that_a_release_offered_still_exists(kind, describe):
 @pytest.mark.peer("postgres")
 def test_all_released_sql_still_exists(database):
     assert broken("sql", interface.sql(database)) == []
+
+
+def test_the_changelog_names_each_intended_break():
+    changelog = (CHECKOUT / "CHANGELOG.md").read_text("utf-8")
+    assert [words for words in INTENDED if words not in changelog] == []
 
 
 def test_every_component_is_described():
