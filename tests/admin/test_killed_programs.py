@@ -140,7 +140,7 @@ def test_the_signer(tmp_path):
 def test_a_drill(server, folder):  # noqa: F811 # the fixtures are imported
     server.must("server", "backup", folder)
     with killed_at_end(runs=False), pytest.raises(RefusedError, match="the drill could not run"):
-        run_drill(find_backup(folder), ca_key=None, with_database=False, on_progress=lambda _: None)
+        run_drill(find_backup(folder), ca_key=None, other_keys=(), with_database=False, on_progress=lambda _: None)
 
 
 def test_the_programs_in_a_drill(tmp_path):

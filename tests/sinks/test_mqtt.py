@@ -203,7 +203,7 @@ def test_status_reports_a_sink_that_has_never_reached_its_broker(core, tmp_path)
         link.cut()
         with sink("mqtt", core, stream, tmp_path, "--broker", f"mqtt://127.0.0.1:{link.port}", "--group", "never"):
             wait_until(
-                lambda: any("can't start. It lags by 3 events" in text for text in reported()),
+                lambda: any("can't start. It holds 3 events" in text for text in reported()),
                 DEADLINE_S,
                 "status reports the sink",
             )
