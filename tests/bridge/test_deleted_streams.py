@@ -116,3 +116,12 @@ def test_a_move_is_no_deletion_and_a_note_expires():
     assert moved.after(before, 5) == moved
     returned = {"kilns": replace(before, topic_id="bb").after(before, 5)}
     assert [len(describe_returned(returned, now_ms).notes) for now_ms in (6, NOTED_MS + 6)] == [1, 0]
+
+
+@pytest.mark.parametrize("chosen", [{}, {"retention.ms": str(7 * 86_400_000)}])
+async def test_a_stream_that_comes_back_waits_for_sinks_only_if_it_did_before(admin, client, chosen):
+    await create_stream(admin, "kilns", partitions=2, replicas=None, settings=chosen)
+    await finder(client).find("plant-1", ["kilns"])
+    await delete_stream(admin, "kilns")
+    assert await finder(client).find("plant-1", ["kilns"]) == {"kilns": 2}
+    assert (await streams.describe(admin, "kilns")).waits_for_sinks == (not chosen)

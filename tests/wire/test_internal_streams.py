@@ -13,7 +13,7 @@ NOT_STREAMS = {
     f"tidegate.{name}"
     for name in (
         *("certificates", "damage", "erased", "erases", "group.prefix", "offset.jumps", "restored.ms", "version"),
-        *("disk.state", "disk.usage"),
+        *("disk.state", "disk.usage", "retention.waits"),
         *("debug", "json", "sparkplug", "commands.-probe"),
     )
 }
