@@ -201,7 +201,8 @@ def consequence(kind: str, days: float, expired_rows: str) -> str:
 def describe_waiting(kind: str, standing: Standing) -> str:
     """Say what the retention that waits would delete, and which one applies meanwhile."""
     kept = f"keeps them for {standing.days:g} days" if standing.days else "keeps them all"
-    deletes = consequence(kind, standing.waiting_days or 0, standing.expired_rows)
+    assert standing.waiting_days is not None
+    deletes = consequence(kind, standing.waiting_days, standing.expired_rows)
     return f"{deletes} Until that is confirmed, the sink {kept}."
 
 
