@@ -37,7 +37,7 @@ def collect(
 ) -> tuple[list[Entry], list[Notice]]:
     """Read everything except the core's data."""
     ca, units = CaFolder(layout.pki), Schedule(layout.root).service.parent
-    secrets = {ca.ca.key, ca.next_ca}
+    ca_keys = {ca.ca.key, ca.next_ca}
     left_out = {LastBackup.file(layout.etc), layout.etc / KeptChanges.NAME, *marker_files(layout)}
     left_out |= set() if with_ca_key or ca.ca.key.is_symlink() else {ca.ca.key, ca.ca.key.resolve()}
     tops = [layout.etc, *(layout.root / "var/lib/tidegate" / name for name in LEARNED_STATE)]
@@ -49,7 +49,7 @@ def collect(
         if layout.pki.is_dir():
             stack.enter_context(Inventory(layout.pki).locked())
         _check_restorable(layout, settings)
-        entries = {one.name: one for top in tops for one in _read(layout.root, top, left_out, kept_links=secrets)}
+        entries = {one.name: one for top in tops for one in _read(layout.root, top, left_out, kept_links=ca_keys)}
 
     warnings = [f"{path} is outside of {layout.root}, and is not in the backup" for path in outside]
     if (not with_ca_key or ca.ca.key.is_symlink()) and ca.next_ca.exists():
@@ -71,7 +71,7 @@ def has_ca_key(entries: Iterable[Entry]) -> bool:
 def protected(layout: ServerLayout, entries: Sequence[Entry], *, is_asked: bool) -> Sequence[Entry]:
     """Return the files as a backup stores them. If they lack the CA's key, their secrets are encrypted.
 
-    A server that has joined never has that key, so it encrypts them only if that `is_asked` for.
+    A server that has joined never has that key, so it encrypts them only with `is_asked`.
     """
     is_first_server = layout.record.exists() or CaFolder(layout.pki).has_ca
     if has_ca_key(entries) or not (is_asked or is_first_server) or not (cas := current_cas(entries)):
@@ -92,7 +92,7 @@ def _check_restorable(layout: ServerLayout, settings: Mapping[str, Mapping[str, 
     if problems:
         raise UnrestorableError(
             f"the server's own files are damaged: {problems[0]}",
-            hint="repair the file, or restore an earlier backup with --replace; "
+            hint="repair the file, or take it from files.tar in an earlier backup, unless that is encrypted; "
             "`tidegate cluster backup` copies the events meanwhile",
         )
 
