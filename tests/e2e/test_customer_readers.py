@@ -185,7 +185,12 @@ def test_a_monitor_and_an_alarm_service_do_their_jobs_without_a_secret_also_afte
     status = " ".join(server.run("status").stdout.split())
     assert ("`tidegate reader repair`" in status, "`tidegate reader narrow alarm-service`" in status) == (True, True)
 
+    scale(server, "pumps/+", "scale=2")
+    server.must("reader", "add", "denied", "--stream=acme.*")
+    server.must("acl", "add", "denied", "--allow=read", "--deny=read", "--stream=tidegate.mappings")
+    server.must("acl", "remove", "denied", "--allow=read", "--stream=tidegate.mappings.denied")
     server.must("bridge", "install")  # as the upgrade of the package does
+    assert "tidegate.mappings.denied" in ask(login_of(server, "denied"), everything)
     for login in (monitor, alarms):
         seen = ask(login, everything)
         assert ("opensesame" in seen, "$7$" in seen) == (False, False)

@@ -143,7 +143,7 @@ class _PublicCommands:
 
 
 async def keep_public_state(client: KafkaClient, channels: Sequence[str], chance: Chance) -> None:
-    """Work until cancelled. A failure here never stops events."""
+    """Work until cancelled."""
     copies = _PublicSites(client, chance), _PublicCommands(client, channels)
     logged: set[str] = set()
     while True:

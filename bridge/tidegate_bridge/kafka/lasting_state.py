@@ -20,7 +20,7 @@ from tidegate_bridge.kafka.limits import change_topic_setting
 from tidegate_runtime.enrolment import SITES_STREAM
 from tidegate_runtime.kafka_client import topic_settings
 from tidegate_runtime.kafka_client.topic_settings import CLEANUP_POLICY
-from tidegate_wire.internal_streams import COMPACTION_LAG, INTERNAL_STREAMS, NEVER_COMPACTED_MS
+from tidegate_wire.internal_streams import COMPACTION_LAG, NEVER_COMPACTED_MS, find_internal
 
 if TYPE_CHECKING:
     from tidegate_runtime.enrolment.lasting_keys import Uncopied
@@ -65,7 +65,7 @@ class LastingState:
         await change_topic_setting(call, name, CLEANUP_POLICY, "compact", only_check=True)
         if name == SITES_STREAM:
             await self._copy_sites()
-        if lag := INTERNAL_STREAMS[name].optional_settings.get(COMPACTION_LAG):
+        if lag := _compaction_lag(name):
             with suppress(CoreRefused):
                 await change_topic_setting(call, name, COMPACTION_LAG, lag)
         await change_topic_setting(call, name, CLEANUP_POLICY, "compact")
@@ -85,8 +85,13 @@ class LastingState:
         self._uncopied = None
 
 
+def _compaction_lag(name: str) -> str | None:
+    row = find_internal(name)
+    return row.optional_settings.get(COMPACTION_LAG) if row else None
+
+
 def _needs_compaction(name: str, settings: Mapping[str, str]) -> bool:
     """A stream that earlier versions did not compact is changed even while its retention is unlimited."""
-    was_permanent = COMPACTION_LAG in INTERNAL_STREAMS[name].optional_settings
+    was_permanent = _compaction_lag(name) is not None
     is_at_risk = any(one.setting == CLEANUP_POLICY for one in topic_settings.table_problems(name, settings))
     return is_at_risk or (was_permanent and topic_settings.deletes(settings))

@@ -46,6 +46,7 @@ def readable(acls, streams):
     ("acls", "streams"),
     [
         (reader("acme.*"), []),
+        (reader("acme.*") + reads("tidegate.mappings") + reads("tidegate.mappings", rule="deny"), []),
         (reader("acme.*") + reads("tidegate.mappings"), ["tidegate.mappings"]),
         (reader("acme.*", completeness=True), ["tidegate.edges", "tidegate.losses"]),
         (reader("acme.*", "tidegate.births", "tidegate.alarms"), ["tidegate.alarms", "tidegate.births"]),

@@ -25,12 +25,13 @@ from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_admin.trust.contexts.store import ContextFile
 from tidegate_admin.trust.readers.exclusions import exclusions, watchers
 from tidegate_admin.trust.readers.exposure import exposures
-from tidegate_admin.trust.readers.grants import change_acls, narrow
+from tidegate_admin.trust.readers.grants import change_acls, narrow, share_mappings
 from tidegate_admin.trust.readers.rights import ALARMS_READER, pattern_of, principal
 from tidegate_runtime.files import replace_file
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.internal_streams import SECRET_STREAMS
 from tidegate_wire.kafka.acls import Acl, AclFilter, Operation, Permission, ResourceType
+from tidegate_wire.mappings import MAPPINGS_STREAM
 
 _RELEASED_RULES: Final = {
     "e5dc4ef68565ae09ea142219428a7e0bab56aef33dd4596cdc25e913d86e8167",
@@ -101,16 +102,19 @@ async def _close_new_streams(root: Path) -> list[Notice]:
                 acls = await list_acls(admin, AclFilter())
             except (ApiMissing, RequestRefused):  # the cluster has no ACLs, or this machine does not manage them
                 return []
-            denies = missing_denies(acls, (await admin.describe_cluster()).topics)
+            denies = missing_denies(acls, streams := (await admin.describe_cluster()).topics)
             await change_acls(admin, denies=denies)
             for found in exposures(acls, None):
                 if found.has_secrets and found.name == ALARMS_READER:  # one on another machine may not be upgraded yet
                     await narrow(admin, found)
+            # A reader to which the operator has denied the mappings would now stop without a copy of its own.
+            notices = await share_mappings(admin) if MAPPINGS_STREAM in streams else []
     except (TidegateError, OSError) as error:
         remedy = "`tidegate reader repair`, and `tidegate acl add NAME --role bridge` for each bridge that has ACLs"
         return [Notice("warning", f"the ACLs were not updated: {error}; an administrator can run {remedy}")]
     names = ", ".join(sorted({acl.principal.removeprefix(principal("")) for acl in denies}))
-    return [Notice("note", f"the wildcards of {names} now leave out the new internal streams")] if denies else []
+    note = Notice("note", f"the wildcards of {names} now leave out the new internal streams, and those with secrets")
+    return [*notices, note] if denies else notices
 
 
 def refresh_alert_rules(root: Path) -> list[Notice]:

@@ -38,7 +38,7 @@ class Exposure(NamedTuple):
         return sorted({pattern_of(acl) for acl in self.acls if acl.operation is Operation.READ})
 
 
-def exposures(acls: Iterable[Acl], streams: Collection[str] | None) -> list[Exposure]:
+def exposures(acls: Collection[Acl], streams: Collection[str] | None) -> list[Exposure]:
     """Return the logins that see too much.
 
     A reader does if it may read internal streams, although some of the gateway's `streams` of events are closed to it.
@@ -46,8 +46,9 @@ def exposures(acls: Iterable[Acl], streams: Collection[str] | None) -> list[Expo
     so is one that manages the gateway.
     """
     allowed = defaultdict[str, list[Acl]](list)
+    denied = {acl._replace(permission=Permission.ALLOW) for acl in acls if acl.permission is Permission.DENY}
     for acl in acls:
-        if acl.permission is Permission.ALLOW and acl.principal.startswith(principal("")):
+        if acl.permission is Permission.ALLOW and acl.principal.startswith(principal("")) and acl not in denied:
             allowed[acl.principal.removeprefix(principal(""))].append(acl)
     found = (_exposure(name, own, streams) for name, own in sorted(allowed.items()) if name != "*")
     return [one for one in found if one.streams]
