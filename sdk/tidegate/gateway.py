@@ -110,7 +110,7 @@ class Sent:
         elif self.last[edge].status is Status.DELIVERED:
             where = f"has reached the device at {edge}, which has not answered yet"
         else:
-            where = f"is queued at {edge} and has not {'reached the device' if self._device else 'been run'} yet"
+            where = f"is queued at {edge} and has not {'been acknowledged' if self._device else 'been run'} yet"
         more = f" It is also still open at {len(self._open) - 1} more edges." if len(self._open) > 1 else ""
         return f"Command {self.id} {where}.{more}"
 

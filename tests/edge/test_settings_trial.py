@@ -199,17 +199,25 @@ async def test_a_topic_stays_protected_if_the_change_that_may_stop_it_fails(sour
 async def test_an_edit_at_the_site_stops_a_topic_only_once_that_is_declared(source, edge):
     typo = ["meters/#", "pcl/#"]
     async with edge():
-        await publish(source, "debug/1", "plc/rpm", "tele/plug/LWT")
+        await publish(source, "debug/1", "plc/rpm")
     async with edge(forward=typo):
-        await publish(source, "debug/1", "plc/rpm", "never/forwarded", "tele/plug/LWT")
+        await publish(source, "debug/1", "plc/rpm", "plc/new")
         assert (stored(source), source.agent.unmatched_topics) == (15, "debug/1, plc/rpm")
     async with edge(forward=typo, local=["debug/#"]):
         await publish(source, "debug/1", "plc/rpm")
-        assert (stored(source), source.agent.unmatched_topics) == (18, "plc/rpm")
+        assert (stored(source), source.agent.unmatched_topics) == (18, "plc/new, plc/rpm")
     async with edge(forward=typo):
         assert (await source.outcome(send(source, {"forward": typo}, may_stop_readings=True))).ok
-        await publish(source, "debug/1", "plc/rpm")
+        await publish(source, "debug/1", "plc/rpm", "plc/newer")
         assert (stored(source), source.agent.unmatched_topics) == (18, "")
+
+
+async def test_a_refused_edit_forwards_nothing_that_the_previous_forward_left_out(source, edge):
+    async with edge(forward=["plc/#"]):
+        await publish(source, "plc/rpm")
+    async with edge(forward=["pcl/#"]):
+        await publish(source, "plc/new", "private/1")
+        assert stored(source) == 6
 
 
 async def test_an_upgraded_edge_protects_the_topics_of_its_log_and_revives_none(source, edge, tmp_path):

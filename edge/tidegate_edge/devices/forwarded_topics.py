@@ -4,7 +4,8 @@ The event log can't tell that, because a topic may report more rarely than the l
 log has one line for each topic. A topic leaves the file only when `local` matches it, or with `--may-stop-readings`.
 
 `config apply` and `edge install` refuse a change that would stop one of these topics. Nothing can refuse an edit of the
-settings file, because an edge must always start. The edge then keeps forwarding the topic, and reports that.
+settings file, because an edge must always start. The edge then reports the topics, and keeps forwarding what the
+previous `forward` matches, so that a new sensor loses nothing either. A line of the file holds those filters as a list.
 """
 
 from __future__ import annotations
@@ -36,6 +37,8 @@ class ForwardedTopics:
     def __init__(self, data_dir: Path) -> None:
         self.topics = Topics()
         self._path, self._consent = data_dir / FILE_NAME, data_dir / CONSENT_FILE_NAME
+        self._accepted: tuple[str, ...] = ()
+        """The last `forward` that has stopped no topic by mistake."""
         self._unsaved: list[str] = []
         self._must_rewrite = True
         self._has_changed, self._saving = asyncio.Event(), asyncio.Lock()
@@ -44,7 +47,10 @@ class ForwardedTopics:
         with suppress(OSError, ValueError, TypeError):  # a power cut may have truncated the last line
             content = self._path.read_bytes()
             for line in content.splitlines():
-                self.topics.note(str(json.loads(line)))
+                if isinstance(value := json.loads(line), list):
+                    self._accepted = tuple(map(str, value))
+                else:
+                    self.topics.note(str(value))
             self._is_searched, self._must_rewrite = True, content[-1:] not in (b"", b"\n")
 
     @property
@@ -59,11 +65,16 @@ class ForwardedTopics:
     def follow(self, settings: EdgeSettings, *, may_stop_readings: bool = False) -> Callable[[str], bool]:
         """Return the `on_topic` of an agent with these settings."""
         forwarding = Forwarding(settings)
+        is_refused = not may_stop_readings and bool(self.unmatched(settings))
+        previous = Forwarding(settings.model_copy(update={"forward": self._accepted}))
 
         def take(topic: str) -> bool:
-            if forwarding.is_event(topic):
+            is_kept = (
+                is_refused and forwarding.is_unmatched(topic) and (topic in self.topics or previous.is_event(topic))
+            )
+            if is_kept or forwarding.is_event(topic):
                 self.note(topic)
-            return not may_stop_readings and topic in self.topics and forwarding.is_unmatched(topic)
+            return is_kept
 
         return take
 
@@ -80,8 +91,9 @@ class ForwardedTopics:
         for topic in self.topics:
             if forwarding.is_event(topic) if may_stop_readings else not forwarding.is_local(topic):
                 kept.note(topic)
-        if kept != self.topics:
-            self.topics, self._must_rewrite = kept, True
+        accepted = self._accepted if any(map(forwarding.is_unmatched, kept)) else settings.forward
+        if (kept, accepted) != (self.topics, self._accepted):
+            self.topics, self._accepted, self._must_rewrite = kept, accepted, True
             self._has_changed.set()
 
     def give_consent(self, settings: EdgeSettings) -> None:
@@ -125,7 +137,7 @@ class ForwardedTopics:
     def _write(self, topics: list[str], *, is_whole: bool) -> None:
         content = "".join(f"{json.dumps(topic)}\n" for topic in topics).encode()
         if is_whole:
-            replace_file(self._path, content, mode=0o600)
+            replace_file(self._path, f"{json.dumps(self._accepted)}\n".encode() + content, mode=0o600)
             return
         with os.fdopen(os.open(self._path, os.O_WRONLY | os.O_APPEND), "ab") as file:
             file.write(content)
