@@ -201,9 +201,9 @@ def test_a_sink_service_gets_its_own_login_and_install_succeeds_only_if_it_works
             wait_until(lambda: database.execute(followed).fetchall(), PATIENCE_S, "the sink reads a later stream")
         server.must("mapping", "set", "tags/#", "--name", "tag")
         server.must("acl", "remove", "sink-postgres", "--allow", "read", "--stream", "tidegate.mappings")
-        remedy = "acl add sink-postgres --allow read --stream tidegate.mappings"
+        remedy = "tidegate reader repair"
         log = server.root / "tidegate-sink-postgres.log"
-        wait_until(lambda: remedy in log.read_text(), PATIENCE_S, "the sink stops, and says which right it lacks")
+        wait_until(lambda: remedy in log.read_text(), PATIENCE_S, "the sink stops, and names the remedy")
         server.must("sink", "postgres", "uninstall")
 
 

@@ -18,6 +18,7 @@ from tidegate_cli.commands.framework import command_group
 from tidegate_cli.commands.notices import show_notices
 from tidegate_cli.commands.terminal import printable, table
 from tidegate_cli.commands.tls_options import Core, ask_core, with_login
+from tidegate_wire.mappings import MAPPINGS_STREAM
 
 if TYPE_CHECKING:
     from tidegate.kafka_admin import KafkaAdmin
@@ -83,7 +84,8 @@ Examples:
   {sudo}tidegate reader narrow dashboards
 
 Take away a reader's rights on the internal streams, which describe all sites. It keeps its events, and gets the
-mappings for them. A monitor or an alarm service loses only the streams with secrets.
+mappings for them. First upgrade its SDK programs and sinks to this version, because earlier ones can't read those.
+A monitor or an alarm service loses only the streams with secrets.
 """
 
 Name = Annotated[str, typer.Argument(help="The reader's name.", show_default=False)]
@@ -189,6 +191,8 @@ def _narrow(name: Name, *, core: Core, login: LoginOptions) -> None:
     streams = _ask(core, login, None, lambda registry: registry.narrow(name))
     done = f"may no longer read {', '.join(streams)}" if streams else "has no such right to take away"
     say(printable(f"{name} {done}"))
+    if MAPPINGS_STREAM in streams:
+        say("warning: its SDK programs and sinks need this version; earlier ones log a warning and apply no mappings")
 
 
 def _ask(core: str, login: LoginOptions, directory: Path | None, ask: Callable[[ReaderRegistry], Awaitable[T]]) -> T:

@@ -201,6 +201,7 @@ class MappingFollower:
                     self._stream, self._copy = source, None
                 return True
             elif isinstance(error, RefusedError):
+                error.hint = _REPAIR_HINT  # an ACL for the whole stream would show a customer all sites
                 raise
             else:
                 raise UnreachableError(f"{self._stream} has no leader", hint=_HEALTH_HINT) from error

@@ -135,7 +135,7 @@ def test_logins_from_before_the_first_mapping_get_it_and_a_missing_right_is_repo
 
     office.run("acl remove anna --allow read --stream tidegate.mappings.anna")
     event, problem = first_event(**anna, mappings="optional")
-    assert (event.mappings, f"acl add anna --allow read --stream {MAPPINGS_STREAM}" in problem) == (None, True)
+    assert (event.mappings, "tidegate reader repair" in problem) == (None, True)
     with pytest.raises(RefusedError, match="mappings can't be read"):
         first_event(**anna)
     with pytest.raises(RefusedError):

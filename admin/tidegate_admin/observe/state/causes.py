@@ -59,7 +59,7 @@ NEEDED: Final = {
 """The sources without which nobody can say that all is well, each with the stream that it is read from."""
 
 _YEAR_MS: Final = 365 * 86_400_000
-_GRANT: Final = "`tidegate acl add NAME --role monitor` grants the rights."
+_GRANT: Final = "`tidegate acl add NAME --role monitor` grants the rights. That role shows all sites."
 _RESTARTS_THE_EDGE: Final = (UpgradeState.INSTALLING, UpgradeState.ON_TRIAL, UpgradeState.ROLLING_BACK)
 
 

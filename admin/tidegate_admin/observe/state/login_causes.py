@@ -27,7 +27,8 @@ def wide_logins(acls: Collection[Acl], exposures: Iterable[Exposure]) -> Iterato
         else:
             keep = shlex.join(["tidegate", "reader", "add", name, "--stream", min(readers[name]), "--all-sites"])
             text = f"The reader {name} can read about the sites of other streams in {streams}."
-            yield WideLogin(name, text, f"If it is a customer's, {narrow}. If it is your own, run `{keep}`.")
+            hint = f"If it is a customer's, upgrade its SDK programs and sinks to this version, and then {narrow}."
+            yield WideLogin(name, text, f"{hint} If it is your own, run `{keep}`.")
     if problems := excess_rights(acls):
         yield WideLogin("*", f"Some logins can read too much: {some(problems)}.", "Run `tidegate reader repair`.")
 
