@@ -15,10 +15,11 @@ from tidegate.kafka_admin import KafkaAdmin, retention
 from tidegate.kafka_admin.client import try_again
 from tidegate.kafka_admin.groups import commit_offsets, describe_group
 from tidegate.kafka_admin.requests import committed_request, read_committed
+from tidegate.kafka_admin.streams import StreamReport
 from tidegate.rollback.commit_record import CommitRecord
 from tidegate.sink_report import SinkReport
 from tidegate_runtime.kafka_client.groups import commits_in
-from tidegate_runtime.sink_holds import Commit
+from tidegate_runtime.sink_holds import Commit, hold_of
 from tidegate_wire.kafka.acls import Operation
 
 _NO_OFFSET: Final = -1
@@ -107,3 +108,22 @@ async def _commit(admin: KafkaAdmin, group: str, commits: Mapping[StreamPartitio
     for metadata in sorted({one.metadata for one in commits.values()}):
         offsets = {partition: one.offset for partition, one in commits.items() if one.metadata == metadata}
         await commit_offsets(admin, group, offsets, metadata)
+
+
+async def holding_older(admin: KafkaAdmin, stream: StreamReport, time_ms: int) -> list[str]:
+    """Return the groups of the sinks that have yet to copy events of a stream from before a Unix time."""
+    partitions = [StreamPartition(stream.name, part.partition) for part in stream.partitions]
+    found = await admin.list_offsets(partitions, max(time_ms, 1))
+    older = {  # the offset -1 means that no event is as new as that
+        part.partition: (part.start_offset or 0, at.offset if at.offset >= 0 else part.end_offset or 0)
+        for part, partition in zip(stream.partitions, partitions, strict=True)
+        if (at := found.get(partition)) is not None
+    }
+    names = []
+    for group in await admin.list_groups() if any(start < end for start, end in older.values()) else ():
+        commits = commits_in(await admin.call_node(group.coordinator, committed_request(group.name)))
+        if hold := hold_of(group.name, commits, is_running=group.state != "Empty", since_ms=0):
+            firsts = ((hold.first_unread(stream.name, index), *span) for index, span in older.items())
+            if any(first is not None and max(first, start) < end for first, start, end in firsts):
+                names.append(group.name)
+    return sorted(names)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import time
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -14,14 +15,14 @@ from tidegate.kafka_admin.groups import describe_all_groups
 from tidegate.kafka_admin.jumps import read_jumps
 from tidegate.kafka_admin.ownership import require_own
 from tidegate.kafka_admin.streams import StreamReport
-from tidegate_admin.cluster import stream_changes
+from tidegate_admin.cluster import sink_groups, stream_changes
 from tidegate_admin.cluster.stream_catalog import read_newest, record_stream
 from tidegate_admin.fleet.sites.events import with_side_streams
 from tidegate_admin.fleet.sites.sync import some_names
 from tidegate_admin.units import number_of
 from tidegate_runtime.kafka_client.configs import documentation_request
 from tidegate_runtime.kafka_client.topic_settings import NO_EFFECT
-from tidegate_wire.errors import ConfigError, RefusedError
+from tidegate_wire.errors import ConfigError, RefusedError, TidegateError
 from tidegate_wire.records import Record
 from tidegate_wire.uplink.event import EDGES_STREAM
 from tidegate_wire.uplink.json_fields import UplinkMessageError
@@ -122,6 +123,12 @@ async def plan_alteration(
             hint="create a new stream with fewer partitions, and send the events there",
         )
     risks = stream_changes.risks({key: setting.value for key, setting in before.settings.items()}, settings)
+    kept_ms = stream_changes.integer(settings.get(stream_changes.RETENTION_MS))
+    if not risks and before.waits_for_sinks and kept_ms is not None and kept_ms >= 0:
+        with suppress(TidegateError):  # a login that may not see the groups can still raise a retention
+            held = await sink_groups.holding_older(admin, before, time.time_ns() // 1_000_000 - kept_ms)
+            text = "A set retention waits for no sink, so it may delete events that group {} has not copied."
+            risks += map(text.format, held)
     if partitions == len(before.partitions):
         partitions = None
     if partitions is not None:

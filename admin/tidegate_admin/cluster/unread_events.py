@@ -37,7 +37,8 @@ async def describe_unread(
     What can't be read is reported as unknown, because it must not keep an operator from freeing a disk.
     """
     stream = await describe(admin, name)
-    if not risks(_values(stream), changes) or stream.events == 0:
+    ends_wait = stream.waits_for_sinks and changes.get(RETENTION_MS) is not None
+    if not (ends_wait or risks(_values(stream), changes)) or stream.events == 0:
         return []
     try:
         groups = await describe_all_groups(admin)
