@@ -91,7 +91,7 @@ async def _serve(
     agent.handlers[RESTART_HANDLER] = restart.handle
     configuration.introduce(agent)
     accounts.introduce(agent)
-    doctor.introduce(agent, settings, accounts)
+    doctor.introduce(agent, settings)
     upgrades.introduce(agent, settings)
     try:
         async with supervised(), AsyncExitStack() as stack:

@@ -12,7 +12,6 @@ from functools import partial
 from typing import Any, Final
 
 from tidegate_edge.agent import Agent
-from tidegate_edge.configuration.accounts import CentralAccounts, StoredAccounts
 from tidegate_edge.devices.policy_check import PolicyReport
 from tidegate_edge.metrics import EdgeMetrics
 from tidegate_edge.settings import EdgeSettings
@@ -35,7 +34,6 @@ class EdgeState:
     settings_version: int
     settings_trouble: str
     policy: PolicyReport
-    accounts: StoredAccounts
     readiness: Readiness
     readings: Sequence[Reading]
     overridden_settings: Sequence[str] = ()
@@ -53,12 +51,12 @@ class RemoteDoctor:
         self._run_checks = run_checks
         self._checks: asyncio.Future[Sequence[Mapping[str, Any]]] | None = None
 
-    def introduce(self, agent: Agent, settings: EdgeSettings, accounts: CentralAccounts) -> None:
+    def introduce(self, agent: Agent, settings: EdgeSettings) -> None:
         """Give an agent the command handler, before it starts."""
         if self._run_checks is not None:
-            agent.handlers[DOCTOR_HANDLER] = partial(self._handle, agent, settings, accounts)
+            agent.handlers[DOCTOR_HANDLER] = partial(self._handle, agent, settings)
 
-    async def _handle(self, agent: Agent, settings: EdgeSettings, accounts: CentralAccounts, _: Command) -> bytes:
+    async def _handle(self, agent: Agent, settings: EdgeSettings, _: Command) -> bytes:
         assert self._run_checks is not None
         if self._checks is not None and not self._checks.done():
             raise RefusedError("the previous checks are still running; the site's disk may be hanging")
@@ -72,7 +70,6 @@ class RemoteDoctor:
                     overridden_settings=agent.overridden_settings,
                     stopped_topics=agent.unmatched_topics,
                     policy=PolicyReport() if agent.running is None else agent.running.store.policy_report(),
-                    accounts=accounts.stored,
                     readiness=await metrics.readiness(),
                     readings=await metrics.read(),
                 )

@@ -7,7 +7,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from tidegate_admin.fleet.configuration.rollout import keep_sent_document
 from tidegate_admin.fleet.desired.declaring import declaring
@@ -22,6 +22,8 @@ from tidegate_runtime.desired.account_history import NO_ACCOUNTS
 from tidegate_runtime.desired.declarations import DeclaredSettings, DeclaredVersion
 from tidegate_runtime.desired.progress import SiteProgress
 from tidegate_runtime.desired.records import Subject
+
+_ADMIT: Final = "`--set allow_anonymous=true`"
 
 
 class Replacement(NamedTuple):
@@ -69,6 +71,9 @@ async def replace_site(
     if report and report.accounts_digest not in ("", NO_ACCOUNTS, history.digest, *history.earlier):
         text = "the old edge had other device accounts than this server, and they may have been newer; "
         registry.notices.append(Notice("warning", f"{text}check `tidegate device list {site}`"))
+    if not inventory.requires_login(site):  # the old edge may have been open, and one of 0.6.0 does not report that
+        text = f"{site} has no device passwords here, and a new edge refuses devices that connect without a login; "
+        registry.notices.append(Notice("note", f"{text}if the old edge admitted them, add {_ADMIT} to the line below"))
     if job.stand_in is not None and job.fleet.site(site).online:
         text = f"the old edge was online and may take what is queued, so run this again when it is not: {NO_STREAMS}"
         registry.notices.append(Notice("warning", text))
