@@ -108,7 +108,9 @@ def test_a_volume_keeps_its_backlog_and_its_site_whatever_token_it_gets(server, 
         edge.logs("uplink.connected")
     assert "events of mill" in edge.must("edge", "backup", tmp_path / "mill.db").stderr
 
-    replacement = server.must("site", "replace", "mill").stdout
+    replaced = server.must("site", "replace", "mill")
+    assert "add `--set allow_anonymous=true` to the line below" in replaced.stderr
+    replacement = replaced.stdout
     subprocess.run([server.systemctl, "stop", "tidegate-bridge.service"], env=server.env, check=True)
     with edge.running(TOKEN=replacement):
         try:
