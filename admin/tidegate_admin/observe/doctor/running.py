@@ -81,7 +81,7 @@ def judge_running(
         yield failed("running uplink", trouble, log, EXIT_UNREACHABLE)
     if causes.is_clock_off(offset_ms := abs(details.get("clock_offset_ms") or 0)):
         offset = f"{offset_ms / 60_000:,.0f} minutes" if offset_ms >= 120_000 else f"{offset_ms / 1000:.0f} seconds"
-        found = f"the clock is {offset} off the bridge's, and so are the event times"
+        found = f"the clock is {offset} off the bridge's, so one of the two is wrong"
         remedy = set_clock(packages="run `sudo timedatectl set-ntp true` here")
         yield warning("clock offset", found, f"{remedy}, or on the bridge's machine")
     for cause in causes.CAUSES:
