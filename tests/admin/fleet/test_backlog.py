@@ -19,7 +19,7 @@ from tidegate_wire.uplink.status_report import StatusReport
             "offline",
             False,
             {"backlog_events": 7},
-            "its backlog is unknown, because it is offline; at its last report, it had 7",
+            "its backlog is unknown, because it is offline; unsent events at its last report: 7",
         ),
         ("offline", False, {"is_retired": True}, ""),
         ("offline", False, {"is_retired": True, "backlog_events": 2}, "events that it has not sent: 2"),

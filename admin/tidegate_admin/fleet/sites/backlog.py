@@ -33,7 +33,9 @@ def backlog_at_risk(site: SiteStatus | None, *, is_fresh: bool, has_edge: bool) 
     if (is_fresh and site.online) or site.report.is_retired:
         return f"events that it has not sent: {events:,}" if events else ""
     why = "it does not answer" if site.online else f"it is {site.state}"
-    return f"its backlog is unknown, because {why}" + (f"; at its last report, it had {events:,}" if events else "")
+    return f"its backlog is unknown, because {why}" + (
+        f"; unsent events at its last report: {events:,}" if events else ""
+    )
 
 
 async def ask_backlog(
