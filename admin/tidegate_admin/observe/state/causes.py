@@ -112,6 +112,7 @@ def of_edge(edge: EdgeView, now_ms: int, revoked_ms: int | None = None) -> Itera
         if revoked_ms is not None and (edge.last_online_ms or since_ms) <= revoked_ms + REVOCATION_MS:
             text = f"is revoked, and {text}"
             hint = f"Run `tidegate site remove {edge.name}`, or `tidegate site replace {edge.name}` for a new edge."
+            hint += " If you have already replaced it, let the new edge join."
         yield Finding(causes.OFFLINE, subject, f"Edge {edge.name} {text}", hint, since_ms)
     elif edge.silent:
         text = f"Edge {edge.name} is silent: {edge.reason}.{_outlook(edge, now_ms)}"
@@ -149,7 +150,8 @@ def waiting_machines(snapshot: Snapshot) -> Iterator[Finding]:
         yield Finding(causes.AWAITS_APPROVAL, "edge:", f"These sites wait for approval: {some(names)}.", hint)
     if names := snapshot.contested_names:
         text = f"New machines can't join, because these names belong to other sites: {some(names)}."
-        hint = f"If it is a replacement, run `tidegate site replace {names[0]}`. Otherwise change its host name."
+        printed = f"the line that `tidegate site replace {names[0]}` prints"
+        hint = f"If it is a replacement, give it {printed}. Otherwise change its host name."
         yield Finding(causes.NAME_TAKEN, "edge:", text, hint)
     by_reason: defaultdict[str, list[str]] = defaultdict(list)
     for refusal in snapshot.spent_tokens:
@@ -204,6 +206,7 @@ def gone_bridges(snapshot: Snapshot) -> Iterator[Finding]:
         if bridge.health is Health.DOWN:
             text = f"Bridge {bridge.name} has been offline for {age(bridge.reported_at_ms, snapshot.now_ms)}."
             hint = f"{_at_bridge()} If it is gone for good, run `tidegate server remove {quote(bridge.name)}`."
+            hint += " If it is running, check its machine's clock."
             yield Finding(causes.BRIDGE_GONE, f"bridge:{bridge.name}", text, hint, bridge.reported_at_ms)
 
 
