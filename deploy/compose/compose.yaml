@@ -69,7 +69,7 @@ services:
     <<: *service
     command: [service, core]
     # new-gateway.sh writes `closed`. A gateway whose .env lacks the line has always had these ports, and keeps them.
-    extends: {file: ports.yaml, service: "kafka-ports-${TIDEGATE_KAFKA_PORTS:-open}"}
+    extends: {file: ports.yaml, service: "TIDEGATE_KAFKA_PORTS-${TIDEGATE_KAFKA_PORTS-open}"}
 
   bridge:
     <<: *service

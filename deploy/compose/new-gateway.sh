@@ -11,10 +11,10 @@ fail() {
   exit 2
 }
 
-case "$#:${1-}" in
-  [!1]* | 1[!:]* | 1: | 1:-* | *[[:space:]\$\"\'\\\#/=]*)
-    fail "give one DNS name or IP address at which sites reach this server" "for example: $0 gw.example.com" ;;
-esac
+host='([^[:space:][:punct:]]([^[:space:][:punct:]]|[._-])*|[[:xdigit:]]*:[[:xdigit:]]*:[[:xdigit:]:.]*)'
+[ $# = 1 ] && printf %s "$1" | tr '\n' ' ' | grep -Eqx "$host(,$host)*" ||
+  fail "give the DNS name or IP address at which sites reach this server, without a port or brackets" \
+    "for example: $0 gw.example.com; for another port than 8883, then add TIDEGATE_SITE_PORT to .env"
 [ ! -e .env ] && [ ! -L .env ] ||
   fail "$(pwd)/.env already belongs to a gateway; nothing was changed" \
     "to start or upgrade that gateway, run \`docker compose up --wait\`; for a second one, copy this folder without .env"

@@ -1,8 +1,9 @@
 # The ports that a gateway publishes only on request. Compose can't omit an entry of a list,
 # so each service in compose.yaml extends the variant that .env chooses.
 services:
-  kafka-ports-closed: {}
-  kafka-ports-open:
+  # These names have the variable, because Compose reports a wrong value as a missing service.
+  TIDEGATE_KAFKA_PORTS-closed: {}
+  TIDEGATE_KAFKA_PORTS-open:
     ports:  # an empty address means all addresses, whereas 0.0.0.0 would leave out IPv6
       - "${TIDEGATE_KAFKA_ADDRESS:-}:${TIDEGATE_READER_PORT:-9097}:9097"
       - "${TIDEGATE_KAFKA_ADDRESS:-}:${TIDEGATE_OPERATOR_PORT:-9092}:9093"

@@ -82,6 +82,7 @@ def test_a_new_gateway_does_not_reach_the_one_whose_folder_was_copied(tmp_path):
     "command",
     [
         *(f"./new-gateway.sh {words}" for words in ("", "''", "a b", "'a\nB=c'", "'$HOME'", "--help", "https://gw/")),
+        *(f"./new-gateway.sh '{host}'" for host in ("gw.example.com:8883", "gw;x", "[2001:db8::1]", "gw,")),
         "COMPOSE_PROJECT_NAME=other ./new-gateway.sh gw.example.com",
         "ENGINE=false ./new-gateway.sh gw.example.com",
     ],
@@ -130,3 +131,10 @@ def test_an_existing_gateway_keeps_its_volumes_and_ports_with_the_line_from_the_
 def test_an_existing_trial_keeps_its_volumes_with_the_name_of_its_folder(tmp_path):
     (top := clone(tmp_path)).joinpath(".env").write_text("TIDEGATE_TRIAL=first\nCOMPOSE_PROJECT_NAME=tidegate\n")
     assert all(volume["name"] == f"tidegate_{name}" for name, volume in model(top)["volumes"].items())
+
+
+@pytest.mark.parametrize("value", ["", "true"])
+def test_an_unclear_choice_opens_no_kafka_port(value, tmp_path):
+    shell(folder := clone(tmp_path) / GATEWAY, f"./new-gateway.sh gw && echo TIDEGATE_KAFKA_PORTS={value} >> .env")
+    done = compose(folder, "config")
+    assert (done.returncode != 0, "TIDEGATE_KAFKA_PORTS" in done.stderr) == (True, True), done.stderr
