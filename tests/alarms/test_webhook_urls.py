@@ -134,6 +134,7 @@ def test_endless_redirects_are_a_failure(scheme):
     "target",
     [
         "/hook?tag=a&tag=b&flag&empty=",
+        "/a//b/../c/./%7Euser/?x&y=",
         "/a%2fb/%7Euser/?sig=x%2By%3d&text=a%20b+c&list=1,2;3",
         "/hook;v=1//@me:now?q=[1]&next=http://x/y?z&percent=100%",
     ],

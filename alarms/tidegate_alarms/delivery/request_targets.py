@@ -6,6 +6,7 @@ parameters, and change the percent-encoding. That breaks a signed URL, or sends 
 
 from __future__ import annotations
 
+import posixpath
 import string
 from collections.abc import Collection
 from urllib.parse import quote, unquote, urlsplit
@@ -37,7 +38,7 @@ def restored(built: str, written: str) -> str:
 
 
 def _segments(path: str) -> list[str]:
-    return [one for one in unquote(path).split("/") if one]
+    return [one for one in posixpath.normpath(unquote(path) or "/").split("/") if one]
 
 
 def _name(parameter: str) -> str:

@@ -145,7 +145,7 @@ def _test(call: ComponentCall) -> None:
         except UnreachableError as error:
             failures.append(f"{notifier.name}: {error}")
     if failures:
-        hint = "check the url of that [[notify]] table or --notify option; they are counted from 1"
+        hint = "check the url of that destination; those without a name are numbered in the order of the file"
         raise UnreachableError("\n".join(failures), hint=hint)
     if settings.heartbeat_url:
         try:

@@ -434,7 +434,8 @@ class MqttTarget:
         return self._unacknowledged.popleft()
 
     def _reject(self, event: Event, reason: str) -> None:
-        _log.warning("sink_event_rejected", id=event.id, topic=event.topic[:200], reason=reason)
+        size_bytes = len(event.payload)
+        _log.warning("sink_event_rejected", id=event.id, topic=event.topic[:200], size_bytes=size_bytes, reason=reason)
         self.counts.rejected += 1
 
 
