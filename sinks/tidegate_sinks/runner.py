@@ -56,7 +56,7 @@ STOP_TIMEOUT_S: Final = 10.0
 Closing the consumer can take another 10 s, and both must end well before the service's `STOP_DEADLINE_S`.
 """
 
-REREAD_INTERVAL_S: Final = 45.0
+REREAD_INTERVAL_S: Final = 15.0
 """How long the sink repeats a batch of which the destination accepts nothing, before it reads a longer one."""
 
 UNTIL_END_PATIENCE_S: Final = 3.0
