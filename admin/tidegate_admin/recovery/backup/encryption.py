@@ -24,7 +24,7 @@ from tidegate_admin.install.installation import holds_password
 from tidegate_admin.recovery.backup import not_repeated
 from tidegate_admin.recovery.backup.change_sets import CA, ETC
 from tidegate_admin.recovery.backup.folder import ENCRYPTED, Entry, pack_entries, unpack_entries
-from tidegate_admin.trust.ca.folder import CA_CERTIFICATE
+from tidegate_admin.trust.ca.folder import CA_CERTIFICATE, CaFolder
 from tidegate_runtime.tls.certificates import CA_NAME, pem_blocks, subject_and_key
 from tidegate_runtime.tls.rotations import Step
 from tidegate_wire.errors import IntegrityError
@@ -32,9 +32,10 @@ from tidegate_wire.errors import IntegrityError
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric import ec
 
-_ROTATIONS: Final = f"{ETC}/pki/rotations"
+_FOLDER: Final = CaFolder(Path(ETC, "pki"))
+_ROTATIONS: Final = str(_FOLDER.rotations)
 _PUBLIC_FILES: Final = (_ROTATIONS, f"{ETC}/server.json", f"{ETC}/{not_repeated.NAME}")
-_PUBLIC_ENDINGS: Final = (".crt", ".trust", "site-list.jsonl", "/voters.json", "/tidegate-backup.service")
+_PUBLIC_ENDINGS: Final = (".crt", ".trust", _FOLDER.site_list.name, "/voters.json", "/tidegate-backup.service")
 _NONCE: Final = bytes(12)
 """Each key encrypts one message."""
 

@@ -176,7 +176,8 @@ def _keys(layout: ServerLayout, given: Iterable[Path], entries: Iterable[Entry])
     """Return all that may be the CA's key. Raises `ConfigError` if a given file can't be read."""
     keys = [read_bytes(file, bytes_max=_KEY_BYTES_MAX) for file in given]
     in_backup = [entry for entry in entries if entry.name == CA_KEY]
-    for file in (*own_key_files(layout), *(layout.pki / entry.link for entry in in_backup if entry.link)):
+    linked = [(layout.root / CA_KEY).parent / entry.link for entry in in_backup if entry.link]
+    for file in (*own_key_files(layout), *linked):
         with suppress(ConfigError):
             keys.append(read_bytes(file, bytes_max=_KEY_BYTES_MAX))
     return keys + [entry.content for entry in in_backup if entry.content]
