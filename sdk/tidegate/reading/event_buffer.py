@@ -42,6 +42,16 @@ class EventBuffer:
             self.progress.deliver(self.events[self._recorded : count])
             self._recorded = count
 
+    def received(self) -> ConsumerPositions:
+        """Return the positions after all events that the application has received.
+
+        The events that it has yet to handle stay out of `progress`, or closing after an error would commit them.
+        """
+        received = ConsumerPositions()
+        self.record(self.handled)
+        received.deliver([*self.progress.last_events, *self.events[self._recorded : self.yielded]])
+        return received
+
     def take(self, reading: Reading) -> None:
         """Add a reading's events. Drop the waiting ones that belong to another member, or to a lost history."""
         waiting = self.events[self.yielded :]
@@ -83,6 +93,5 @@ class EventBuffer:
 
     def checkpoints(self) -> dict[StreamPartition, str]:
         """See `Consumer.checkpoints`."""
-        self.record(self.yielded)
-        found = checkpoints_at(self.next_offsets(), self._evidence, self.progress.last_events)
+        found = checkpoints_at(self.next_offsets(), self._evidence, self.received().last_events)
         return {partition: checkpoint.encode() for partition, checkpoint in found.items()}
