@@ -59,9 +59,11 @@ Closing the consumer can take another 10 s, and both must end well before the se
 REREAD_INTERVAL_S: Final = 15.0
 """How long the sink repeats a batch of which the destination accepts nothing, before it reads a longer one."""
 
-UNTIL_END_PATIENCE_S: Final = 3.0
+FIRST_REREAD_S: Final = 3.0
+"""The same before the first longer batch, and always with `until_end`. So a denied event hardly delays others."""
+
 UNTIL_END_REREADS_MAX: Final = 2
-"""With `until_end`, the sink repeats such a batch only this long, and reads a longer one only this often."""
+"""With `until_end`, the sink reads a longer batch only this often."""
 
 STREAMS_CHECK_INTERVAL_S: Final = 3.0
 SOURCES_CHECK_INTERVAL_S: Final = 5.0
@@ -366,7 +368,8 @@ class Runner:
             await self._target.write(batch)
         except NothingAcceptedError as error:
             until_end = self._settings.until_end
-            if time.monotonic() - began_s <= (UNTIL_END_PATIENCE_S if until_end else REREAD_INTERVAL_S):
+            is_soon = until_end or not self._rereads
+            if time.monotonic() - began_s <= (FIRST_REREAD_S if is_soon else REREAD_INTERVAL_S):
                 raise
             may_reread = not until_end or self._rereads < UNTIL_END_REREADS_MAX
             if may_reread and sum((await self._lag() or {}).values()) > len(self._unwritten):

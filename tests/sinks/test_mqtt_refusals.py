@@ -9,7 +9,7 @@ from structlog.testing import capture_logs
 
 from tests.sinks import proxies
 from tests.sinks.mqtt_rig import broker, opened, shorten_pauses, subscriber, write
-from tests.sinks.rig import DEADLINE_S, batch_of, copy_to_end, event, tidegate
+from tests.sinks.rig import DEADLINE_S, batch_of, copy_to_end, event, sink, tidegate
 from tests.support.processes import TidegatePart
 from tests.support.waiting import until, wait_until
 from tidegate_devtools.local import topology
@@ -137,3 +137,26 @@ def test_one_run_passes_a_first_event_that_an_edge_refuses_as_over_its_quota(cor
     assert done.stderr.count("sink_event_rejected") == 1
     attention = json.loads(tidegate("status", "--core", core.address, "--json").stdout)["attention"]
     assert any("has set 1 event aside" in one["text"] for one in attention), attention
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("first", ["denied", "large"])
+def test_a_running_sink_whose_first_event_is_refused_publishes_the_later_ones(core, tmp_path, first):
+    def produce(key, payload):
+        producer.produce(stream, payload, key)
+        assert producer.flush(DEADLINE_S) == 0
+
+    stream, producer = core.new_stream(1), core.producer()
+    (acl := tmp_path / "acl").write_text(f"topic deny {stream}/denied\ntopic readwrite #\n")
+    produce(first, b"x" * (5_000 if first == "large" else 1))
+    with (
+        broker(tmp_path, f"acl_file {acl}\nmessage_size_limit 2000") as port,
+        subscriber(port) as messages,
+        sink("mqtt", core, stream, tmp_path, "--broker", f"mqtt://127.0.0.1:{port}") as process,
+    ):
+        process.wait_for_log("sink_waits_for_target", DEADLINE_S)
+        for payload in (b"one", b"two"):
+            produce("allowed", payload)
+        wait_until(lambda: {one.payload for one in messages} == {b"one", b"two"}, DEADLINE_S, "the later events arrive")
+        process.wait_for_log("sink_event_rejected", DEADLINE_S)
+        assert process.terminate() == 0

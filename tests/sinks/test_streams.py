@@ -221,7 +221,7 @@ async def test_the_optional_parquet_column_has_mapped_values_and_reports_what_it
 @pytest.mark.peer("postgres")
 @pytest.mark.parametrize("batch_events_max", [1, 100], ids=["later events never fit", "no later event"])
 async def test_until_end_fails_with_the_cause_if_the_table_accepts_nothing(core, dsn, monkeypatch, batch_events_max):
-    monkeypatch.setattr("tidegate_sinks.runner.UNTIL_END_PATIENCE_S", 0.1)
+    monkeypatch.setattr("tidegate_sinks.runner.FIRST_REREAD_S", 0.1)
     async with opened(dsn):
         add_trigger(dsn, "true")
     settings = PostgresSettings(core=[core.address], dsn=dsn, until_end=True, batch_events_max=batch_events_max)
