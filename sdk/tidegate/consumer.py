@@ -546,9 +546,8 @@ class Consumer:
     @property
     def positions(self) -> dict[StreamPartition, int]:
         """For each partition that has delivered events, the offset after the last one that the application received."""
-        self._buffer.record(self._buffer.yielded)
         self._buffer.notes.hand_out_offsets()
-        return self._buffer.progress.positions
+        return self._buffer.received().positions
 
     @property
     def next_offsets(self) -> dict[StreamPartition, int]:
