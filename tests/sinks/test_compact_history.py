@@ -257,7 +257,7 @@ async def test_retention_counts_and_deletes_packed_values_but_keeps_one_that_cam
         old = [Reading(old_s + 1200 * n, n) for n in range(6)]
         await Feed(target).write(*old, Reading(old_s + 60, 7, received_s=kept_s), Reading(kept_s, 8), Reading(now_s, 9))
     await keep_up(dsn, compact_history=True)
-    assert await shorter_retentions(settings_of(dsn, values_retention_days=10), {}) == {"values": (10, "6", False)}
+    assert await shorter_retentions(settings_of(dsn, values_retention_days=10), {}) == {"values": (10, "6", False, [])}
     await keep_up(dsn, values_retention_days=10, confirms=False)
     assert row_count(dsn, "readings_values") == 9
     await keep_up(dsn, values_retention_days=10)

@@ -76,6 +76,8 @@ async def test_the_retention_in_force_applies_through_restarts_until_a_shorter_o
 async def test_a_shorter_retention_that_deletes_nothing_yet_needs_a_confirmation_too(dsn):
     await store(dsn, history([2, 0]), values_retention_days=365)
     assert "3 deletes 0 of" in (await run_sink(dsn, values_retention_days=3))["retention_waits", "values"]
+    assert "run this command with --values-retention-days 3." in confirm(dsn, "--values-retention-days=30")
+    assert await run_sink(dsn, values_retention_days=3), "another number does not confirm it"
 
 
 @pytest.mark.parametrize(("is_confirmed", "left"), [("false", 6), ("true", 3)])

@@ -33,6 +33,12 @@ def confirm_retention(settings: PostgresSettings, *, yes: bool) -> None:
     note_write(Write.NOT_REPEATED)  # `install` needs no note, because a restore compares the installed settings
     asyncio.run(store_answers(settings, _days_of(found), is_confirmed=True))
     say("the retention is confirmed; a sink with that setting applies it at its next round, usually within a minute")
+    for kind, one in found.items():
+        for days in one.other_days:
+            say(
+                f"note: a sink waits with {kind}_retention_days = {days:g}, which is not confirmed. To confirm that "
+                f"too, run this command with --{kind}-retention-days {days:g}."
+            )
 
 
 class RetentionQuestion:

@@ -22,6 +22,8 @@ class Shorter(NamedTuple):
     expired_rows: str
     is_harmless: bool
     """Whether it is the first one for its kind of rows, and deletes none of them yet."""
+    other_days: list[float]
+    """The other numbers with which sinks wait."""
 
 
 async def shorter_retentions(
@@ -47,7 +49,8 @@ async def shorter_retentions(
             in_force_days = own.days if own else earlier_days.get(kind)
             if days := guard.unconfirmed(wanted, in_force_days, standings.values()):
                 rows = await count_expired(connection, schema, kind, guard.expired_cutoff_s(days, clock))
-                found[kind] = Shorter(days, rows, (days, in_force_days, rows) == (wanted, None, "0"))
+                others = {one.waiting_days for one in standings.values() if one.waiting_days} - {days}
+                found[kind] = Shorter(days, rows, (days, in_force_days, rows) == (wanted, None, "0"), sorted(others))
     return found
 
 
