@@ -9,13 +9,14 @@ from collections.abc import Sequence
 from datetime import datetime
 from typing import Final, Literal, NamedTuple, TypeAlias
 
+from tidegate.alarms import ALARMS_GROUP
 from tidegate.event import StreamPartition
 from tidegate.kafka_admin import KafkaAdmin, groups, retention
 from tidegate.kafka_admin.groups import GroupReport
 from tidegate.kafka_admin.jumps import read_spans
 from tidegate.kafka_admin.streams import find_stream
 from tidegate_admin.cluster import sink_groups
-from tidegate_admin.units import parse_time
+from tidegate_admin.units import number_of, parse_time
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.writes import Write, note_write
 from tidegate_wire.errors import ConfigError, UnreachableError
@@ -80,6 +81,17 @@ async def find_deletable(admin: KafkaAdmin, names: Sequence[str]) -> list[GroupR
     for group in found:
         groups.require_no_members(group, "it can't be deleted")
     return found
+
+
+async def describe_deletion(admin: KafkaAdmin, group: GroupReport) -> str:
+    """Say what is lost with a group. For a sink, that includes the events that retention keeps for it."""
+    text = f"Group {group.name} will lose its position in {', '.join(group.streams) or 'no stream'}."
+    report = sink_groups.newest_report(await sink_groups.read_commits(admin, group.name))
+    is_holding = report and not report.is_released and (report.holds or not report.until_end)
+    if (is_holding and group.name != ALARMS_GROUP) or await retention.is_remembered(admin, group.name):
+        events = f"the {number_of(group.lag, 'events')}" if group.lag else "any events"
+        text += f" Retention then no longer waits for its sink, and may delete {events} that the sink has not copied."
+    return text
 
 
 async def find_resettable(admin: KafkaAdmin, name: str, *, may_be_new: bool, only_plan: bool) -> GroupReport:

@@ -110,20 +110,21 @@ async def _commit(admin: KafkaAdmin, group: str, commits: Mapping[StreamPartitio
         await commit_offsets(admin, group, offsets, metadata)
 
 
-async def holding_older(admin: KafkaAdmin, stream: StreamReport, time_ms: int) -> list[str]:
-    """Return the groups of the sinks that have yet to copy events of a stream from before a Unix time."""
+async def at_risk(admin: KafkaAdmin, stream: StreamReport, time_ms: int) -> list[str]:
+    """Return the groups of the sinks that may lose events if a stream keeps only those since a Unix time.
+
+    Event times may be wrong, and a stopped sink does not catch up. So such a sink counts with any unread event.
+    """
     partitions = [StreamPartition(stream.name, part.partition) for part in stream.partitions]
     found = await admin.list_offsets(partitions, max(time_ms, 1))
-    older = {  # the offset -1 means that no event is as new as that
-        part.partition: (part.start_offset or 0, at.offset if at.offset >= 0 else part.end_offset or 0)
-        for part, partition in zip(stream.partitions, partitions, strict=True)
-        if (at := found.get(partition)) is not None
-    }
-    names = []
-    for group in await admin.list_groups() if any(start < end for start, end in older.values()) else ():
+    names = set()
+    for group in await admin.list_groups() if stream.events else ():
         commits = commits_in(await admin.call_node(group.coordinator, committed_request(group.name)))
-        if hold := hold_of(group.name, commits, is_running=group.state != "Empty", since_ms=0):
-            firsts = ((hold.first_unread(stream.name, index), *span) for index, span in older.items())
-            if any(first is not None and max(first, start) < end for first, start, end in firsts):
-                names.append(group.name)
+        if (hold := hold_of(group.name, commits, is_running=group.state != "Empty", since_ms=0)) is None:
+            continue
+        for part, partition in zip(stream.partitions, partitions, strict=True):
+            kept_from = found[partition].offset if hold.is_running and partition in found else -1
+            end = kept_from if kept_from >= 0 else part.end_offset or 0
+            if (first := hold.first_unread(*partition)) is not None and max(first, part.start_offset or 0) < end:
+                names.add(group.name)
     return sorted(names)

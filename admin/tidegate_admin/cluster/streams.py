@@ -21,7 +21,7 @@ from tidegate_admin.fleet.sites.events import with_side_streams
 from tidegate_admin.fleet.sites.sync import some_names
 from tidegate_admin.units import number_of
 from tidegate_runtime.kafka_client.configs import documentation_request
-from tidegate_runtime.kafka_client.topic_settings import NO_EFFECT
+from tidegate_runtime.kafka_client.topic_settings import NO_EFFECT, default_retention_ms
 from tidegate_wire.errors import ConfigError, RefusedError, TidegateError
 from tidegate_wire.records import Record
 from tidegate_wire.uplink.event import EDGES_STREAM
@@ -122,11 +122,15 @@ async def plan_alteration(
             f"stream {name} has {len(before.partitions)} partitions, and partitions can't be removed",
             hint="create a new stream with fewer partitions, and send the events there",
         )
-    risks = stream_changes.risks({key: setting.value for key, setting in before.settings.items()}, settings)
+    resulting = dict(settings)
+    if resulting.get(stream_changes.RETENTION_MS, "") is None:
+        default_ms = default_retention_ms(await streams.read_defaults(admin))
+        resulting[stream_changes.RETENTION_MS] = None if default_ms is None else str(default_ms)
+    risks = stream_changes.risks({key: setting.value for key, setting in before.settings.items()}, resulting)
     kept_ms = stream_changes.integer(settings.get(stream_changes.RETENTION_MS))
     if not risks and before.waits_for_sinks and kept_ms is not None and kept_ms >= 0:
         with suppress(TidegateError):  # a login that may not see the groups can still raise a retention
-            held = await sink_groups.holding_older(admin, before, time.time_ns() // 1_000_000 - kept_ms)
+            held = await sink_groups.at_risk(admin, before, time.time_ns() // 1_000_000 - kept_ms)
             text = "A set retention waits for no sink, so it may delete events that group {} has not copied."
             risks += map(text.format, held)
     if partitions == len(before.partitions):

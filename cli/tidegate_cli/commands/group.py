@@ -186,7 +186,7 @@ def _delete(
 
     groups.check_names(*names)
     found = ask_core(core, login, partial(groups.find_deletable, names=names))
-    facts = [f"Group {one.name} will lose its position in {', '.join(one.streams) or 'no stream'}." for one in found]
+    facts = [ask_core(core, login, partial(groups.describe_deletion, group=one)) for one in found]
     confirm(facts, f"Delete {', '.join(one.name for one in found)} on {cluster_name(core, login)}?", yes=yes)
     for group in found:
         ask_core(core, login, partial(groups.delete, name=group.name))

@@ -396,6 +396,7 @@ def _summary(report: StreamReport) -> dict[str, Any]:
         "events": report.events,
         "size_bytes": report.size_bytes,
         "retention_ms": stream_changes.integer(values.get(stream_changes.RETENTION_MS)),
+        "waits_for_sinks": report.waits_for_sinks,
         "retention_bytes": stream_changes.integer(values.get(stream_changes.RETENTION_BYTES)),
         "cleanup_policy": values.get(stream_changes.CLEANUP_POLICY),
     }
@@ -437,7 +438,10 @@ def _table(reports: list[StreamReport]) -> str:
     rows = [
         (
             *(one.name, len(one.partitions), one.replicas, number(one.events)),
-            *(_size(one.size_bytes), stream_changes.retention_text(_values(one))),
+            *(
+                _size(one.size_bytes),
+                stream_changes.retention_text(_values(one)) + (", waits for sinks" if one.waits_for_sinks else ""),
+            ),
         )
         for one in reports
     ]
