@@ -43,14 +43,14 @@ def test_what_would_grant_too_much_is_refused(option):
 
 
 def test_on_internal_streams_the_printed_rights_are_within_a_bridge_certificates():
-    """Apache Kafka also needs Delete where the bridges enforce the retention."""
+    """Apache Kafka also needs Delete, and the sinks' groups, because there the bridges enforce the retention."""
     beyond = {
         (word, name)
         for words, kind, name in rules_of("bridge", Tenant([]))
         for word in words.split(",")
         if not _bridges_may(Operation[word.upper().replace("-", "_")], ResourceType[kind.upper()], name)
     }
-    assert beyond == {("delete", "tidegate.losses")}
+    assert beyond == {("delete", "tidegate.losses"), ("describe", "tidegate-sink-*")}
 
 
 @pytest.mark.parametrize("stream", [*INTERNAL_STREAMS, "events"])

@@ -138,4 +138,4 @@ def test_rules_come_from_a_pipe_or_a_socket(machine):
     with ours, theirs:
         ours.sendall(text.encode())
         ours.shutdown(socket.SHUT_WR)
-        assert "check the url of that [[notify]] table" in alarms("test", "--config=/dev/stdin", stdin=theirs)
+        assert "check the url of that destination" in alarms("test", "--config=/dev/stdin", stdin=theirs)
