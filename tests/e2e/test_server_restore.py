@@ -11,7 +11,7 @@ from tests.e2e.servers import TWO_STREAMS, add_server, health, lose
 from tests.support.gateway import Gateway
 from tests.support.markdown import manual
 from tests.support.postgres import Postgres
-from tests.support.server import PATIENCE_S
+from tests.support.server import PATIENCE_S, systemctl
 from tests.support.waiting import wait_until
 from tidegate_admin.fleet.sites.registry import SiteRegistry
 
@@ -81,9 +81,11 @@ def test_after_a_restore_sites_readers_and_sinks_carry_on_and_revoked_sites_stay
         assert payloads == ["before", "lost 1", "lost 2", *waiting]
         assert "dashboards" not in server.must("reader", "list").stdout
         assert f"{NAMED_SINK}.service " in server.run("doctor", "sink-postgres", "--name=archive").stdout
-        server.must("sink", "postgres", "uninstall", "--name=archive")
+        systemctl(server, "stop", "sink-postgres_archive")
         remedy = f"`journalctl -u {NAMED_SINK}`"
         wait_until(lambda: remedy in server.run("status").stdout, PATIENCE_S, "status names the stopped service")
+        server.must("sink", "postgres", "uninstall", "--name=archive")
+        assert remedy not in server.run("status").stdout
         server.must("sink", "postgres", "install", "--name=archive")
         server.must("server", "uninstall")
         assert server.services() == []
