@@ -145,13 +145,13 @@ class Site:
     def copy(self, dsn):
         return copy_to_end("postgres", self.core, self.stream, "--dsn", dsn)
 
-    def run(self, command, dsn, *words, core=None):
+    def run(self, command, dsn, *words, core=None, exit_code=0):
         done = tidegate("sink", "postgres", command, "--core", core or self.core.address, "--dsn", dsn, *words)
-        assert done.returncode == 0, done.stderr
+        assert done.returncode == exit_code, done.stderr
         return done
 
-    def erase(self, dsn, core=None):
-        return self.run("erase", dsn, "--site=plant-7", "--device=probe", "--all-time", "--yes", core=core)
+    def erase(self, dsn, **options):
+        return self.run("erase", dsn, "--site=plant-7", "--device=probe", "--all-time", "--yes", **options)
 
 
 @pytest.fixture
@@ -219,10 +219,12 @@ def test_a_record_that_arrives_late_spares_the_readings_that_came_after_the_eras
     assert values(dsn) == [1, 2]
 
 
-def test_a_sink_gives_the_core_a_record_that_it_lacks(postgres, dsn, site):
+@pytest.mark.parametrize("finish", [Site.erase, Site.copy])
+def test_an_erase_without_the_core_fails_and_a_second_one_or_the_sink_finishes_it(postgres, dsn, site, finish):
     dump = dump_of(postgres, dsn)
-    assert "the erase is not recorded in the core" in site.erase(dsn, core="127.0.0.1:1").stderr
-    site.copy(dsn)
+    assert "the erase is not finished" in site.erase(dsn, core="127.0.0.1:1", exit_code=3).stderr
+    assert values(dsn) == [1]
+    finish(site, dsn)
     site.copy(restore(postgres, dump, dsn))
     assert values(dsn) == [1]
 

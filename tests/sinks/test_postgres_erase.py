@@ -104,8 +104,8 @@ async def erase(dsn, scope, show=lambda *_: None):
     return found
 
 
-def command(dsn, *words):
-    return tidegate("sink", "postgres", "erase", "--core", "127.0.0.1:1", "--dsn", dsn, *words)
+def command(dsn, *words, core="127.0.0.1:1"):
+    return tidegate("sink", "postgres", "erase", "--core", core, "--dsn", dsn, *words)
 
 
 @pytest.fixture(autouse=True)
@@ -256,7 +256,7 @@ def test_an_unclear_selection_is_refused_without_a_database(words):
     assert command("postgresql://127.0.0.1:1/none", *shlex.split(words), "--yes").returncode == 2
 
 
-def test_the_manuals_command_asks_first(dsn):
+def test_the_manuals_command_asks_first(core, dsn):
     events = [sent(n, HOUR_S * hour + 600, {"a": 1, "b": 2}) for n, hour in enumerate((7, 8, 9, 10))]
     asyncio.run(fill(dsn, events))
     section = manual("data/erase")
@@ -266,5 +266,6 @@ def test_the_manuals_command_asks_first(dsn):
     assert (unasked.returncode, dry.returncode, row_count(dsn)) == (2, 0, 4)
     assert shown in unasked.stderr
     assert shown in dry.stdout
-    assert command(dsn, *words, "--yes").stdout == "Raw events erased: 3. Rejected events: 0. Values: 6.\n"
-    assert command(dsn, *words).stdout.endswith("There is nothing to erase.\n")
+    done = command(dsn, *words, "--yes", core=core.address)
+    assert (done.returncode, done.stdout) == (0, "Raw events erased: 3. Rejected events: 0. Values: 6.\n")
+    assert command(dsn, *words, core=core.address).stdout.endswith("There is nothing to erase.\n")

@@ -13,14 +13,13 @@ from tidegate_cli.commands.confirmation import confirm
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.terminal import printable, progress_shown
 from tidegate_runtime.writes import Write, note_write
-from tidegate_sinks.postgres.erasing.core_copy import ERASURES_STREAM
 from tidegate_sinks.postgres.erasing.erase import erase, preview
 from tidegate_sinks.postgres.erasing.restoring import copy_to_core
 from tidegate_sinks.postgres.erasing.scope import Scope
 from tidegate_sinks.postgres.erasing.survey import Survey
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.writing.target import PostgresTarget
-from tidegate_wire.errors import ConfigError, TidegateError
+from tidegate_wire.errors import ConfigError, RefusedError, TidegateError, UnreachableError
 
 _NAMED_DEVICES_MAX = 5
 
@@ -67,16 +66,17 @@ def erase_readings(settings: PostgresSettings, scope: Scope, *, yes: bool, is_dr
 
 
 def _copy_to_core(settings: PostgresSettings) -> None:
-    """The tables' own record is enough until they are restored, so a failure here is only a warning."""
+    """A dump from before the erase lacks the tables' own record, so the erase is not finished without this one."""
     try:
         asyncio.run(copy_to_core(settings, PostgresTarget(settings).identity))
     except TidegateError as error:
         note_write(Write.NOT_REPEATED)
-        say(
-            printable(f"warning: the erase is not recorded in the core: {error}. ")
-            + "Until it is, a restore of the database brings the readings back. Run this command again when the core "
-            f"answers, with an operator's context, and with a sink's login that may read {ERASURES_STREAM}."
-        )
+        kind = UnreachableError if isinstance(error, UnreachableError) else RefusedError
+        raise kind(
+            f"the erase is not finished, because it can't be recorded in the core: {error}",
+            outcome="the readings are deleted, but a restore of the database would bring them back",
+            hint="run this command again when the core answers. If the gateway has logins, use an operator's context",
+        ) from error
 
 
 def _time(option: str, text: str, now: datetime) -> datetime:
