@@ -8,10 +8,11 @@ releases skip and report such a record.
 from __future__ import annotations
 
 import shlex
+from collections.abc import Iterable
 from functools import cached_property
 from typing import Any, Final
 
-from tidegate.errors import ConfigError
+from tidegate.errors import ConfigError, RefusedError
 from tidegate.event import Event
 from tidegate.mappings import TopicMapping, TopicMappings
 from tidegate_runtime.mapping_copy import MappingCopy
@@ -73,6 +74,23 @@ def _decode_mapping(topic: str, record: bytes | dict[str, Any]) -> TopicMapping:
     return (_Trimmed if fields.get("has_entries") else TopicMapping).parse(settings | {"topic": topic})
 
 
+class CopiedMappings(TopicMappings):
+    """The mappings of a reader's copy. It has none for events that had expired before the copy was made."""
+
+    def __init__(self, mappings: Iterable[TopicMapping], copy: MappingCopy) -> None:
+        super().__init__(mappings)
+        self._copy = copy
+
+    def require(self, site: str, topic: str) -> None:
+        """Raise `RefusedError` unless the copy is known to have all mappings for a site's topic."""
+        if not self._copy.knows(site, topic):
+            raise RefusedError(
+                f"this login does not get the mappings for the topic {topic[:_SHOWN_CHARS_MAX]!r} of the site "
+                f"{site!r}, so the numbers of its stored events could be wrong",
+                hint="use the login of a reader with --all-sites for this, or select only other sites or topics",
+            )
+
+
 class MappingRecords:
     """The last record of each topic filter."""
 
@@ -124,6 +142,10 @@ class MappingRecords:
         self._parse_all()
         return TopicMappings(self._by_filter.values())
 
+    def for_stored_events(self) -> TopicMappings:
+        """The mappings for events that may no longer be in a stream."""
+        return self.mappings()
+
     def problems(self) -> list[str]:
         """Describe each record that was skipped, with the next step."""
         problems = [_skipped(topic[:_SHOWN_CHARS_MAX], reason) for topic, reason in sorted(self.skipped.items())]
@@ -147,6 +169,10 @@ class CopiedRecords(MappingRecords):
     def take(self, record: Event) -> None:
         """Apply the next record."""
         self._is_changed |= self.copy.take(record.device.encode(), None if record.deleted else record.payload)
+
+    def for_stored_events(self) -> CopiedMappings:
+        """The mappings, which also know the topics that they cover."""
+        return CopiedMappings(self.mappings(), self.copy)
 
     def _parse_all(self) -> None:
         if self._is_changed:

@@ -25,7 +25,7 @@ async def read_mappings(core: str, login: Login | None = None) -> TopicMappings:
         UnreachableError: the core did not answer in time.
         RefusedError: the gateway has mappings, and this login may not read them.
     """
-    return (await read_mapping_records(core, login)).mappings()
+    return (await read_mapping_records(core, login)).for_stored_events()
 
 
 async def read_mapping_records(core: str, login: Login | None = None) -> MappingRecords:

@@ -16,6 +16,7 @@ from tidegate import BlockingConsumer, Login
 from tidegate.errors import RefusedError
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate.kafka_admin.stream_tail import StreamTail
+from tidegate.mapping_store import read_mappings
 from tidegate.values import values_of
 from tidegate_admin.fleet.desired.label_reader import LabelReader
 
@@ -123,6 +124,10 @@ def test_a_reader_gets_each_mapping_before_its_event_and_nothing_of_another_cust
         assert next_number(events, "ovens/2") == 500
         scale(server, "freezers/1", "scale=4")
         wait_until(lambda: consumer.mappings.find("freezers/1").topic == "freezers/1", PATIENCE_S, "the change arrives")
+    for_stored_events = asyncio.run(read_mappings(login.core, login))
+    for_stored_events.require("acme-2", "ovens/2")
+    with pytest.raises(RefusedError, match="does not get the mappings"):
+        for_stored_events.require("acme-1", "freezers/expired")
     seen = ask(login, everything)
     assert ("ovens/+" in seen, "globex" in seen) == (True, False)
     (listed,) = (

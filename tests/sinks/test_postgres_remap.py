@@ -16,8 +16,9 @@ from tests.sinks.sparkplug_events import data
 from tests.support.commits import V0_3_0
 from tests.support.postgres import query, row_count
 from tidegate.errors import RefusedError
-from tidegate.mapping_records import encode_mapping
+from tidegate.mapping_records import CopiedMappings, encode_mapping
 from tidegate.mappings import TopicMapping, TopicMappings
+from tidegate_runtime.mapping_copy import MappingCopy
 from tidegate_sinks.postgres.lease import Lease
 from tidegate_sinks.postgres.remapping import remap as remapping
 from tidegate_sinks.postgres.remapping.remap import RemapCounts, replace_values
@@ -162,17 +163,36 @@ async def notices(dsn):
 
 
 async def test_positions_from_before_the_upgrade_and_an_unfinished_remap_are_reported(misread):
-    def interrupt(*_):
-        raise InterruptedError
+    def interrupt(activity, *_):
+        if activity == "Reading events again":
+            raise InterruptedError
 
     await write(misread, events_of([("kepware", tags(1, 2)), ("boiler", {"bar": 2})], len(MISREAD)))
     assert await notices(misread) == [("mixed", "kepware")]
     with pytest.raises(InterruptedError):
-        await remap(misread, show=interrupt, selection=Selection(topics=["rtl"]))
+        await remap(misread, show=interrupt, selection=Selection(topics=["boiler"]))
     assert await notices(misread) == [("unfinished", ""), ("mixed", "kepware")]
     query(misread, "DELETE FROM readings WHERE topic = 'kepware'")
     await remap(misread)
     assert await notices(misread) == []
+
+
+async def test_a_readers_copy_that_may_lack_a_topics_mapping_changes_no_value(dsn):
+    scaled = mapped(fields=[{"name": "c", "scale": 0.1}])
+    events = events_of([("recent", {"c": 1}), ("t", {"c": 200})])
+    await write(dsn, events, scaled)
+    copy = MappingCopy()
+    copy.take(json.dumps(["topic", events[0].edge, "recent"]).encode(), b"1")
+    narrow = CopiedMappings([TopicMapping.parse({"topic": "recent", "fields": [{"name": "c", "scale": 3}]})], copy)
+
+    async def remap_narrowly(selection):
+        await replace_values(settings_of(dsn), narrow, selection, is_dry_run=False, show=lambda *_: None)
+
+    with pytest.raises(RefusedError, match="mappings for the topic 't'"):
+        await remap_narrowly(Selection())
+    assert (query(dsn, "SELECT value FROM readings_fields ORDER BY 1"), await notices(dsn)) == ([(1,), (20,)], [])
+    await remap_narrowly(Selection(topics=["recent"]))
+    assert query(dsn, "SELECT value FROM readings_fields ORDER BY 1") == [(3,), (20,)]
 
 
 async def test_a_remap_first_frees_the_series_that_a_waveform_has_used_up(misread):

@@ -114,7 +114,7 @@ async def remap(settings: PostgresSettings, selection: Selection, *, is_dry_run:
         raise RefusedError("nothing was changed, because not all mappings can be read", hint=problems[0])
     if not is_dry_run:
         note_write(Write.NOT_REPEATED)
-    return await replace_values(settings, records.mappings(), selection, is_dry_run=is_dry_run, show=show)
+    return await replace_values(settings, records.for_stored_events(), selection, is_dry_run=is_dry_run, show=show)
 
 
 async def retry(settings: PostgresSettings) -> Counts:

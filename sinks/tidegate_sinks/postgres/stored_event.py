@@ -9,6 +9,7 @@ from operator import attrgetter
 from typing import Any, Final
 
 from tidegate import Event
+from tidegate.mapping_records import CopiedMappings
 from tidegate.mappings import TopicMappings
 from tidegate_sinks.values import TIME_MS_MAX, TIME_MS_MIN
 from tidegate_wire.sparkplug.message import Context, Declared, Definitions
@@ -46,8 +47,10 @@ class StoredEvent(Event):
 
     @classmethod
     def from_row(cls, row: tuple[Any, ...], mappings: TopicMappings | None = None) -> StoredEvent:
-        """The event of a row that begins with `STORED_COLUMNS`."""
+        """The event of a row that begins with `STORED_COLUMNS`. Raises `RefusedError` if it may lack a mapping."""
         stored_id, stream, device, payload, time_ms, edge, topic, sequence, receive_ms, decoded, *_ = row
+        if isinstance(mappings, CopiedMappings):
+            mappings.require(edge or "", topic or "")
         headers = {HEADER_EDGE: edge, HEADER_TOPIC: topic, HEADER_SEQUENCE: sequence, HEADER_RECEIVED: receive_ms}
         return cls(
             stored_id=stored_id,

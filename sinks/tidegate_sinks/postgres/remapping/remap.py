@@ -100,7 +100,8 @@ async def replace_values(
     """Replace the values of the selected events. A dry run rolls each of its transactions back.
 
     Raises:
-        TidegateError: the database fails, its tables are not up to date, or another remap has started.
+        TidegateError: the database fails, its tables are not up to date, a mapping may be missing, or another
+            remap has started.
     """
     database, schema = Database(settings), Schema(settings.table)
     lease = None if is_dry_run else Lease(settings, "remap")
@@ -110,8 +111,6 @@ async def replace_values(
         await _check_tables(connection, schema)
         if lease is not None:
             await stack.enter_async_context(lease.held())
-            async with transaction(connection):
-                await connection.execute(schema.statement(NOTE_UNFINISHED), [str(selection)])
 
         async def one_round() -> RemapCounts:
             try:
@@ -179,6 +178,7 @@ class _Round:
         self._schema = schema
         self._settings = settings
         self._mappings = mappings
+        self._selection = selection
         self._index = index
         self._lease = lease
         self._show = show
@@ -190,7 +190,9 @@ class _Round:
 
     async def run(self) -> RemapCounts:
         counts, index = self._counts, self._index
-        total = await self._survey()
+        total = await self._survey()  # it reads every event, so a missing mapping is noticed before any change
+        async with self._turn():
+            await self._connection.execute(self._schema.statement(NOTE_UNFINISHED), [str(self._selection)])
         for page in self._pages(with_values=True):
             await self._replace_or_split(page)
             self._show("Reading events again", counts.events, total)
