@@ -22,8 +22,9 @@ from tidegate_runtime.mapping_copy import GatewayMappings, MappingCopy, Origin, 
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.mappings import COPY_PREFIX, MAPPINGS_STREAM, READERS_STREAM
-from tidegate_wire.records import HEADER_BYTES, read_records
+from tidegate_wire.records import HEADER_BYTES, MalformedRecords, read_records
 from tidegate_wire.records.compression import decompress
+from tidegate_wire.records.varint import decode_varint
 from tidegate_wire.uplink.event import HEADER_TOPIC
 
 POLL_S: Final = 1.0
@@ -37,10 +38,27 @@ _ORIGIN_BYTES: Final = 200
 _RECORDS_A_STEP: Final = 256
 _SEARCHED_BYTES_MAX: Final = 2 * 1024 * 1024
 _TOPIC_HEADER: Final = bytes([2 * len(HEADER_TOPIC)]) + HEADER_TOPIC.encode()
-_SHORT_TOPIC_BYTES_MAX: Final = 63
-"""Up to here, a header's length takes one byte."""
 
 _log = structlog.get_logger()
+
+
+def search_topics(records: bytes, count: int) -> set[str] | None:
+    """Return the topics of records that each have one, or None if the records have to be parsed.
+
+    Searching the bytes for the header's name is much faster than parsing. A payload or a topic may contain that name
+    too, and then there are more finds than records.
+    """
+    pieces = records.split(_TOPIC_HEADER)[1:]
+    if len(pieces) != count:
+        return None
+    found = set()
+    try:
+        for piece in pieces:
+            length, start = decode_varint(piece, 0)
+            found.add(piece[start : start + length])
+    except MalformedRecords:
+        return None
+    return {one.decode(errors="backslashreplace") for one in found}
 
 
 class _Copy:
@@ -115,18 +133,11 @@ class ReaderMappings:
                     await self._written.wait()
 
     def _has_only_known_topics(self, batch: CheckedBatch) -> bool:
-        """Search the bytes, which is much faster than parsing. A payload may add false finds, but hides none."""
         if batch.records_bytes > _SEARCHED_BYTES_MAX:
             return False
         records = decompress(batch.header.compression, batch.record_batch[HEADER_BYTES:], _SEARCHED_BYTES_MAX)
-        pieces = bytes(records).split(_TOPIC_HEADER)[1:]
-        found = {piece[: piece[0] // 2 + 1] if piece else b"" for piece in pieces}
-        return len(pieces) == batch.header.record_count and all(
-            0 < len(one) <= _SHORT_TOPIC_BYTES_MAX + 1
-            and one[0] == 2 * (len(one) - 1)
-            and self._is_known(batch.stream, (batch.edge, one[1:].decode(errors="backslashreplace")))
-            for one in found
-        )
+        topics = search_topics(bytes(records), batch.header.record_count)
+        return topics is not None and all(self._is_known(batch.stream, (batch.edge, one)) for one in topics)
 
     def _is_known(self, stream: str, origin: Origin) -> bool:
         """What was read from a core that may have been rolled back since does not count."""
