@@ -503,8 +503,9 @@ class Gateway:
 
     async def _follow(self, outcomes: Consumer) -> None:
         try:
-            async for event in outcomes:
-                self._deal(event)
+            with self._role_hinted():
+                async for event in outcomes:
+                    self._deal(event)
         finally:
             for name in self._awaited:
                 for sent in self._waiting_for(name):
