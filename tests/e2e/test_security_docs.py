@@ -56,6 +56,7 @@ def test_reasons_that_the_page_explains_are_those_that_are_logged() -> None:
         "runtime/tidegate_runtime/tls/identity.py",
         "broker/tidegate_broker/connections/publisher.py",
         "edge/tidegate_edge/devices/access.py",
+        "edge/tidegate_edge/devices/open_listeners.py",
         "bridge/tidegate_bridge/uplink/endpoint_transport.py",
     )
     sources = "".join((ROOT / file).read_text(encoding="utf-8") for file in files)
