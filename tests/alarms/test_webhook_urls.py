@@ -137,6 +137,9 @@ def test_endless_redirects_are_a_failure(scheme):
         "/a//b/../c/./%7Euser/?x&y=",
         "/a%2fb/%7Euser/?sig=x%2By%3d&text=a%20b+c&list=1,2;3",
         "/hook;v=1//@me:now?q=[1]&next=http://x/y?z&percent=100%",
+        "/[x]/a%2Fb/../c?s=%41",
+        "/50%/a%2Fb?s=%2B%41",
+        "/a//;p=1/%zz/%C3%BC/?a=b+c&a=%41&q=[1]|{x}&%41%20b=%",
     ],
 )
 def test_a_url_is_called_as_it_was_written(scheme, target):

@@ -30,19 +30,26 @@ def restored(built: str, written: str) -> str:
     built_path, _, built_query = built.partition("?")
     path, _, query = written.partition("?")
     origin = "" if built.startswith("/") else "/".join(built_path.split("/")[:3])  # a proxy gets the whole URL
-    if _segments(built_path.removeprefix(origin)) != _segments(path):
+    if not _forms(built_path.removeprefix(origin)) & _forms(path):
         return built
     names = {_name(one) for one in query.split("&")}
     added = [one for one in built_query.split("&") if one and _name(one) not in names]
     return origin + _joined(path, [query, *added] if query else added)
 
 
-def _segments(path: str) -> list[str]:
-    return [one for one in posixpath.normpath(unquote(path) or "/").split("/") if one]
+def _forms(path: str) -> set[str]:
+    """The libraries resolve dot segments before or after they decode a path, and may encode it several times."""
+    return {posixpath.normpath(f"/{_decoded(one)}").strip("/") for one in (path, posixpath.normpath(f"/{path}"))}
+
+
+def _decoded(text: str) -> str:
+    while (plain := unquote(text)) != text:
+        text = plain
+    return text
 
 
 def _name(parameter: str) -> str:
-    return unquote(parameter.partition("=")[0])
+    return _decoded(parameter.partition("=")[0])
 
 
 def _joined(path: str, parameters: list[str]) -> str:
