@@ -24,6 +24,7 @@ import structlog
 from tidegate import CompletenessTracker, StreamPartition
 from tidegate.errors import RefusedError, TidegateError
 from tidegate.kafka_admin import KafkaAdmin
+from tidegate.kafka_errors import MissingRightError
 from tidegate_admin.cluster.stream_selection import StreamSelection
 from tidegate_runtime.failures import detached
 from tidegate_sinks.postgres.database import Connection, Database, fetch, transaction
@@ -101,6 +102,8 @@ _COMBINE: Final = """
     INSERT INTO {complete} (edge, streams, complete_up_to, has_gaps) SELECT * FROM changed ON CONFLICT DO NOTHING
 """
 
+_SHOWS_ALL_SITES: Final = "That right shows all sites, so don't give it to a customer"
+
 _log = structlog.get_logger()
 
 
@@ -166,7 +169,8 @@ class CompleteTable:
                 await self.aclose()
                 if self._logged_reason != str(error):
                     self._logged_reason = str(error)
-                    _log.warning("sink_completeness_not_updated", reason=str(error), hint=error.hint)
+                    hint = f"{error.hint}. {_SHOWS_ALL_SITES}" if isinstance(error, MissingRightError) else error.hint
+                    _log.warning("sink_completeness_not_updated", reason=str(error), hint=hint)
             return detached(error)
         return None
 
