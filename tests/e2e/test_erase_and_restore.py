@@ -1,5 +1,6 @@
 """Erased readings stay erased when a secured server and its database both go back to before the erase."""
 
+import asyncio
 import subprocess
 
 import pytest
@@ -8,9 +9,13 @@ from paho.mqtt import publish
 from tests.e2e.servers import TWO_STREAMS, lose
 from tests.sinks.postgres_rig import tables_with
 from tests.support.gateway import Gateway
+from tests.support.homes import private_home
 from tests.support.postgres import Postgres, query, row_count
 from tests.support.server import PATIENCE_S
 from tests.support.waiting import wait_until
+from tidegate import Login
+from tidegate_sinks.postgres.erasing.core_copy import read_copies
+from tidegate_sinks.postgres.erasing.erasure import digest_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres"), pytest.mark.timeout(900)]
 
@@ -41,6 +46,9 @@ def test_erased_readings_return_neither_with_the_dump_nor_by_the_sites_resend(tm
         wait_for_rows("1", "91", "92")
         config = f"--config={server.etc / 'sink-postgres.toml'}"
         erase = ("sink", "postgres", "erase", config, "--site=plant", "--all-time", "--yes")
+        with_context, server.env = server.env, server.env | private_home(tmp_path / "without a context")
+        assert "the erase is not finished" in server.run(*erase, "--device=probe").stderr
+        server.env = with_context
         assert "warning" not in server.must(*erase, "--device=probe").stderr
 
         lose(server)
@@ -58,3 +66,39 @@ def test_erased_readings_return_neither_with_the_dump_nor_by_the_sites_resend(tm
         send("probe", "3")
         wait_for_rows("3")
         wait_until(lambda: row_count(dsn, "readings_complete"), PATIENCE_S, "the site has a complete time again")
+
+
+def test_a_customers_erase_lasts_and_shows_it_no_other_erase(tmp_path):
+    with Gateway(tmp_path) as gateway:
+        gateway.install(TWO_STREAMS)
+        postgres, server, plant = gateway.enter_context(Postgres()), gateway.server, gateway.machine("plant")
+        plant.must(*plant.edge_join(server.token("plant")))
+        for device in ("probe", "tank"):
+            publish.single(device, "1", 1, hostname="127.0.0.1", port=plant.ports["devices"], client_id=device)
+        dsns = {"acme": postgres.new_database(), "staff": postgres.new_database()}
+
+        def sink(name, *words):
+            options = f"--client-properties={server.home}/{name}.properties", f"--dsn={dsns[name]}"
+            return server.must("sink", "postgres", *words, *options)
+
+        def copied(name):
+            sink(name, "--stream=events", "--until-end")
+            return [row[0] for row in query(dsns[name], "SELECT topic FROM readings WHERE topic = device ORDER BY 1")]
+
+        server.must("reader", "add", "acme", "--stream=events")
+        server.must("reader", "add", "staff", "--stream=events", "--all-sites")
+        wait_until(lambda: copied("acme") == copied("staff") == ["probe", "tank"], PATIENCE_S, "both have the events")
+        dump = subprocess.check_output([postgres.programs / "pg_dump", dsns["acme"]])
+        erase = ("erase", "--site=plant", "--all-time", "--yes")
+        sink("staff", *erase, "--device=tank")
+        with_context, server.env = server.env, server.env | private_home(tmp_path / "customer")
+        assert "may not record the erase" in sink("acme", *erase, "--device=probe").stderr
+        server.env = with_context
+        assert "warning" not in sink("acme", *erase, "--device=probe").stderr
+
+        login = Login.from_properties(server.home / "acme.properties")
+        assert {one.device for one in asyncio.run(read_copies(login.core, login)).values()} == {digest_of("probe")}
+        assert "acme" not in server.run("status").stdout.replace("acme-", "")
+        query(dsns["acme"], "DROP SCHEMA public CASCADE; CREATE SCHEMA public")
+        subprocess.check_output([postgres.programs / "psql", "-v", "ON_ERROR_STOP=1", dsns["acme"]], input=dump)
+        assert (copied("acme"), copied("staff")) == (["tank"], ["probe"])

@@ -219,11 +219,16 @@ def test_a_record_that_arrives_late_spares_the_readings_that_came_after_the_eras
     assert values(dsn) == [1, 2]
 
 
+def test_nothing_is_erased_while_the_core_does_not_answer(dsn, site):
+    assert "nothing was erased" in site.erase(dsn, core="127.0.0.1:1", exit_code=3).stderr
+    assert values(dsn) == [1, 91, 92]
+
+
 @pytest.mark.parametrize("finish", [Site.erase, Site.copy])
-def test_an_erase_without_the_core_fails_and_a_second_one_or_the_sink_finishes_it(postgres, dsn, site, finish):
+def test_a_second_erase_or_the_sink_gives_the_core_a_record_that_it_lacks(postgres, dsn, site, finish, tmp_path):
     dump = dump_of(postgres, dsn)
-    assert "the erase is not finished" in site.erase(dsn, core="127.0.0.1:1", exit_code=3).stderr
-    assert values(dsn) == [1]
+    with running_core(tmp_path) as other:
+        site.erase(dsn, core=other.address)
     finish(site, dsn)
     site.copy(restore(postgres, dump, dsn))
     assert values(dsn) == [1]

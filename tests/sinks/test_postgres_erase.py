@@ -262,7 +262,7 @@ def test_the_manuals_command_asks_first(core, dsn):
     section = manual("data/erase")
     (typed,), (shown,) = programs_of(section, "sh"), programs_of(section, "text")
     words = typed[typed.index("--site") :].split()
-    unasked, dry = command(dsn, *words), command(dsn, *words, "--dry-run")
+    unasked, dry = command(dsn, *words, core=core.address), command(dsn, *words, "--dry-run")
     assert (unasked.returncode, dry.returncode, row_count(dsn)) == (2, 0, 4)
     assert shown in unasked.stderr
     assert shown in dry.stdout

@@ -15,6 +15,9 @@ from tidegate_wire.uplink.json_fields import UplinkMessageError
 OWN_PREFIXES: Final = ("tidegate.", "__")
 """Tidegate's and Kafka's own streams begin with these. They hold password hashes, and every group's offsets."""
 
+ERASURES_PREFIX: Final = "tidegate.erasures."
+"""A reader of some streams may not learn of erases in other databases, so the records for its sink are kept apart."""
+
 _DAY_MS: Final = 86_400_000
 _MIB: Final = 1024**2
 
@@ -179,7 +182,7 @@ INTERNAL_STREAMS: Final[Mapping[str, InternalStream]] = {
     "tidegate.erasures": InternalStream(
         Kind.ERASURES,
         _COMPACTED,
-        rules=[Rule("read", ["erasures"]), _NOT_BY_BRIDGES],
+        rules=[Rule("read", ["erasures"]), _NOT_BY_BRIDGES._replace(is_prefix=True)],
         restored=_is_any,
         at_stake="a restored database gets erased readings back",
         bridge_may="",
@@ -301,6 +304,7 @@ INTERNAL_STREAMS: Final[Mapping[str, InternalStream]] = {
 
 FAMILIES: Final[Mapping[str, InternalStream]] = {
     "tidegate.commands.": INTERNAL_STREAMS["tidegate.commands"]._replace(rules=()),
+    ERASURES_PREFIX: INTERNAL_STREAMS["tidegate.erasures"]._replace(rules=()),
     "tidegate.mappings.": InternalStream(
         Kind.MAPPINGS, _COMPACTED, _PROMPTLY, at_stake="a reader of some streams loses its mappings"
     ),

@@ -8,6 +8,8 @@ from datetime import UTC, datetime
 
 import typer
 
+from tidegate.kafka_admin import KafkaAdmin
+from tidegate_admin.trust.readers.exposure import SINK_LOGIN
 from tidegate_admin.units import parse_time
 from tidegate_cli.commands.confirmation import confirm
 from tidegate_cli.commands.failures import say
@@ -51,6 +53,7 @@ def erase_readings(settings: PostgresSettings, scope: Scope, *, yes: bool, is_dr
         if not is_dry_run:
             _copy_to_core(settings)
         return
+    asyncio.run(_check_core(settings))
     confirm(lines, "Erase these readings?", yes=yes)
     try:
         with progress_shown("rows") as show:
@@ -65,17 +68,33 @@ def erase_readings(settings: PostgresSettings, scope: Scope, *, yes: bool, is_dr
     _copy_to_core(settings)
 
 
+async def _check_core(settings: PostgresSettings) -> None:
+    try:
+        async with KafkaAdmin(",".join(settings.core), login=settings.login()) as admin:
+            await admin.describe_cluster()
+    except UnreachableError as error:
+        outcome = "nothing was erased, because without a record in the core a restore of the database would undo it"
+        raise UnreachableError(error.problem, outcome=outcome, hint=error.hint) from error
+
+
 def _copy_to_core(settings: PostgresSettings) -> None:
-    """A dump from before the erase lacks the tables' own record, so the erase is not finished without this one."""
+    """A dump from before the erase lacks the tables' own record, so the erase is not finished without this one.
+
+    A customer may write nothing in the core, and has no operator's context. Its command has done all that it can.
+    """
     try:
         asyncio.run(copy_to_core(settings, PostgresTarget(settings).identity))
     except TidegateError as error:
         note_write(Write.NOT_REPEATED)
+        if isinstance(error, RefusedError) and not SINK_LOGIN.fullmatch(settings.login().name() or ""):
+            say("warning: this login may not record the erase in the core. If you restore an older dump, erase again.")
+            return
         kind = UnreachableError if isinstance(error, UnreachableError) else RefusedError
         raise kind(
             f"the erase is not finished, because it can't be recorded in the core: {error}",
             outcome="the readings are deleted, but a restore of the database would bring them back",
-            hint="run this command again when the core answers. If the gateway has logins, use an operator's context",
+            hint="when the core answers, run this command again with an operator's context. To spare newer readings, "
+            "select a period that has none",
         ) from error
 
 

@@ -6,6 +6,7 @@ from tidegate_wire.internal_streams import FAMILIES, INTERNAL_STREAMS
 RECORDS = {
     "tidegate.mappings": "mapping: set remove name unname",
     "tidegate.erasures": "sink postgres: erase",
+    "tidegate.erasures.": "sink postgres: erase",
     "tidegate.fleet.readers": "reader: add remove repair narrow",
     "tidegate.alarms.state": "alarms: mute unmute retire",
     "tidegate.desired": "config: apply rollback; site: upgrade label desired",

@@ -21,7 +21,7 @@ from tidegate_admin.trust.readers.rights import (
     principal,
     readers_in,
 )
-from tidegate_wire.internal_streams import INTERNAL_STREAMS, OWN_PREFIXES, SECRET_STREAMS
+from tidegate_wire.internal_streams import ERASURES_PREFIX, INTERNAL_STREAMS, OWN_PREFIXES, SECRET_STREAMS
 from tidegate_wire.kafka.acls import CLUSTER, Acl, Operation, Permission, ResourceType, parse_pattern
 from tidegate_wire.mappings import COPY_PREFIX, MAPPINGS_STREAM
 from tidegate_wire.uplink.latest import LATEST_PREFIX, STREAM_LENGTH_MAX, latest_stream
@@ -173,6 +173,8 @@ def _excluded_streams(streams: Collection[str]) -> Iterator[str]:
             yield from _all_but(LATEST_PREFIX, kept)
         if COPY_PREFIX.startswith(prefix) and COPY_PREFIX[len(prefix)] in initials and MAPPINGS_STREAM not in kept:
             yield from _all_but(COPY_PREFIX, kept)
+        if ERASURES_PREFIX.startswith(prefix) and ERASURES_PREFIX[len(prefix)] in initials and "*" not in streams:
+            yield from _all_but(ERASURES_PREFIX, kept)
 
 
 def _all_but(prefix: str, kept: Collection[str]) -> Iterator[str]:

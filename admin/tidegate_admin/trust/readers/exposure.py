@@ -14,14 +14,13 @@ from tidegate_admin.trust.readers.rights import ALL_SITES, pattern_of, principal
 from tidegate_runtime.desired.public import PUBLIC_SITES_STREAM
 from tidegate_runtime.kafka_client.topic_settings import has_device_events
 from tidegate_runtime.mapping_copy import is_read_by
-from tidegate_wire.internal_streams import INTERNAL_STREAMS, OWN_PREFIXES, SECRET_STREAMS, streams_of
+from tidegate_wire.internal_streams import ERASURES_PREFIX, INTERNAL_STREAMS, OWN_PREFIXES, SECRET_STREAMS, streams_of
 from tidegate_wire.kafka.acls import Acl, Operation, Permission, ResourceType, parse_pattern
 from tidegate_wire.mappings import copy_stream
 from tidegate_wire.uplink.latest import LATEST_PREFIX
 
-_SERVICE: Final = re.compile(r"tidegate-sink|sink-(postgres|parquet|mqtt)([.-].*)?")
+SINK_LOGIN: Final = re.compile(r"tidegate-sink|sink-(postgres|parquet|mqtt)([.-].*)?")
 """The logins that `tidegate sink ... install` creates, and that `tidegate acl plan` proposes for a sink."""
-_HARMLESS: Final = streams_of("erasures", "read")
 _READERS_WRITE: Final = (*streams_of("completeness", "write"), *streams_of("alarms", "write"))
 
 
@@ -79,9 +78,9 @@ def _exposure(name: str, acls: list[Acl], streams: Collection[str] | None) -> Ex
     patterns = {one for own in readers_of_events(acls, None).values() for one in own}
     of_events = [one for one in streams or () if has_device_events(one)]
     reads_all = "*" in patterns or (streams is not None and all(is_read_by(patterns, one) for one in of_events))
-    is_meant = _SERVICE.fullmatch(name) or ALL_SITES in map(pattern_of, reads)
+    is_meant = SINK_LOGIN.fullmatch(name) or ALL_SITES in map(pattern_of, reads)
     if not patterns or reads_all or is_meant:
         return Exposure(name, frozenset(), has_secrets=False)
-    shared = [one for one in reads if not one.name.startswith(LATEST_PREFIX)]
-    shared = [one for one in shared if one.name not in (copy_stream(name), *_HARMLESS)]
+    shared = [one for one in reads if not one.name.startswith((LATEST_PREFIX, ERASURES_PREFIX))]
+    shared = [one for one in shared if one.name != copy_stream(name)]
     return Exposure(name, frozenset([*shared, *writes]), has_secrets=False)

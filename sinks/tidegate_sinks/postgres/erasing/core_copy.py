@@ -4,6 +4,9 @@ A record's key is `ADDRESS/KEY`, and its value is the erasure's text. The addres
 and table in which the readings were erased. A server's backup keeps each new record, so a restored core has it too.
 
 A sink deletes rows because of these records. So its login may only read them, and an operator's login writes them.
+
+A record names a stream and a period, and a site's name can be checked against its digest. So a reader of some streams
+gets no right to `tidegate.erasures`. The records for its sink are in a stream for that login and that address.
 """
 
 from __future__ import annotations
@@ -11,20 +14,24 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Final
 
 from tidegate import Consumer, Login, StreamPartition
 from tidegate.errors import RefusedError, UnknownStreamError, UnreachableError
 from tidegate.kafka_admin import KafkaAdmin
+from tidegate.kafka_admin.access import list_acls
 from tidegate.kafka_admin.client import try_again
 from tidegate.kafka_admin.streams import create_internal
 from tidegate_admin.trust.contexts import store
 from tidegate_admin.trust.contexts.login import LoginOptions
+from tidegate_admin.trust.readers.exposure import exposures
 from tidegate_admin.trust.readers.grants import add_acls_by_hand
 from tidegate_admin.trust.readers.rights import principal
-from tidegate_sinks.postgres.erasing.erasure import Erasure
+from tidegate_sinks.postgres.erasing.erasure import Erasure, digest_of
 from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_wire.kafka.acls import Acl, Operation, Permission, ResourceType, parse_pattern
+from tidegate_wire.internal_streams import ERASURES_PREFIX
+from tidegate_wire.kafka.acls import Acl, AclFilter, Operation, Permission, ResourceType, parse_pattern
 from tidegate_wire.records import Compression, RecordBatchBuilder
 
 ERASURES_STREAM: Final = "tidegate.erasures"
@@ -43,26 +50,41 @@ async def read_copies(core: str, login: Login) -> Copies:
     """
     async with KafkaAdmin(core, login=login) as admin:
         cluster = await admin.describe_cluster()
+    listed = {*cluster.topics, *cluster.errors}
+    own = [one for one in listed if one.startswith(_own_prefix(login))]
     copies: Copies = {}
-    if ERASURES_STREAM not in cluster.topics and ERASURES_STREAM not in cluster.errors:
-        return copies
+    for stream in own:
+        copies |= await _read(stream, core, login)
+    if ERASURES_STREAM in listed:
+        with suppress(*[RefusedError] if own else []):  # a wildcard shows the stream also to a login that has its own
+            copies |= await _read(ERASURES_STREAM, core, login)
+    return copies
+
+
+def _own_prefix(login: Login) -> str:
+    return f"{ERASURES_PREFIX}{digest_of(login.name() or '')[:8]}"
+
+
+async def _read(stream: str, core: str, login: Login) -> Copies:
+    copies: Copies = {}
     try:
         async with (
             asyncio.timeout(_TIMEOUT_S),
-            Consumer(ERASURES_STREAM, core=core, login=login, until_end=True, mappings="ignored") as consumer,
+            Consumer(stream, core=core, login=login, until_end=True, mappings="ignored") as consumer,
         ):
             async for record in consumer:
                 if erasure := Erasure.decode(record.payload):
                     copies[record.device.partition("/")[0], erasure.key] = erasure
     except (TimeoutError, UnknownStreamError) as error:  # the latter also means that the stream has no leader
-        problem = f"{core} does not deliver {ERASURES_STREAM}"
-        raise UnreachableError(problem, hint="run `tidegate cluster health`") from error
+        raise UnreachableError(f"{core} does not deliver {stream}", hint="run `tidegate cluster health`") from error
     return copies
 
 
-async def write_copies(admin: KafkaAdmin, address: str, erasures: Iterable[Erasure]) -> None:
+async def write_copies(
+    admin: KafkaAdmin, address: str, erasures: Iterable[Erasure], stream: str = ERASURES_STREAM
+) -> None:
     """Write erasures, and create the stream for the first. Raises `TidegateError`."""
-    await create_internal(admin, ERASURES_STREAM)
+    await create_internal(admin, stream)
     for erasure in erasures:
         builder = RecordBatchBuilder(compression=Compression.ZSTD)
         builder.append(time.time_ns() // 1_000_000, f"{address}/{erasure.key}".encode(), erasure.text.encode())
@@ -70,7 +92,7 @@ async def write_copies(admin: KafkaAdmin, address: str, erasures: Iterable[Erasu
         async def write(batch: bytes = builder.build()) -> None:
             await admin.describe_cluster()  # the leader may have changed since the last attempt
             timeout_ms = admin.request_timeout_ms * 4 // 5
-            await admin.produce_batch(StreamPartition(ERASURES_STREAM, 0), batch, timeout_ms=timeout_ms)
+            await admin.produce_batch(StreamPartition(stream, 0), batch, timeout_ms=timeout_ms)
 
         await try_again(write)
 
@@ -93,7 +115,7 @@ async def share(settings: PostgresSettings, address: str, erasures: Iterable[Era
             if lacking := await missing():
                 await write_copies(admin, address, lacking)
         except RefusedError:
-            if not await _write_as_operator(cluster_id, address, erasures, login.username):
+            if not await _write_as_operator(cluster_id, address, erasures, login):
                 raise
     deadline_s = time.monotonic() + 5  # a new ACL takes a moment to reach every node
     while await missing():
@@ -102,15 +124,23 @@ async def share(settings: PostgresSettings, address: str, erasures: Iterable[Era
         await asyncio.sleep(0.5)
 
 
-async def _write_as_operator(cluster_id: str, address: str, erasures: Iterable[Erasure], sink_user: str) -> bool:
+async def _write_as_operator(cluster_id: str, address: str, erasures: Iterable[Erasure], sink: Login) -> bool:
     """Return False if no context is current, or if it is that of another cluster."""
     if (context := store.find()) is None:
         return False
     async with KafkaAdmin(context.core, login=LoginOptions(context.completed({})).resolve()) as admin:
         if (await admin.describe_cluster()).cluster_id != cluster_id:
             return False
-        await write_copies(admin, address, erasures)
-        if sink_user:
-            stream = ResourceType.TOPIC, *parse_pattern(ERASURES_STREAM)
-            await add_acls_by_hand(admin, [Acl(*stream, principal(sink_user), "*", Operation.READ, Permission.ALLOW)])
+        stream, name = ERASURES_STREAM, sink.name()
+        if name:
+            acls = [*await list_acls(admin, AclFilter()), _reading(stream, name)]
+            if any(one.name == name and stream in one.streams for one in exposures(acls, None)):
+                stream = _own_prefix(sink) + address[:8]
+        await write_copies(admin, address, erasures, stream)
+        if name:
+            await add_acls_by_hand(admin, [_reading(stream, name)])
     return True
+
+
+def _reading(stream: str, name: str) -> Acl:
+    return Acl(ResourceType.TOPIC, *parse_pattern(stream), principal(name), "*", Operation.READ, Permission.ALLOW)
