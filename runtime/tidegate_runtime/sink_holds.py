@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
+from fnmatch import fnmatchcase
 from typing import Any, Final, NamedTuple
 
 from tidegate_runtime.disks.room import headroom_bytes
@@ -55,15 +56,19 @@ class Hold:
     is_running: bool
     streams: frozenset[str]
     all_streams: bool
+    readable: frozenset[str] = frozenset()
+    """The names and prefixes (`acme.*`) to which ACLs limit a sink of all streams. It is empty if that is not known."""
     offsets: Mapping[Partition, int]
     usage: SinkUsage | None = None
 
     def first_unread(self, stream: str, partition: int) -> int | None:
         """Return the offset from which the sink holds a partition, or None if it does not copy the stream.
 
-        A running sink lists every stream that it copies. A stopped sink of all streams can't list the later ones.
+        A running sink lists every stream that it copies. A stopped sink of all streams can't list the later ones,
+        so it holds every stream that its login may read.
         """
         may_be_new = self.all_streams and not self.is_running and not stream.startswith(OWN_PREFIXES)
+        may_be_new = may_be_new and any(fnmatchcase(stream, one) for one in self.readable or ["*"])
         return self.offsets.get((stream, partition), 0) if may_be_new or stream in self.streams else None
 
 
@@ -102,6 +107,7 @@ def hold_of(group: str, commits: Mapping[Partition, Commit], *, is_running: bool
         is_running=is_running,
         streams=frozenset(map(str, streams)),
         all_streams=report.get("all_streams") is True,
+        readable=frozenset(map(str, readable if isinstance(readable := report.get("readable"), list) else ())),
         offsets={key: one.offset for key, one in commits.items() if _is_stored(one, decoded.get(one.metadata, {}))},
         usage=usage_in(SinkUsage, report.get("usage")),
     )

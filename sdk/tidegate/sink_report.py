@@ -110,12 +110,15 @@ class SinkReport:
     """Whether the sink was uninstalled or replaced."""
     streams: tuple[str, ...] = ()
     """The streams that the sink copies, also if they don't exist yet. A long list is left out of the metadata."""
+    readable: tuple[str, ...] = ()
+    """The names and prefixes (`acme.*`) to which ACLs limit a sink of all streams. It is empty if that is not known."""
 
     def encode(self) -> str:
         """Return the metadata, which is JSON without the empty fields, with as many notices as fit."""
         soonest = tuple(sorted(self.certificates, key=lambda one: one.expires_ms)[:_CERTIFICATES_MAX])
-        streams = self.streams if len(json.dumps(self.streams)) <= _STREAMS_LENGTH_MAX else ()
-        fields = asdict(replace(self, certificates=soonest, notices=(), streams=streams))
+        readable = self.readable if len(json.dumps(self.readable)) <= _STREAMS_LENGTH_MAX else ()
+        streams = self.streams if len(json.dumps(readable + self.streams)) <= _STREAMS_LENGTH_MAX else ()
+        fields = asdict(replace(self, certificates=soonest, notices=(), streams=streams, readable=readable))
         fields["more_notices"] += len(self.notices)
         while fields["problem"] and len(_json(fields)) >= METADATA_LENGTH_MAX:
             fields["problem"] = fields["problem"][:-10]
@@ -153,6 +156,7 @@ class SinkReport:
             holds=fields.get("holds") is True,
             is_released=fields.get("is_released") is True,
             streams=tuple(map(str, streams)) if isinstance(streams := fields.get("streams"), list) else (),
+            readable=tuple(map(str, readable)) if isinstance(readable := fields.get("readable"), list) else (),
         )
 
 

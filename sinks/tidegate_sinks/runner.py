@@ -466,6 +466,7 @@ class Runner:
             + (consumer.skipped_events if consumer else 0),
             all_streams=service.all_streams if service else self.selection.is_all,
             streams=service.streams if service else self._next_streams or self.selection.names,
+            readable=service.readable if service else self.selection.readable,
             holds=service is not None or not self._settings.until_end,
             notices=self._notices(),
             usage=self._disk.usage(),

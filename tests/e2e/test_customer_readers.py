@@ -2,7 +2,7 @@
 
 import asyncio
 import json
-from contextlib import ExitStack
+from contextlib import ExitStack, aclosing
 
 import pytest
 from paho.mqtt import publish
@@ -18,7 +18,9 @@ from tidegate.kafka_admin import KafkaAdmin
 from tidegate.kafka_admin.stream_tail import StreamTail
 from tidegate.mapping_store import read_mappings
 from tidegate.values import values_of
+from tidegate_admin.cluster.stream_selection import StreamSelection
 from tidegate_admin.fleet.desired.label_reader import LabelReader
+from tidegate_admin.settings.reader_settings import ReaderSettings
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -98,6 +100,13 @@ async def everything(admin):
     return "\n".join(seen)
 
 
+async def readable_by(properties):
+    settings = ReaderSettings(client_properties=properties, stream=["*", "acme.events"])
+    async with aclosing(StreamSelection(settings)) as selection:
+        await selection.update()
+        return selection.readable
+
+
 def next_number(events, topic):
     return next(values_of(event)[0].number for event in events if event.topic == topic)
 
@@ -124,6 +133,7 @@ def test_a_reader_gets_each_mapping_before_its_event_and_nothing_of_another_cust
         assert next_number(events, "ovens/2") == 500
         scale(server, "freezers/1", "scale=4")
         wait_until(lambda: consumer.mappings.find("freezers/1").topic == "freezers/1", PATIENCE_S, "the change arrives")
+    assert asyncio.run(readable_by(server.home / "acme.properties")) == ("acme.*",)
     for_stored_events = asyncio.run(read_mappings(login.core, login))
     for_stored_events.require("acme-2", "ovens/2")
     with pytest.raises(RefusedError, match="does not get the mappings"):

@@ -50,6 +50,11 @@ def test_a_sink_of_all_streams_holds_unlisted_ones_only_while_it_is_stopped():
     assert running.first_unread("forbidden", 0) is None
 
 
+def test_a_customers_stopped_sink_holds_no_stream_of_another_customer():
+    stopped = hold(replace(SERVICE, all_streams=True, readable=("acme.*", "events")), is_running=False)
+    assert [stopped.first_unread(name, 0) for name in ("acme.new", "globex.events", "events2")] == [0, None, None]
+
+
 @pytest.mark.parametrize(
     "report",
     [

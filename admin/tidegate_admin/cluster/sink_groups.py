@@ -67,7 +67,7 @@ async def hold(admin: KafkaAdmin, group: str, report: SinkReport) -> bool:
     wider: dict[str, Any] = {"streams": tuple(sorted(streams)), "all_streams": report.all_streams or last.all_streams}
 
     def holding(old: SinkReport) -> SinkReport:
-        return replace(old, holds=True, is_released=False, **wider)
+        return replace(old, holds=True, is_released=False, readable=report.readable, **wider)
 
     await _commit(admin, group, new | _changed(commits, holding))
     return bool(commits or new)

@@ -87,6 +87,7 @@ async def _hold_first(admin: KafkaAdmin, sink: _Sink, successor: _Sink, service:
         holds=True,
         streams=named or before.streams,
         all_streams=ALL_STREAMS in successor.settings.stream,
+        readable=before.readable if successor.settings.login().name() == sink.settings.login().name() else (),
     )
     await sink_groups.hold(admin, successor.group, report)
 

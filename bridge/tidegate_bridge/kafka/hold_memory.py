@@ -86,7 +86,7 @@ def _renamed(hold: Hold, names: Mapping[str, str]) -> Hold:
 def _encode(hold: Hold) -> bytes:
     offsets = [[*key, offset] for key, offset in sorted(hold.offsets.items())]
     fields = {"sink": hold.sink, "streams": sorted(hold.streams), "all_streams": hold.all_streams, "offsets": offsets}
-    return to_json(fields)
+    return to_json(fields | {"readable": sorted(hold.readable)})
 
 
 def _decode(group: str, value: bytes) -> Hold:
@@ -103,5 +103,6 @@ def _decode(group: str, value: bytes) -> Hold:
         is_running=False,
         streams=frozenset(strings(get(fields, "streams", list), "streams")),
         all_streams=get(fields, "all_streams", bool),
+        readable=frozenset(strings(fields.get("readable", []), "readable")),
         offsets=offsets,
     )
