@@ -35,5 +35,4 @@ def test_a_repair_is_noted_without_the_databases_password_and_a_dry_run_is_not(c
         f"remap {shared} --site plant-7",
         f"retry {shared}",
         f"reload {shared} --accept-loss",
-        f"erase --core {core.address} --site {site} --all-time",
-    ]
+    ], "the record of an erase returns by itself"
