@@ -124,7 +124,7 @@ async def keep_up(dsn, mappings=(), *, confirms=True, **settings):
     """Run one round of upkeep. An operator has confirmed its retention, unless `confirms` is false."""
 
     async def read_mappings():
-        return TopicMappings(mappings)
+        return mappings if isinstance(mappings, TopicMappings) else TopicMappings(mappings)
 
     all_settings = PostgresSettings(core=["127.0.0.1:1"], dsn=dsn, **settings)
     if confirms and (retentions := {kind: days for kind, days in wanted_days(all_settings).items() if days}):

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
 from typing import Any, Final
 
@@ -107,6 +107,7 @@ class Upkeep:
         self._read_mappings = mappings or (lambda: read_mappings(",".join(settings.core), settings.login()))
         self._mappings = TopicMappings()
         self._mappings_due_s = 0.0
+        self._has_left_out = False
         self._settings = settings
         self._database = Database(settings)
         self._schema = Schema(settings.table)
@@ -304,10 +305,20 @@ class Upkeep:
     async def _write_page(self, connection: Connection, template: str, *position: str) -> list[tuple[Any, ...]]:
         rows = await fetch(connection, self._statement(template), PAGE_EVENTS, *position)
         await connection.execute("SET LOCAL lock_timeout = '30s'")  # a writer may hold an hour
-        events = [StoredEvent.from_row(row, self._mappings) for row in rows]
         await self._ledger.refresh(connection)
-        await self._values.write(connection, events, expects_duplicates=True)
+        await self._values.write(connection, list(self._readable(rows)), expects_duplicates=True)
         return rows
+
+    def _readable(self, rows: Iterable[tuple[Any, ...]]) -> Iterator[StoredEvent]:
+        """An event whose mapping this login may lack keeps the values that it has, and holds no other event up."""
+        for row in rows:
+            try:
+                yield StoredEvent.from_row(row, self._mappings)
+            except RefusedError as error:
+                if not self._has_left_out:
+                    hint = "if such events lack values, run `remap` with the login of a reader with --all-sites"
+                    _log.warning("sink_events_not_read_again", reason=str(error), hint=hint)
+                self._has_left_out = True
 
     # --- problems
 
