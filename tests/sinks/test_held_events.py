@@ -101,6 +101,8 @@ def test_a_stopped_sink_gets_every_event_unless_the_operator_has_set_the_retenti
         assert "of-later is stopped, or can't start. It holds 10 events (" in attention
         assert "run `tidegate group delete of-copied`" in attention
         assert "Group of-copied will soon lose" not in attention
+        asked = in_process("stream", "alter", "later", "--retention=1h", "--core", aging.core.address)
+        assert "of the parquet sink (group of-later)" in asked.stderr
 
         aging.skip_days(8)
         aging.expect(copied=110, later=10, chosen=0, once=0, unread=0)

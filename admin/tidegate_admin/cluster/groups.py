@@ -91,6 +91,8 @@ async def describe_deletion(admin: KafkaAdmin, group: GroupReport) -> str:
     if (is_holding and group.name != ALARMS_GROUP) or await retention.is_remembered(admin, group.name):
         events = f"the {number_of(group.lag, 'events')}" if group.lag else "any events"
         text += f" Retention then no longer waits for its sink, and may delete {events} that the sink has not copied."
+        if report and report.all_streams:
+            text += " That also applies to the streams that were created since the sink stopped."
     return text
 
 

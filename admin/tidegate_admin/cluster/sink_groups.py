@@ -19,7 +19,7 @@ from tidegate.kafka_admin.streams import StreamReport
 from tidegate.rollback.commit_record import CommitRecord
 from tidegate.sink_report import SinkReport
 from tidegate_runtime.kafka_client.groups import commits_in
-from tidegate_runtime.sink_holds import Commit, hold_of
+from tidegate_runtime.sink_holds import Commit, Hold, hold_of
 from tidegate_wire.kafka.acls import Operation
 
 _NO_OFFSET: Final = -1
@@ -110,6 +110,15 @@ async def _commit(admin: KafkaAdmin, group: str, commits: Mapping[StreamPartitio
         await commit_offsets(admin, group, offsets, metadata)
 
 
+async def read_holds(admin: KafkaAdmin) -> list[Hold]:
+    """Return what each sink holds."""
+    holds = []
+    for group in await admin.list_groups():
+        commits = commits_in(await admin.call_node(group.coordinator, committed_request(group.name)))
+        holds.append(hold_of(group.name, commits, is_running=group.state != "Empty", since_ms=0))
+    return list(filter(None, holds))
+
+
 async def at_risk(admin: KafkaAdmin, stream: StreamReport, time_ms: int) -> list[str]:
     """Return the groups of the sinks that may lose events if a stream keeps only those since a Unix time.
 
@@ -118,13 +127,10 @@ async def at_risk(admin: KafkaAdmin, stream: StreamReport, time_ms: int) -> list
     partitions = [StreamPartition(stream.name, part.partition) for part in stream.partitions]
     found = await admin.list_offsets(partitions, max(time_ms, 1))
     names = set()
-    for group in await admin.list_groups() if stream.events else ():
-        commits = commits_in(await admin.call_node(group.coordinator, committed_request(group.name)))
-        if (hold := hold_of(group.name, commits, is_running=group.state != "Empty", since_ms=0)) is None:
-            continue
+    for hold in await read_holds(admin) if stream.events else ():
         for part, partition in zip(stream.partitions, partitions, strict=True):
             kept_from = found[partition].offset if hold.is_running and partition in found else -1
             end = kept_from if kept_from >= 0 else part.end_offset or 0
             if (first := hold.first_unread(*partition)) is not None and max(first, part.start_offset or 0) < end:
-                names.add(group.name)
+                names.add(hold.group)
     return sorted(names)

@@ -14,6 +14,7 @@ from tidegate.kafka_admin.requests import committed_request
 from tidegate.kafka_admin.streams import StreamReport, read_defaults
 from tidegate.sink_report import SinkReport
 from tidegate_admin.cluster.groups import offsets_since
+from tidegate_admin.cluster.sink_groups import read_holds
 from tidegate_admin.cluster.stream_changes import CLEANUP_POLICY, RETENTION_BYTES, RETENTION_MS, integer, risks
 from tidegate_admin.cluster.streams import describe
 from tidegate_admin.units import UNLIMITED, count, number_of
@@ -45,7 +46,11 @@ async def describe_unread(
         sees_all = Operation.DESCRIBE in (await admin.allowed(())).cluster
     except TidegateError as error:
         return [f"It is not known whether sinks or groups have read these events: {error}."]
-    readers = [group for group in groups if name in group.streams and _count_unread(stream, group) != 0]
+    holders = set()  # a stopped sink has no offsets in a stream that was created meanwhile
+    with suppress(TidegateError):  # the group whose coordinator does not answer is reported as unknown
+        holders = {hold.group for hold in await read_holds(admin) if hold.first_unread(name, 0) is not None}
+    readers = [one for one in groups if name in one.streams or one.name in holders]
+    readers = [one for one in readers if _count_unread(stream, one) != 0]
     starts = None
     if readers:
         with suppress(TidegateError):
