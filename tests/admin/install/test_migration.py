@@ -8,7 +8,7 @@ from tidegate_admin.install.installation import shipped
 from tidegate_admin.install.server.migration import migrate_gateway, missing_denies
 from tidegate_admin.trust.readers.exclusions import exclusions
 from tidegate_admin.trust.readers.rights import reader_acls
-from tidegate_wire.kafka.acls import Permission
+from tidegate_wire.kafka.acls import Permission, ResourceType
 
 CURRENT = (shipped("prometheus") / "alerts.yml").read_text()
 BRIDGE = Rules("bridge", host="10.0.0.2").acls("b")
@@ -50,6 +50,8 @@ def test_a_damaged_file_of_contexts_gives_a_warning_with_the_commands(tmp_path):
 
 def test_a_bridge_gets_the_denies_of_its_role_unless_its_login_has_another_use():
     assert {*OLD_BRIDGE, *missing_denies(OLD_BRIDGE, [])} == set(BRIDGE)
+    released = [acl for acl in OLD_BRIDGE if acl.resource is not ResourceType.GROUP]
+    assert missing_denies(released, []) == missing_denies(OLD_BRIDGE, [])
     desired = {"tidegate.desired", "tidegate.desired.accounts"}
     assert {acl.name for acl in missing_denies(OLD_BRIDGE, ["tidegate.alarms"])} == {*desired, "tidegate.erasures"}
     assert not missing_denies([*OLD_BRIDGE, *Rules("fleet", host="10.0.0.2").acls("b")], ["tidegate.alarms"])

@@ -75,7 +75,8 @@ def missing_denies(acls: Collection[Acl], streams: Collection[str]) -> set[Acl]:
     has_alarms = not set(ALARMS_WRITES).isdisjoint(streams)
     for who, host in {(acl.principal, acl.host) for acl in acls if acl.operation is Operation.WRITE}:
         if who not in exempt and who.startswith(principal("")):
-            lacking = set(Rules("bridge", host=host).acls(who)) - existing
+            role = Rules("bridge", host=host).acls(who)
+            lacking = {acl for acl in role if acl.resource is not ResourceType.GROUP} - existing  # 0.6.0 had none there
             if all(acl.permission is Permission.DENY for acl in lacking):
                 declares = not existing.isdisjoint(_writes_of("fleet", who, host))
                 denies |= {acl for acl in lacking if not (has_alarms if acl.name in ALARMS_WRITES else declares)}
