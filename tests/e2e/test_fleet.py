@@ -537,6 +537,17 @@ def the_device_keeps_its_password(operator):
     operator.look(f"{KCAT} -t events", lambda read: "replaced" in read.splitlines())
 
 
+def a_backlog_keeps_a_site_until_it_is_delivered(operator):
+    """One event of plant-2 is in a stream that the bridges don't accept."""
+    fleet = operator.fleet
+    code, printed = fleet.type("tidegate site remove plant-2", "server")
+    assert (code, "events that it has not sent: 1" in printed) == (2, True)
+    for bridge in BRIDGES:
+        fleet.drop_in(bridge, "tidegate-bridge", {"TIDEGATE_BRIDGE_STREAMS": "events,plant-2,not-allowed"})
+        fleet.must("systemctl restart tidegate-bridge", bridge)
+    operator.look(f"{KCAT} -t not-allowed -f '%h'", lambda read: "edge=plant-2" in read)
+
+
 def nothing_of_the_site_is_left(operator):
     operator.look("tidegate site list", lambda told: is_quoted(["removed  plant-2..."], told), "server")
     operator.look("tidegate version --all", lambda told: "3 nodes, 2 bridges, 9 edges: " in told, "server")
@@ -573,6 +584,7 @@ STORY = (
     the_revoked_are_out,
     manual("sites/replace-site"),
     the_device_keeps_its_password,
+    a_backlog_keeps_a_site_until_it_is_delivered,
     manual("sites/remove-site", "Remove a site"),
     nothing_of_the_site_is_left,
 )
