@@ -96,8 +96,15 @@ def test_a_customers_erase_lasts_and_shows_it_no_other_erase(tmp_path):
         server.env = with_context
         assert "warning" not in sink("acme", *erase, "--device=probe").stderr
 
-        login = Login.from_properties(server.home / "acme.properties")
-        assert {one.device for one in asyncio.run(read_copies(login.core, login)).values()} == {digest_of("probe")}
+        def erased_devices():
+            login = Login.from_properties(server.home / "acme.properties")
+            return {one.device for one in asyncio.run(read_copies(login.core, login)).values()}
+
+        assert erased_devices() == {digest_of("probe")}
+        for stream, devices in (("of-another-customer", set()), ("events", {digest_of("probe")})):
+            server.must("reader", "remove", "acme")
+            server.must("reader", "add", "acme", f"--stream={stream}")
+            assert erased_devices() == devices
         assert "acme" not in server.run("status").stdout.replace("acme-", "")
         query(dsns["acme"], "DROP SCHEMA public CASCADE; CREATE SCHEMA public")
         subprocess.check_output([postgres.programs / "psql", "-v", "ON_ERROR_STOP=1", dsns["acme"]], input=dump)

@@ -5,6 +5,7 @@ Each stream is created with one partition. The constant for its name is in the m
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum
 from typing import Final, Literal, NamedTuple
@@ -327,6 +328,11 @@ SECRET_STREAMS: Final = (
     *(f"{prefix}*" for prefix, row in FAMILIES.items() if row.has_secrets),
 )
 """The roles `monitor` and `alarms` may read none of these. A prefix ends in *."""
+
+
+def erasures_prefix(login: str) -> str:
+    """Return how the names of a login's own streams of erasures begin."""
+    return ERASURES_PREFIX + hashlib.sha256(login.encode()).hexdigest()[:8]
 
 
 def find_internal(stream: str) -> InternalStream | None:

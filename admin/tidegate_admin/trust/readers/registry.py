@@ -25,6 +25,7 @@ from tidegate_admin.install.server.settings import INNER_CORE, READERS_LISTENER,
 from tidegate_admin.notices import Notice
 from tidegate_admin.trust.ca import authority as pki
 from tidegate_admin.trust.ca.folder import CaFolder
+from tidegate_admin.trust.readers.erasure_rights import earlier_erasures
 from tidegate_admin.trust.readers.exclusions import (
     REPAIR_HINT,
     excess_rights,
@@ -111,6 +112,8 @@ class ReaderRegistry:
         """
         pki.check_name(name)
         everyones = await list_acls(self._admin, AclFilter())
+        if not any(acl.principal == principal(name) for acl in everyones):
+            acls = [*acls, *await earlier_erasures(self._admin, name, acls)]
         denies = exclusions([*everyones, *acls])  # an interrupted attempt may have added only these
         before = [acl for acl in everyones if acl.principal == principal(name) and acl not in denies]
         has_password = name in await self._users()

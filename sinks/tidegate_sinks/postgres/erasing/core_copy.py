@@ -25,13 +25,13 @@ from tidegate.kafka_admin.client import try_again
 from tidegate.kafka_admin.streams import create_internal
 from tidegate_admin.trust.contexts import store
 from tidegate_admin.trust.contexts.login import LoginOptions
+from tidegate_admin.trust.readers.erasure_rights import read_right
 from tidegate_admin.trust.readers.exposure import exposures
 from tidegate_admin.trust.readers.grants import add_acls_by_hand
-from tidegate_admin.trust.readers.rights import principal
-from tidegate_sinks.postgres.erasing.erasure import Erasure, digest_of
+from tidegate_sinks.postgres.erasing.erasure import Erasure
 from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_wire.internal_streams import ERASURES_PREFIX
-from tidegate_wire.kafka.acls import Acl, AclFilter, Operation, Permission, ResourceType, parse_pattern
+from tidegate_wire.internal_streams import erasures_prefix
+from tidegate_wire.kafka.acls import AclFilter
 from tidegate_wire.records import Compression, RecordBatchBuilder
 
 ERASURES_STREAM: Final = "tidegate.erasures"
@@ -51,7 +51,7 @@ async def read_copies(core: str, login: Login) -> Copies:
     async with KafkaAdmin(core, login=login) as admin:
         cluster = await admin.describe_cluster()
     listed = {*cluster.topics, *cluster.errors}
-    own = [one for one in listed if one.startswith(_own_prefix(login))]
+    own = [one for one in listed if one.startswith(erasures_prefix(login.name() or ""))]
     copies: Copies = {}
     for stream in own:
         copies |= await _read(stream, core, login)
@@ -59,10 +59,6 @@ async def read_copies(core: str, login: Login) -> Copies:
         with suppress(*[RefusedError] if own else []):  # a wildcard shows the stream also to a login that has its own
             copies |= await _read(ERASURES_STREAM, core, login)
     return copies
-
-
-def _own_prefix(login: Login) -> str:
-    return f"{ERASURES_PREFIX}{digest_of(login.name() or '')[:8]}"
 
 
 async def _read(stream: str, core: str, login: Login) -> Copies:
@@ -133,14 +129,10 @@ async def _write_as_operator(cluster_id: str, address: str, erasures: Iterable[E
             return False
         stream, name = ERASURES_STREAM, sink.name()
         if name:
-            acls = [*await list_acls(admin, AclFilter()), _reading(stream, name)]
+            acls = [*await list_acls(admin, AclFilter()), read_right(stream, name)]
             if any(one.name == name and stream in one.streams for one in exposures(acls, None)):
-                stream = _own_prefix(sink) + address[:8]
+                stream = erasures_prefix(name) + address[:8]
         await write_copies(admin, address, erasures, stream)
         if name:
-            await add_acls_by_hand(admin, [_reading(stream, name)])
+            await add_acls_by_hand(admin, [read_right(stream, name)])
     return True
-
-
-def _reading(stream: str, name: str) -> Acl:
-    return Acl(ResourceType.TOPIC, *parse_pattern(stream), principal(name), "*", Operation.READ, Permission.ALLOW)
