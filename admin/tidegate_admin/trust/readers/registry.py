@@ -112,8 +112,6 @@ class ReaderRegistry:
         """
         pki.check_name(name)
         everyones = await list_acls(self._admin, AclFilter())
-        if not any(acl.principal == principal(name) for acl in everyones):
-            acls = [*acls, *await earlier_erasures(self._admin, name, acls)]
         denies = exclusions([*everyones, *acls])  # an interrupted attempt may have added only these
         before = [acl for acl in everyones if acl.principal == principal(name) and acl not in denies]
         has_password = name in await self._users()
@@ -144,6 +142,8 @@ class ReaderRegistry:
                 hint="choose another name or group; each reader owns the groups NAME and NAME-*",
             )
         await self._check_exposure(name, before, acls)
+        if not before:
+            acls = [*acls, *await earlier_erasures(self._admin, name, acls)]
         if has_credentials and not renew:
             await self._grant(name, everyones, acls)
             return []
