@@ -208,10 +208,11 @@ async def test_values_and_events_are_selected_by_their_own_names_and_the_differe
     assert (row_count(dsn), query(dsn, "SELECT device FROM readings_fields")) == (3, [("x",)])
 
 
-async def test_names_are_only_text(dsn):
+async def test_names_are_only_text(core, dsn):
     names = [name for name in NAMES if 0 < len(name) < 100]
     await fill(dsn, [sent(offset, 0, {"a": 1}, name) for offset, name in enumerate(names)])
-    assert '"Küche\\n\\t\\"' in command(dsn, "--site", "plant-7", "--device", names[3], "--all-time").stderr
+    asked = command(dsn, "--site", "plant-7", "--device", names[3], "--all-time", core=core.address)
+    assert '"Küche\\n\\t\\"' in asked.stderr
     for name in names:
         assert (await erase(dsn, Scope("plant-7", name))).events == 1
 
