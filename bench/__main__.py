@@ -1,7 +1,5 @@
 """`python -m bench [--runs N] [--beside COMMIT] [NAME ...]`."""
 
-from __future__ import annotations
-
 import argparse
 import compileall
 import json

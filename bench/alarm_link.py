@@ -5,8 +5,6 @@ settings and 20 sensors. Every TCP segment counts, also an empty acknowledgement
 run is too short for the hourly status reports.
 """
 
-from __future__ import annotations
-
 import statistics
 import time
 from collections.abc import Callable, Iterator

@@ -2,8 +2,6 @@
 100 sites have 1,000 sensors each. A sensor sends four numbers, and has a limit and a `silent_for` on one of them. One
 sensor in 100 raises and clears an alarm."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

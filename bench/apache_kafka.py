@@ -1,7 +1,5 @@
 """Compares one core node with one Apache Kafka broker, using the same clients and loads in one run."""
 
-from __future__ import annotations
-
 import math
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Measures three core nodes: the cost of syncing on a majority, and the cost of idling."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -4,8 +4,6 @@ No Kafka protocol, no checksums, no Raft. The leader hands each message on, ever
 as a node does that must go on answering meanwhile, and the client is answered once two of the three have it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import os

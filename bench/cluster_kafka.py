@@ -1,7 +1,5 @@
 """Compares three core nodes with three Apache Kafka brokers, which do not sync, at three replicas and acks=all."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.support.apache_kafka import ApacheKafkaCluster

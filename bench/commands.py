@@ -1,7 +1,5 @@
 """Measures a command's latency from the SDK's call to the device, and until the caller has the outcome."""
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 import time

@@ -1,7 +1,5 @@
 """Measures what shared commits add to the latency at 40 events a second, and what they write, on each kind of disk."""
 
-from __future__ import annotations
-
 import statistics
 import time
 from collections import defaultdict

@@ -4,8 +4,6 @@ Edges have default settings and 200 devices. Bytes are counted as in `link`. `py
 consumer, which prints the age of the oldest site's time every second. `python -m bench.fleet --completeness` runs it.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 import time

@@ -1,7 +1,5 @@
 """Measures what a stream's `compression.type` costs while a backlog of JSON readings drains, and when it is read."""
 
-from __future__ import annotations
-
 import random
 import subprocess
 import sys

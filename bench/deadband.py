@@ -1,7 +1,5 @@
 """Measures how many events and bytes report by exception saves on the recorded traces: `python -m bench.deadband`."""
 
-from __future__ import annotations
-
 import csv
 import json
 import time

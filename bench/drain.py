@@ -1,7 +1,5 @@
 """Measures how fast a backlog drains: a million events wait at an edge, and then the bridge starts."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

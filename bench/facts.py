@@ -1,7 +1,5 @@
 """Collects the facts that results depend on: the machine, its disk, and the programs' versions."""
 
-from __future__ import annotations
-
 import os
 import platform
 import shutil

@@ -1,7 +1,5 @@
 """Measures how long a producer with librdkafka's default timeouts is stalled when a leader dies or hangs."""
 
-from __future__ import annotations
-
 import random
 import statistics
 import time

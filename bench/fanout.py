@@ -4,8 +4,6 @@ One process plays all clients. It sends prebuilt bytes, and only counts those th
 messages of 100 bytes, and ends when every subscriber has them all and, at QoS 1, every publisher its PUBACKs.
 """
 
-from __future__ import annotations
-
 import selectors
 import socket
 import statistics

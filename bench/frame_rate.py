@@ -1,8 +1,6 @@
 """Compares the rate at which `to_arrow` and `to_pandas` build a frame of values with that of release 0.5.0. The events
 are in memory, and each has four numbers in flat JSON."""
 
-from __future__ import annotations
-
 import gc
 import json
 import os

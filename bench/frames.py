@@ -1,7 +1,5 @@
 """Measures how much memory it takes to load a stream into a frame, as a multiple of the frame's own size."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -5,8 +5,6 @@ PUBLISH packets with cycling packet ids are made before it starts; each PUBACK (
 not parse what it receives, so it measures the server and not itself.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import selectors

@@ -1,7 +1,5 @@
 """Measures how fast confluent-kafka, in a process of its own, writes to the core and reads from it."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Measures the latency from PUBLISH to consumer at 40 and 1,000 events a second, with its two disk syncs."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

@@ -4,8 +4,6 @@ Bytes are those of both directions through a relay, and 52 of TCP/IP for each pi
 mostly wait, so they run in parallel.
 """
 
-from __future__ import annotations
-
 import random
 import shutil
 import statistics

@@ -4,8 +4,6 @@ Bytes are counted as in `link`. Twenty sensors send either 30 bytes or a zigbee2
 the disk matters, because the events of one commit share a batch. A busy machine also makes larger batches.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import shutil

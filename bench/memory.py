@@ -1,7 +1,5 @@
 """Measures each process's memory while a thousand devices publish once a second through the whole path."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

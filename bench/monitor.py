@@ -8,8 +8,6 @@ so the figures leave out the Kafka client. `python -m bench.monitor --load tail 
 minutes.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import fcntl

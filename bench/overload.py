@@ -6,8 +6,6 @@ checks that every acknowledged event is in the stream once, in order.
 `python -m bench.overload pause --sites 1000` runs one of the two.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

@@ -1,7 +1,5 @@
 """Starts and observes a gateway's components for the benchmarks."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator

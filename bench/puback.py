@@ -2,8 +2,6 @@
 are a site's real load, in which each device waits for its PUBACK. In the later rows a client has 100 in flight.
 """
 
-from __future__ import annotations
-
 import resource
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """Formats a benchmark's results as a table and as JSON."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Any

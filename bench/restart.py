@@ -1,7 +1,5 @@
 """Measures how soon a node with a large log serves again after kill -9 in the middle of writing."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

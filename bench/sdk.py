@@ -1,8 +1,6 @@
 """Compares the SDK with a plain confluent-kafka loop at reading events with their edge, topic and sequence. It also
 measures reading their values, which are four numbers in flat JSON."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -3,8 +3,6 @@
 `python -m bench.sdk_loops CORE` prints, as JSON, each loop's seconds by the clock and of CPU time in each round.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

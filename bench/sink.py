@@ -5,8 +5,6 @@ the sink. In the other, 100 sensors do. Both writers first store the start of th
 series. They are then paused while the backlog is produced, and drain it in turns, each into its own database.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 import time

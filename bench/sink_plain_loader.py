@@ -3,8 +3,6 @@
 It keeps no payload and no summaries. `sink` runs it as a program, with a core's address, a stream and a DSN.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from datetime import UTC, datetime

@@ -6,8 +6,6 @@ have an event for each day of the three years before. The compact history is a c
 has converted. The queries for a day are also timed when a tenth of the events is stored.
 """
 
-from __future__ import annotations
-
 import json
 import statistics
 import time

@@ -3,8 +3,6 @@
 TIDEGATE_BENCH_SINK_SCALE multiplies the number of events. For example, 0.05 is enough to try a benchmark.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -6,8 +6,6 @@ of the files after a plain VACUUM, less those of the empty tables. The write-ahe
 so the sink has finished its upkeep.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from functools import partial

@@ -1,7 +1,5 @@
 """Measures what `site_key_streams` costs in a bridge's record checks and in storage: `python -m bench.site_keys`."""
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

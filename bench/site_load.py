@@ -3,8 +3,6 @@
 The generator does one read and one write for each message, and little else, so that the broker limits the rate.
 """
 
-from __future__ import annotations
-
 import random
 import select
 import socket

@@ -5,8 +5,6 @@ Every site has the first bridge as its `uplink`, and no other setting. The gatew
 `python -m bench.spread --sites 400` runs it with fewer sites.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 import time

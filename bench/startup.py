@@ -1,7 +1,5 @@
 """Measures each component's start-up until it is ready, with compiled bytecode as in an installation."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """All benchmarks in the order in which they run, and where their results go."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import ModuleType
 from typing import Final

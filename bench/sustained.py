@@ -4,8 +4,6 @@ One edge gets 1, 20 and 200 devices in turn, without a pause, and its uplink is 
 time. So the edge then takes turns with one that has just started, and with mosquitto.
 """
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

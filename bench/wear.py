@@ -2,8 +2,6 @@
 bridge's CPU time for each batch.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sqlite3

@@ -4,8 +4,6 @@ The number is the commit's time in UTC, so a clone needs neither tags nor histor
 PKG-INFO, which hatchling reads instead of calling this file.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import time
@@ -63,7 +61,7 @@ def _git(*words: str) -> str:
     command = ["git", "--no-optional-locks", "--git-dir=.git", "-c", "log.showSignature=false", *words]
     try:
         return subprocess.run(command, cwd=_ROOT, capture_output=True, text=True, check=True).stdout
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return ""
 
 

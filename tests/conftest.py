@@ -1,7 +1,5 @@
 """Defines the options, markers and fixtures that apply to all tests."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import os

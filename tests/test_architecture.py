@@ -1,7 +1,5 @@
 """Tests that the code has the structure that ARCHITECTURE.md describes."""
 
-from __future__ import annotations
-
 import ast
 import graphlib
 import re

@@ -1,7 +1,5 @@
 """Every link within the repository leads somewhere: the file is there, and in it the heading."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests how a page's terminal sessions are parsed, and when their quoted output counts as matching."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.machines import Step, is_quoted, steps_of

@@ -1,7 +1,5 @@
 """Lists the components (core, bridge, edge, sim, the sinks and alarms), without importing any of them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum
 from typing import Final

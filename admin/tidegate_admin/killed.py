@@ -1,7 +1,5 @@
 """Tells a program that a signal has killed from one that has given an answer."""
 
-from __future__ import annotations
-
 import signal
 
 from tidegate_wire.errors import TidegateError

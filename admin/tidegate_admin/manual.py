@@ -4,8 +4,6 @@ A message names a page as a command, such as `tidegate manual operate/backup`, a
 another machine than the one that wrote it.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections import Counter

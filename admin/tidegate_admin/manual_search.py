@@ -6,8 +6,6 @@ A section scores once for its text and once for its heading, and again for words
 The line in the table of contents stands for a page's title, because it says in more words what the page is for.
 """
 
-from __future__ import annotations
-
 import re
 import sqlite3
 from collections.abc import Sequence

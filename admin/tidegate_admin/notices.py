@@ -1,7 +1,5 @@
 """Defines what an operation reports to the operator besides its result."""
 
-from __future__ import annotations
-
 from typing import Literal, NamedTuple
 
 

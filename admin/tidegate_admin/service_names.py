@@ -4,8 +4,6 @@
 are named after it. A hyphen can't be the separator, because the reader `sink-postgres` owns all groups that start so.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from dataclasses import dataclass

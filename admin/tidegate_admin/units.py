@@ -1,7 +1,5 @@
 """Formats numbers, sizes, durations and times, and parses those that operators type."""
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime, timedelta
 from fractions import Fraction
@@ -139,7 +137,7 @@ def utc(time_ms: int, layout: str) -> str:
     """A time laid out as by `strftime`; the number itself where no calendar has it."""
     try:
         return datetime.fromtimestamp(time_ms / 1000, UTC).strftime(layout)
-    except (OverflowError, ValueError, OSError):
+    except OverflowError, ValueError, OSError:
         return f"{time_ms} ms"
 
 
@@ -217,7 +215,7 @@ def parse_time(text: str, now: datetime) -> datetime | None:
             return now - timedelta(milliseconds=ago_ms)
         time = datetime.fromisoformat(text.strip())
         return time.astimezone(UTC) if time.tzinfo else time.replace(tzinfo=UTC)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
 
 

@@ -4,8 +4,6 @@ A late sample comes from a buffer or from a slow clock, and only the next messag
 once and has no holes. A slow clock keeps pace with the edge's, until it is corrected in one step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """The service's connection to the gateway."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """Lets an operator's commands read and change what the alarm service has stored, whether or not it runs."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from datetime import tzinfo

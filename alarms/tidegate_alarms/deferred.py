@@ -5,8 +5,6 @@ And a value may have stayed the same only because the edge had no power, which t
 only note when their verdicts change. This module merges those steps by time, once all events up to then are known.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Hashable, Iterator, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Sends one message to one recipient: a webhook, a mailbox, a chat, a pager or Alertmanager."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -4,8 +4,6 @@ A site is asked only while an alarm waits for its progress. Each online site has
 so a tick costs nothing for the other sites.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterable, Mapping, Sequence
 from math import inf

@@ -1,7 +1,5 @@
 """Applies the rules to the events and the progress of all sites. It does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from math import inf

@@ -1,7 +1,5 @@
 """Defines an episode: a period in which something is wrong with a sensor. It does no I/O."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Reads the events, applies the rules, and writes the alarms to the journal."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 import zlib

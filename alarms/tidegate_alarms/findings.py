@@ -1,7 +1,5 @@
 """Turns what `tidegate status` finds, and the service's own problems, into alarms of the rule `status`."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Iterable, Sequence

@@ -4,8 +4,6 @@ A null says that the probe has failed. A message without the field may only say 
 only if the device is known to send unchanged values too. A series keeps that evidence as a score, its habit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final

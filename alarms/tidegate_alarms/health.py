@@ -1,7 +1,5 @@
 """Decides from evidence whether the rules are being applied, by this instance or by another one. It does no I/O."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Mapping
 from typing import Final, Literal

@@ -1,7 +1,5 @@
 """Calls the URL of an outside monitor, which raises its own alarm when the calls stop."""
 
-from __future__ import annotations
-
 import asyncio
 from base64 import b64encode
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Applies the rules to stored events, for `tidegate alarms try` and to learn the sensors' last values."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import aclosing

@@ -4,8 +4,6 @@ That instance starts from the last snapshot and reads some events again. They gi
 journal recognises.
 """
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping

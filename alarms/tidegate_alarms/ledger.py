@@ -1,7 +1,5 @@
 """Knows which alarms are open and which are over, so that a replay writes no record twice. It does no I/O."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tidegate.alarms import Alarm

@@ -1,7 +1,5 @@
 """Defines what a series remembers for one rule, beside its episode. Most series need nothing. It does no I/O."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Final
 

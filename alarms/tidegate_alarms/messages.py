@@ -4,8 +4,6 @@ A message has a paragraph for each alarm, or for each storm of alarms of one kin
 longest paragraph is replaced by a shorter version. So a storm gives way, and the other alarms stay.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Container, Iterator, Sequence

@@ -1,7 +1,5 @@
 """The alarm service's Prometheus metrics (docs/reference/metrics.md)."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tidegate_runtime.observability.metric import counter, gauge

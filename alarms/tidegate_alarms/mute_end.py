@@ -1,7 +1,5 @@
 """Parses the time at which a mute ends. It does no I/O."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from datetime import datetime, time, timedelta, tzinfo
@@ -19,7 +17,7 @@ def parse_end_ms(text: str, now_ms: int, zone: tzinfo) -> int:
     """Parse a duration, the next occurrence of a time of day, or an ISO 8601 date. Raises `ConfigError`."""
     try:
         end_ms = _parse(text.strip(), now_ms, zone)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise ConfigError(f"--until: {text!r} is not a time", hint=_FORMS) from None
     if end_ms is None or end_ms - now_ms > _LENGTH_MS_MAX:
         hint = "give an earlier time, or use `tidegate alarms retire` for a sensor that is gone"

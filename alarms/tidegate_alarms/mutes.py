@@ -1,7 +1,5 @@
 """Defines what an operator says about sensors while the service runs: mutes and retirements. It does no I/O."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from contextlib import suppress

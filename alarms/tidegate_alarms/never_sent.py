@@ -3,8 +3,6 @@
 Such a rule has no series. So the series of the sensor's whole messages, whose name is empty, has a memory for it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Final
 

@@ -4,8 +4,6 @@ A sensor that does not fit its rule is reported once. Its series remembers the n
 stays open while it has any sensor. A sensor that stops fitting later gets a further notice, so none hides another.
 """
 
-from __future__ import annotations
-
 import fnmatch
 import heapq
 from collections import defaultdict
@@ -13,7 +11,7 @@ from collections.abc import Collection, Container, Iterator, Sequence
 from functools import reduce
 from itertools import count
 from operator import or_
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from tidegate.alarms import STATUS_RULE, Alarm
 from tidegate_admin.units import number_of
@@ -22,9 +20,7 @@ from tidegate_alarms.plan import quoted
 from tidegate_alarms.problems import Problem
 from tidegate_alarms.rules import Rule
 from tidegate_alarms.wording import Wording, listing, shortened
-
-if TYPE_CHECKING:
-    from tidegate_alarms.settings import Offline
+lazy from tidegate_alarms.settings import Offline
 
 _EXAMPLES_MAX: Final = 8
 _NAMES_MAX: Final = 3

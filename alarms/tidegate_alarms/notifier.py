@@ -1,7 +1,5 @@
 """Does the I/O for each recipient's outbox: reads the journal, sends the messages, and stores what is left."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Coroutine, Sequence

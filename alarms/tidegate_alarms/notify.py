@@ -1,7 +1,5 @@
 """Defines a `[[notify]]` table: where notifications go, and which."""
 
-from __future__ import annotations
-
 from fnmatch import fnmatchcase
 from functools import cached_property
 from typing import Self

@@ -4,8 +4,6 @@ The engine's series hold the facts, so the table is a view of them and takes no 
 sensor is watched reads it: the notices, the list of open alarms, reminders, `tidegate status` and the commands.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum

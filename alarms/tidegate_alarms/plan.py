@@ -1,7 +1,5 @@
 """Sums up the rules of one field, and says which values they can use. It does no I/O."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Decides when a problem of the gateway or of the rules becomes an alarm of the rule `status`. It does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Makes the journal's open alarms those that the engine has, after edits and crashes. It does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterator, Mapping
 
 from tidegate.alarms import STATUS_RULE, Alarm

@@ -4,8 +4,6 @@ Nobody knows when the counter rose between two readings, so the increase is spre
 a meter reports after an outage therefore counts only with its share.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Final
 

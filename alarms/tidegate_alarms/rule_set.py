@@ -1,7 +1,5 @@
 """Finds the rules of a site's topic, and among them those of a field. It does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Defines a rule: which sensors it applies to, and which of their values are alarming."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from fnmatch import fnmatchcase
 from functools import cached_property

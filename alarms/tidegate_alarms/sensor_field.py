@@ -1,7 +1,5 @@
 """Names one field of one sensor, in the records and the ids of its alarms. It does no I/O."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Annotated, Any, Final
 

@@ -4,8 +4,6 @@ A value holds until the next usable one. Two things prove that it has lasted: th
 progress, which says that no next one was received. A value may be older than its arrival, so a series keeps its lag.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial

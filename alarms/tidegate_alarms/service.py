@@ -4,8 +4,6 @@ All instances join one consumer group on a stream with one partition. The member
 the others stand by. Whatever goes wrong, an instance leaves the group and starts again from what the cluster has.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter, deque

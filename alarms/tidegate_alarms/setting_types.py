@@ -1,7 +1,5 @@
 """Defines the kinds of value that several tables of the settings have: durations, lists of names, and labels."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 from pydantic import AfterValidator, BeforeValidator

@@ -1,7 +1,5 @@
 """The alarm service's settings."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import suppress
 from datetime import UTC, tzinfo

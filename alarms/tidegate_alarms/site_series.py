@@ -3,8 +3,6 @@
 A series remembers its last sender. If a mapping makes that sender another sensor, the series follows with its alarms.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Container, Iterator

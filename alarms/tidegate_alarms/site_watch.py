@@ -1,7 +1,5 @@
 """Leads one site's values to their series, and its progress to their timers. It does no I/O."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field

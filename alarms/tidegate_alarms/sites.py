@@ -3,8 +3,6 @@
 All times are by the bridge's clock.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Defines the snapshot from which the next active instance continues."""
 
-from __future__ import annotations
-
 import zlib
 from dataclasses import dataclass
 from typing import Final, Literal

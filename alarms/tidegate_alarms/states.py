@@ -1,7 +1,5 @@
 """Compares the states that a rule lists with those that a sensor sends. It does no I/O."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from tidegate.values.scalars import number_of

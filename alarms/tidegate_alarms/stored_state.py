@@ -1,7 +1,5 @@
 """Reads `tidegate.alarms.state`, which the active instance and an operator's commands both write."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

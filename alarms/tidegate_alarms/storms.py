@@ -1,7 +1,5 @@
 """Sums up many alarms of one kind by site. It does no I/O."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from typing import Final

@@ -3,8 +3,6 @@
 The table of a large fleet has megabytes, and changes with every event. So the service writes it only when it is asked.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

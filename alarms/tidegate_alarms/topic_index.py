@@ -1,7 +1,5 @@
 """Finds the MQTT topic filters that match a topic, without trying each. It does no I/O."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 

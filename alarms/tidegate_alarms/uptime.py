@@ -1,7 +1,5 @@
 """Works out when a site's edge was not running, because its sensors were then unheard and not silent. No I/O."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Annotated, Final
 

@@ -1,7 +1,5 @@
 """Words one alarm record, for a notification, a listing or the log. It does no I/O."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -146,7 +144,7 @@ class Wording:
             days = (raised + number * step for number in range(7))
             day = next((one for one in days if f"{one:%A}" == found["weekday"]), raised)
             time = datetime.fromisoformat(f"{found['date'] or day.date()}T{found['clock']}Z").astimezone(self.zone)
-        except (OverflowError, ValueError, OSError):
+        except OverflowError, ValueError, OSError:
             return found[0]
         layout = "%F " if found["date"] else "%A " if found["weekday"] else ""
         return time.strftime(layout + ("%T %Z" if found["clock"].count(":") == 2 else "%H:%M %Z"))
@@ -172,7 +170,7 @@ def local_time(time_ms: int, zone: tzinfo, layout: str = "%F %T %Z") -> str:
     """Format a time, or return its number if no calendar has it."""
     try:
         return datetime.fromtimestamp(time_ms / 1000, zone).strftime(layout)
-    except (OverflowError, ValueError, OSError):
+    except OverflowError, ValueError, OSError:
         return f"{time_ms} ms"
 
 

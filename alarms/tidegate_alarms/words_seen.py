@@ -1,7 +1,5 @@
 """Counts the values that rules about states have seen, for `tidegate alarms try`. It does no I/O."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import product

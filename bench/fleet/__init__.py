@@ -7,8 +7,6 @@ At the end, the run checks that every acknowledged event is in the stream once, 
 `python -m bench.fleet --edges 1000 --on tls` runs one variant.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import random

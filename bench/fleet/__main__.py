@@ -1,7 +1,5 @@
 """Runs one variant of the benchmark `fleet`, and prints each row as soon as it is known."""
 
-from __future__ import annotations
-
 import argparse
 import compileall
 import tempfile

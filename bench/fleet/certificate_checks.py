@@ -4,8 +4,6 @@ The retries follow `tidegate_runtime.enrolment.renewal`, and the choice between 
 `tidegate_edge.uplink.certificate_checks`. An edge of version 0.3.0 always uses the join port.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import secrets

@@ -1,7 +1,5 @@
 """Implements one MQTT connection of a simulated edge, with the timeouts of a real edge."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from typing import Protocol

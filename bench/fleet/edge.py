@@ -5,8 +5,6 @@ constants. The subscriptions, the last will, the waits, the receipts and the sta
 `tidegate_edge.uplink`. Unlike a real edge, it never has more than one batch in flight.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import random

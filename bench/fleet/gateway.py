@@ -1,7 +1,5 @@
 """Starts the gateway that the fleet connects to: its bridges, and one node of the built-in core or of Apache Kafka."""
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

@@ -3,8 +3,6 @@
 A handshake with P-384 costs three times as much as one with X25519, which is OpenSSL's own default.
 """
 
-from __future__ import annotations
-
 import _ssl
 import ctypes
 import ssl

@@ -1,7 +1,5 @@
 """Implements a simulated edge's TCP connection and its TLS handshake."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 import time

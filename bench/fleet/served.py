@@ -1,7 +1,5 @@
 """Starts a gateway and its TLS sites, and returns when all are served. A benchmark then disturbs them."""
 
-from __future__ import annotations
-
 import gc
 import time
 from collections.abc import Callable, Sequence

@@ -8,8 +8,6 @@ acknowledged event is in PostgreSQL once. `records.py` then measures a still lar
 `python -m bench.whole_fleet --on kafka --sites 1000 --seconds 60` runs one variant.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Iterator

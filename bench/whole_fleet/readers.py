@@ -1,7 +1,5 @@
 """Starts and observes PostgreSQL, its sinks and the alarm service, all with their default settings."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from contextlib import ExitStack, suppress

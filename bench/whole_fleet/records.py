@@ -4,8 +4,6 @@ No site connects. The benchmark writes the records that the sites' own bridges w
 reports, and the producer ids of three starts. `python -m bench.whole_fleet --on records --sites 50000` runs it.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import secrets

@@ -1,7 +1,5 @@
 """Simulates TLS sites with one sensor each. Each bridge's sites have a process, because its open files are limited."""
 
-from __future__ import annotations
-
 import gc
 import multiprocessing
 import random
@@ -12,7 +10,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import replace
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Any, Concatenate, NamedTuple, ParamSpec, TypeVar
+from typing import Any, Concatenate, NamedTuple
 
 from bench.fleet import FIRST_SOURCE, SERVED_S_MAX
 from bench.fleet.certificate_checks import CertificateChecks, Habits
@@ -25,9 +23,6 @@ from bench.fleet.tally import Tally
 from tidegate_runtime.tls.identity import unverified_context
 from tidegate_wire.uplink.bridge_list import ranked
 from tidegate_wire.uplink.messages import Feature
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 VALUES_PER_EVENT = 3
 PROMPT_S = 1.0
@@ -213,7 +208,9 @@ class Sites:
         """Return the latencies from that acknowledgement on, sorted. A batch that still waits counts with its age."""
         return sorted(1000 * seconds for seconds in self._latencies_s[first:] + self.waiting_s)
 
-    def _call(self, method: Callable[Concatenate[_Share, P], T], *arguments: P.args, **options: P.kwargs) -> list[T]:
+    def _call[**P, T](
+        self, method: Callable[Concatenate[_Share, P], T], *arguments: P.args, **options: P.kwargs
+    ) -> list[T]:
         for pipe in self._pipes:
             pipe.send((method, arguments, options))
         try:

@@ -1,7 +1,5 @@
 """The steps of one run: the start, the steady state, and the checks of the alarms and the tables."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterator, Sequence

@@ -7,8 +7,6 @@ TidegateError
 +-- BridgeConfigError (ConfigError)      settings that contradict each other
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -3,8 +3,6 @@
 Each scrape reads counters that the bridge keeps anyway.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -1,13 +1,10 @@
 """Runs a bridge: starts the uplink service with the transport that the settings select."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from random import SystemRandom
-from typing import TYPE_CHECKING
 
 import structlog
 
@@ -28,9 +25,7 @@ from tidegate_runtime.tasks import first_of, spawn, spawn_awaited, supervised
 from tidegate_runtime.tls.acceptor import Guest
 from tidegate_runtime.tls.identity import read_certificate
 from tidegate_wire.uplink.topics import UplinkKind, topic
-
-if TYPE_CHECKING:
-    from tidegate_bridge.sites.enrolment import Sites
+lazy from tidegate_bridge.sites.enrolment import Sites
 
 Warnings = Callable[[], tuple[str, ...]]
 
@@ -206,8 +201,6 @@ async def _sites(
     if settings.site_authority is None and settings.join_listen is None:
         yield None, {}
         return
-    from tidegate_bridge.sites.enrolment import Sites  # noqa: PLC0415 # other bridges need not load cryptography
-
     service.forget = forget
     sites = Sites(settings, service, gate)
     async with sites.serving() as listening:

@@ -1,7 +1,5 @@
 """Defines and validates the settings of a bridge."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any, Self

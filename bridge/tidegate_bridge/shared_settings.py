@@ -4,8 +4,6 @@ A setting is followed from the moment at which both bridges have the same value,
 bridge's own settings. So a difference that an operator has made is never overwritten.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Defines the interface that decides who may connect, and what each client may publish and receive."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
 

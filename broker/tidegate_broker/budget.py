@@ -5,8 +5,6 @@ Queues and the intake change with every message, so they count their bytes in `E
 `memory_plan` lists the most that each part can take (ADR 0036).
 """
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from typing import Final, Protocol

@@ -1,7 +1,5 @@
 """Bundles the limits that every part of one broker obeys, and the places that it reports to."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from tidegate_broker.access import ReservedReaders

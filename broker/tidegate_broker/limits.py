@@ -1,7 +1,5 @@
 """Defines every limit of the broker, with the reason for its default."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -3,8 +3,6 @@
 `$7$` is PBKDF2 with HMAC-SHA-512. `$6$` is the older SHA-512 of password and salt. Salt and hash are in base64.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 from base64 import b64decode, b64encode

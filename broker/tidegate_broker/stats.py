@@ -1,7 +1,5 @@
 """Holds the broker's counters, and logs its warnings at a limited rate."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Final
 

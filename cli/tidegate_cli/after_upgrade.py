@@ -1,7 +1,5 @@
 """Restarts a machine's services on a new version. The Debian packages run it whenever they are installed."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

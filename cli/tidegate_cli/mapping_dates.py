@@ -1,22 +1,20 @@
 """Resolves the times that `tidegate mapping` is given, and writes the commands that give a saved change a date."""
 
-# ruff: noqa: PLC0415 # `tidegate --help` must not load the model of a mapping
-from __future__ import annotations
+# `tidegate --help` must not load the model of a mapping
 
 import shlex
 from collections.abc import Callable
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from tidegate_admin.notices import Notice
 from tidegate_admin.units import number_of, parse_time
 from tidegate_cli.mapping_options import ALWAYS, entry_option, flag_of, name_option, options_of
 from tidegate_wire.errors import ConfigError
-
-if TYPE_CHECKING:
-    from tidegate.mapping_fields import FieldMeaning
-    from tidegate.mappings import NamedSensor
-    from tidegate_admin.mappings.history import Alternative, Regrouped, Rewrite
+lazy from tidegate.mapping_fields import FieldMeaning, since_of
+lazy from tidegate.mappings import NamedSensor
+lazy from tidegate_admin.mappings.entries import entries_of
+lazy from tidegate_admin.mappings.history import Alternative, Regrouped, Rewrite
 
 _COMMANDS_CHARS_MAX: Final = 20_000
 _TOPICS_MAX: Final = 5
@@ -54,8 +52,6 @@ class Dates:
 
 
 def _saved_form(time: datetime) -> str:
-    from tidegate.mapping_fields import since_of
-
     return since_of(time.astimezone(UTC))
 
 
@@ -127,8 +123,6 @@ def _counted(topics: list[Regrouped]) -> list[str]:
 
 def _set_words(alternative: Alternative, now: str) -> str:
     """Return the words that turn the saved mapping into the alternative, or nothing if no one command does that."""
-    from tidegate_admin.mappings.entries import entries_of
-
     saved, wanted = alternative.saved, alternative.mapping
     start = f"set {shlex.quote(wanted.topic)}"
     if saved is None:

@@ -1,17 +1,13 @@
 """Writes a mapping's settings as command-line options, and parses the options that hold a whole entry."""
 
-from __future__ import annotations
-
 import csv
 import io
 import shlex
 from collections.abc import Collection, Iterator
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from tidegate_wire.errors import ConfigError
-
-if TYPE_CHECKING:
-    from tidegate.mappings import NamedSensor, TopicMapping
+lazy from tidegate.mappings import NamedSensor, TopicMapping
 
 ENTRY_HELP: Final = {
     "fields": "What a field means, such as 'temp* error_codes=-1270,ERR scale=0.1 unit=°C min=-40 max=85'. "

@@ -1,17 +1,13 @@
 """Formats what `tidegate mapping try` has found, as text or as JSON."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from tidegate_cli.commands.terminal import iso_time, printable, table
-
-if TYPE_CHECKING:
-    from tidegate.values import Value
-    from tidegate_admin.mappings.preview import Preview
+lazy from tidegate.values import Value
+lazy from tidegate_admin.mappings.preview import Preview
 
 _ROWS_MAX: Final = 200
 _REASONS_MAX: Final = 40

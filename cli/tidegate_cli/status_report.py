@@ -1,7 +1,5 @@
 """Formats the monitor's snapshot for `tidegate status`, as one screen of text or as JSON fields. It does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import asdict
 from typing import Any, Final

@@ -4,8 +4,6 @@ The controller writes the users, ACLs and topics. Then each internal stream's le
 A starting node serves no client meanwhile, so no sink reads a resent event under an outdated mapping. See ADR 0056.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress

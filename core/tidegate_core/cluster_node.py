@@ -1,7 +1,5 @@
 """Assembles a core node from its components, without the sockets, so that a simulator can supply the network."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from collections.abc import Callable, Mapping

@@ -28,7 +28,6 @@ TidegateError
 """
 
 # ruff: noqa: N818  # named for what happened, as peers and operators speak of it
-from __future__ import annotations
 
 from pathlib import Path
 from typing import ClassVar

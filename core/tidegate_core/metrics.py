@@ -3,8 +3,6 @@
 The values are read from the node's components when they are scraped.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import time

@@ -1,7 +1,5 @@
 """Runs a core node from startup to shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from contextlib import AsyncExitStack, suppress

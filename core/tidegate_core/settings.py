@@ -1,7 +1,5 @@
 """Defines and validates the settings of a core node."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from functools import cached_property

@@ -4,8 +4,6 @@ The template has the queries and descriptions. It has no severity, and it names 
 `@{NAME:unit}` to convert it. A cause that has a summary and is not in the template gets a rule from its definition.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import sys

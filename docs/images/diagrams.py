@@ -4,8 +4,6 @@ All diagrams get the same fonts and colours, so a source says only what there is
 its source, by which a test finds a picture that was not drawn again.
 """
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 import subprocess

@@ -3,8 +3,6 @@
 make picture
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -1,7 +1,5 @@
 """Connects the MQTT broker, the event log and the uplink of one edge."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence

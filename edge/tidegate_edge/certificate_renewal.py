@@ -1,7 +1,5 @@
 """Renews an enrolled edge's certificate, and fetches the list of its revoked devices."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from functools import partial

@@ -1,7 +1,5 @@
 """Decides when an edge tries its failed disk again, and carries what it could not store over to the next agent."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

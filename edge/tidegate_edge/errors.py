@@ -15,8 +15,6 @@ Exception
 +-- BatchSetConflict      rows were dropped before their batch set was recorded: read again
 """
 
-from __future__ import annotations
-
 from tidegate_wire.errors import ConfigError, IntegrityError, TidegateError
 
 

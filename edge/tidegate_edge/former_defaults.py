@@ -5,13 +5,11 @@ so every log without that record gets the larger ones (ADR 0036). In the same wa
 long commit pauses on any disk (ADR 0051). Nothing here writes to the log.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable
 from contextlib import closing, suppress
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from tidegate_edge.event_log.commit_policy import LOW_LATENCY
 from tidegate_edge.event_log.opening import FILE_NAME
@@ -20,8 +18,6 @@ from tidegate_edge.event_log.storage.disk_kind import Disk
 from tidegate_edge.event_log.storage.schema import has_short_pauses, has_small_defaults, was_open_by_default
 from tidegate_edge.event_log.storage.wal import wal_of
 from tidegate_edge.settings import EdgeSettings
-
-_T = TypeVar("_T")
 
 FORMER_DEFAULTS: Final = {
     "sessions_max": 20_000,
@@ -62,7 +58,7 @@ def ran_open_by_default(settings: EdgeSettings) -> bool | None:
     return _read(settings, was_open_by_default, without_log=False)
 
 
-def _read(settings: EdgeSettings, query: Callable[[sqlite3.Connection], _T], *, without_log: _T) -> _T | None:
+def _read[T](settings: EdgeSettings, query: Callable[[sqlite3.Connection], T], *, without_log: T) -> T | None:
     path = settings.data_dir.absolute() / FILE_NAME
     try:
         path.stat()
@@ -71,7 +67,7 @@ def _read(settings: EdgeSettings, query: Callable[[sqlite3.Connection], _T], *, 
                 return query(connection)
         with closing(read_only(path, is_immutable=True)) as connection:
             return query(connection)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return without_log
-    except (OSError, sqlite3.Error, UnicodeDecodeError):
+    except OSError, sqlite3.Error, UnicodeDecodeError:
         return None

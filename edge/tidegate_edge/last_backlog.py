@@ -1,7 +1,5 @@
 """Sends a stopped edge's backlog while no device can add to it, so that the site can give up its name."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

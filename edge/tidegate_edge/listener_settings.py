@@ -1,7 +1,5 @@
 """Defines and validates the settings of one listener, which is a `[[listeners]]` table in an edge's configuration."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Literal, Self
 

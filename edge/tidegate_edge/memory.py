@@ -1,7 +1,5 @@
 """Estimates the most memory that an edge needs, and keeps its process from holding memory that it has freed."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import mmap

@@ -4,8 +4,6 @@ Each scrape reads counters that the edge keeps anyway. No metric has a device la
 devices, and they choose their own names.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Final
 

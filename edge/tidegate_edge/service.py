@@ -1,7 +1,5 @@
 """Runs an edge: one agent at a time, replaced when the desired configuration changes or a failed disk works again."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Defines and validates the settings of an edge."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Final, Self

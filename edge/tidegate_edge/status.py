@@ -1,7 +1,5 @@
 """Assembles the edge's status report from the counters that its components keep."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import shutil

@@ -1,7 +1,5 @@
 """Defines the policy of a stream, as the event log and the uplink apply it. No I/O."""
 
-from __future__ import annotations
-
 from typing import Final, Literal, NamedTuple
 
 from tidegate_wire.uplink import messages

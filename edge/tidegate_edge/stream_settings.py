@@ -1,7 +1,5 @@
 """Defines and validates the settings of one stream, which is a `[[streams]]` table in an edge's configuration."""
 
-from __future__ import annotations
-
 import math
 import re
 from datetime import UTC

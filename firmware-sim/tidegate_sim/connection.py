@@ -4,8 +4,6 @@ The connection stores no events. After a reconnect, the device sends its unackno
 persistent, and the client id is the device's name.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Sequence

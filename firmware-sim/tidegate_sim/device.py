@@ -9,8 +9,6 @@ sent before. That happens even if the broker has lost the session, because an ed
 id and payload. See MQTT 3.1.1, 4.3 and 4.4, and MQTT 5, 4.3, 4.4 and 4.9.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Defines the errors of the simulator."""
 
-from __future__ import annotations
-
 from tidegate_wire.errors import ConfigError, IntegrityError, UnreachableError
 
 

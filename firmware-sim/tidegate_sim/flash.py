@@ -11,8 +11,6 @@ A file that has grown to twice what it holds is rewritten, so its size stays bou
 extends past the end of the file was truncated by a crash and is left out; any other damage is an error.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import struct

@@ -8,8 +8,6 @@ Power fails at one of three instants, which differ in what survives: before the 
 a packet is half sent.
 """
 
-from __future__ import annotations
-
 import heapq
 import json
 from collections.abc import Callable, Iterator, Sequence

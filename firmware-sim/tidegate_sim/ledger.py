@@ -9,8 +9,6 @@ A device numbers its events from 1 without gaps, also across power loss, and put
 payload, so that (device, sequence) names an event from sensor to consumer.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -59,7 +57,7 @@ def _parse(line: str) -> LedgerEntry | None:
     try:
         fields = json.loads(line)
         device, sequence, state = fields["device"], fields["sequence"], fields["state"]
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return None
     if type(device) is not str or type(sequence) is not int or state not in _STATES:
         return None

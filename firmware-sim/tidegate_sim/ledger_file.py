@@ -4,8 +4,6 @@ The "published" line is written before the event is sent, and the "acknowledged"
 event. So the ledger lists every event that a consumer can read, even if this process is killed.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 from collections.abc import Iterable

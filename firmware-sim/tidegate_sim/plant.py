@@ -1,7 +1,5 @@
 """Describes the equipment of a simulated plant, whose names and values read like those of a real site."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from random import Random

@@ -1,7 +1,5 @@
 """Runs a fleet of simulated devices: opens its files and connections, drives its clock, and stops it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

@@ -1,7 +1,5 @@
 """Defines the settings of `tidegate sim`."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from typing import Annotated, Final, Literal, Self

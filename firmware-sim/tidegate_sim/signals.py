@@ -5,8 +5,6 @@ The bundled traces are real temperatures of a machine and of an office building,
 again at its end.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Sparkplug publishes with QoS 0, so a sample counts as acknowledged once it is se
 node was offline are sent after the next birth, marked as historical.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

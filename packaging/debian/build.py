@@ -4,8 +4,6 @@ A package is a virtual environment of the system's Python in /usr/lib/tidegate. 
 machine can build for every release and architecture.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Describes the packages to build, and turns a folder into a .deb with dpkg-deb."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import subprocess

@@ -4,8 +4,6 @@ Its name ends in a hash of its contents, as a kernel package's ends in its versi
 dependency changes, and can install any version of Tidegate, while the running one keeps its own dependencies.
 """
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """Adds packages to a signed apt repository, which is a folder of static files."""
 
-from __future__ import annotations
-
 import filecmp
 import gzip
 import shutil

@@ -1,7 +1,5 @@
 """Provides the key that signs the apt repository: the operator's, or one that the first build generates."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -1,7 +1,5 @@
 """Parses network addresses: HOST:PORT, mqtt://HOST:PORT and mqtts://HOST:PORT."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 The restore writes the sites' names into a file in the bridge's state directory, and the bridge renames that file.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from typing import Final

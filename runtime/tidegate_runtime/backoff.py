@@ -1,19 +1,15 @@
 """Computes delays that double up to a limit (exponential backoff). It does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final, Generic, TypeVar
-
-Delay = TypeVar("Delay", int, float)
+from typing import Final
 
 _DOUBLINGS_MAX: Final = 16
 """A delay stops growing at 65,536 times the first, so that no number of retries overflows a float."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Backoff(Generic[Delay]):
+class Backoff[Delay: (int, float)]:
     """Delays from `first` to `longest`. An instance's name gives their unit, as in `RETRY_MS`.
 
     It has no state. The caller keeps either its number of retries or its last delay.

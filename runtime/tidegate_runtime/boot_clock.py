@@ -1,7 +1,5 @@
 """Measures the time since the machine booted. This clock can't be set, and all processes of one boot agree on it."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from pathlib import Path
@@ -20,7 +18,7 @@ class BootClock:
         try:
             self.boot_id = BOOT_ID_PATH.read_text(encoding="ascii").strip()
             uptime_ms = round(1000 * float(UPTIME_PATH.read_text(encoding="ascii").split()[0]))
-        except (OSError, ValueError, IndexError):
+        except OSError, ValueError, IndexError:
             self.boot_id, uptime_ms = secrets.token_hex(16), 0
         self._offset_ms = uptime_ms - _ticks_ms()
 

@@ -4,20 +4,16 @@
 to decide when a status report is due. docs/development/contributing.md explains how to add a cause.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
 from enum import Enum
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from tidegate_wire.uplink.bridge_report import INTERVAL_MS
 from tidegate_wire.uplink.card_life import card_life_years
 from tidegate_wire.uplink.event import CLOCK_OFFSET_MS_MAX
 from tidegate_wire.uplink.upgrade import UpgradeState
-
-if TYPE_CHECKING:  # `doctor` runs without the extra that a report needs
-    from tidegate_wire.uplink.status_report import StatusReport
+lazy from tidegate_wire.uplink.status_report import StatusReport
 
 _MINUTE_MS: Final = 60_000
 _DAY_MS: Final = 86_400_000

@@ -3,8 +3,6 @@
 Without it, a server with an empty data disk would look like a new server.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from contextlib import suppress
@@ -40,9 +38,9 @@ class RememberedCluster:
             return fields and cls(
                 str(fields["cluster_id"]), tuple(map(str, fields.get("topic_ids", ()))), str(fields.get("refusal", ""))
             )
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
-        except (ValueError, KeyError, TypeError, RecursionError):
+        except ValueError, KeyError, TypeError, RecursionError:
             return cls("")
 
     def write(self, file: Path) -> None:

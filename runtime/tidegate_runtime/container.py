@@ -1,7 +1,5 @@
 """Says whether this process runs in one of Tidegate's container images."""
 
-from __future__ import annotations
-
 import os
 from typing import Final
 

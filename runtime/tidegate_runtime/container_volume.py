@@ -1,7 +1,5 @@
 """Finds a container's volume, and keeps a host name in it, because each new container gets another one."""
 
-from __future__ import annotations
-
 import os
 import socket
 import sys
@@ -9,6 +7,7 @@ from contextlib import ExitStack, suppress
 from functools import cache
 from pathlib import Path
 from typing import Final
+lazy import fcntl
 
 from tidegate_runtime.container import is_container
 from tidegate_runtime.files import locked_folder, replace_file
@@ -51,8 +50,6 @@ def _stored_name(folder: Path, purpose: str, *, is_exclusive: bool) -> str:
 def lock_until_exit(file: Path) -> bool:
     """Lock an existing file for the life of this process. Return False if another one holds it, or on Windows."""
     if sys.platform != "win32":
-        import fcntl  # noqa: PLC0415 # Windows does not have it
-
         with ExitStack() as stack, suppress(BlockingIOError):
             stack.callback(os.close, descriptor := os.open(file, os.O_RDWR))
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -3,8 +3,6 @@
 A file that is read may have any separator, titles, empty rows and local numbers.
 """
 
-from __future__ import annotations
-
 import csv
 import io
 import math

@@ -5,23 +5,19 @@ only ends the wait for a call, and the call keeps its thread. If the name server
 minute. Repeated attempts to connect would then fill the pool, delay the writing of files, and hold a stop up.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, Final, TypeVar
-
-T = TypeVar("T")
+from typing import Any, Final
 
 LOOKUPS_MAX: Final = 32
 """How many name lookups run at once, including those that nobody waits for any more. Further ones wait their turn."""
 
 
-def on_daemon_thread(call: Callable[[], T], name: str) -> asyncio.Future[T]:
+def on_daemon_thread[T](call: Callable[[], T], name: str) -> asyncio.Future[T]:
     """Start a call that the process's exit may cut short. Cancelling the future does not stop the call."""
     outcome: Future[T] = Future()
     outcome.set_running_or_notify_cancel()

@@ -5,15 +5,10 @@ and often the failure before it. Each further `raise` adds more frames. So store
 `raise detached(stored)`.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
-from typing import TypeVar
-
-E = TypeVar("E", bound=Exception)
 
 
-def detached(error: E) -> E:
+def detached[E: Exception](error: E) -> E:
     """Return a copy with the same class, message and attributes, but without a traceback.
 
     Of its chain, the copy keeps only a copy of the direct cause, by which callers classify the failure.
@@ -25,7 +20,7 @@ def detached(error: E) -> E:
     return copy
 
 
-def _copy(error: E) -> E:
+def _copy[E: Exception](error: E) -> E:
     """`copy.copy` would call `__init__` with `args`, which are not the arguments of many subclasses."""
     kind = type(error)
     copy = kind.__new__(kind, *error.__reduce__()[1])  # unlike `args`, these include an OSError's file name

@@ -1,7 +1,5 @@
 """Reads text files in the encodings that editors save, replaces files atomically, and syncs and locks folders."""
 
-from __future__ import annotations
-
 import codecs
 import os
 import stat
@@ -10,11 +8,12 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
+lazy import fcntl
+lazy import msvcrt
+lazy import resource
 
 from tidegate_wire.errors import ConfigError
-
-T = TypeVar("T")
 
 TEXT_BYTES_MAX: Final = 64 * 1024 * 1024
 """The accounts of 100,000 devices take a quarter of this, so a larger file must be the wrong one."""
@@ -182,21 +181,17 @@ def locked_folder(path: Path) -> Iterator[None]:
     """Wait for a folder's exclusive lock, and hold it. Windows locks only files, so there the folder gets a `.lock`."""
     with ExitStack() as stack:
         if sys.platform == "win32":
-            import msvcrt  # noqa: PLC0415 # only Windows has it
-
             descriptor = stack.enter_context((path / ".lock").open("ab")).fileno()
             _retry_while_in_use(lambda: msvcrt.locking(descriptor, msvcrt.LK_NBLCK, 1), OSError, timeout_s=60)
             stack.callback(msvcrt.locking, descriptor, msvcrt.LK_UNLCK, 1)
         else:
-            import fcntl  # noqa: PLC0415 # Windows does not have it
-
             descriptor = os.open(path, os.O_RDONLY)
             stack.callback(os.close, descriptor)
             fcntl.flock(descriptor, fcntl.LOCK_EX)
         yield
 
 
-def _retry_while_in_use(call: Callable[[], T], kind: type[OSError] = PermissionError, *, timeout_s: float = 3) -> T:
+def _retry_while_in_use[T](call: Callable[[], T], kind: type[OSError] = PermissionError, *, timeout_s: float = 3) -> T:
     """Windows refuses to replace a file that is being read, and to read one that is being replaced."""
     if sys.platform == "win32":
         end_s = time.monotonic() + timeout_s
@@ -212,8 +207,6 @@ def allow_open_files() -> int:
 
     The usual soft limit of 1,024 protects programs that call select(), which Tidegate does not.
     """
-    import resource  # noqa: PLC0415 # Windows does not have it
-
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
     return most

@@ -8,8 +8,6 @@ A full collection stops a bridge with 10,000 sites for 0.4 s, and finds nothing 
 with a large heap collects only its young objects by the clock. It collects all when its memory has grown, and hourly.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sys
@@ -58,7 +56,7 @@ async def keep_collecting_with_few_pauses() -> None:
             await asyncio.sleep(INTERVAL_S_MIN)
             gc.collect(_OLDEST - 1)
             memory, now_s = _Memory.now(), time.monotonic()
-            least = _Memory(*map(min, least, memory))
+            least = _Memory(*map(min, least, memory, strict=True))
             if memory.has_outgrown(least, GROWTH_MAX if now_s >= allowed_s else 2) or now_s >= due_s:
                 due_s = now_s + (POSTPONED_S_MAX if collect() > HARMLESS_PAUSE_S else 0)
                 least, allowed_s = _Memory.now(), now_s + (time.monotonic() - now_s) / PAUSED_SHARE_MAX

@@ -16,8 +16,6 @@ plain text, which suits only this machine. If another machine will show a comman
 wording, and let the reader call the action.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 from typing import Final

@@ -1,7 +1,5 @@
 """Shortens start-up: some libraries import optional packages whenever they are installed, which doubles its time."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager

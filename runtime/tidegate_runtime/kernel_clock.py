@@ -1,7 +1,5 @@
 """Reads what a time service, such as chrony, ntpd or systemd-timesyncd, has told the kernel about the wall clock."""
 
-from __future__ import annotations
-
 import ctypes
 import time
 from functools import cache
@@ -51,7 +49,7 @@ def read_kernel_clock() -> KernelClock | None:
     timex = _Timex()
     try:
         state = _libc().adjtimex(ctypes.byref(timex))
-    except (AttributeError, OSError):
+    except AttributeError, OSError:
         return None
     return None if state < 0 else KernelClock(timex.time_s, -(-timex.maxerror // 1_000))
 

@@ -1,7 +1,5 @@
 """Keeps addresses that a component has learned from its peers in a file, so that it can use them after a restart."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import suppress

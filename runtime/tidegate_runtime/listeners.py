@@ -1,7 +1,5 @@
 """Closes asyncio's listeners without overlooking the connections that they have just accepted."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 

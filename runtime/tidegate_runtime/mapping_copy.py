@@ -13,8 +13,6 @@ can therefore never miss a mapping. Bridges and operators' commands all write th
 what it needs, so they need no lock. Sites have separate keys, so that two bridges don't overwrite each other.
 """
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence

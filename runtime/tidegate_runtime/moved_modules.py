@@ -1,7 +1,5 @@
 """Keeps the released import paths of modules that have moved. An old path gives the very module of the new path."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from collections.abc import Callable, Mapping, Sequence

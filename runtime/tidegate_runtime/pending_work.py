@@ -1,7 +1,5 @@
 """Describes where each thread and each asyncio task of this process is, for the log of a stop that hangs."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Keeps data directories and the files in them private to their owner, whatever the umask is."""
 
-from __future__ import annotations
-
 import os
 import re
 import stat

@@ -3,8 +3,6 @@
 The proxy resolves the host name and only relays bytes, so TLS runs from end to end. No error contains the login.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import os

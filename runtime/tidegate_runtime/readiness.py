@@ -3,8 +3,6 @@
 `systemctl status` shows the status text, and `tidegate COMPONENT install` reads from it whether the service works.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import faulthandler

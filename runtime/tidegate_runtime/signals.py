@@ -6,8 +6,6 @@ thread reads that pipe, waits for the deadline, and then ends the process. That 
 acknowledges nothing before it is on disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 import faulthandler
 import os
@@ -19,12 +17,13 @@ from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from types import FrameType
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
+
+lazy import structlog
 
 from tidegate_runtime.daemon_threads import DaemonLookupLoop
 from tidegate_runtime.first_process import hold_signals
-
-T = TypeVar("T")
+lazy from tidegate_runtime import pending_work
 
 STOP_DEADLINE_S: Final = 25.0
 """How long a service may take from the signal to its exit. The units and the containers allow 30 s or more."""
@@ -141,10 +140,6 @@ def _watch(pipe: int) -> None:
 
 def _report_at_deadline() -> None:
     select.select([], [], [], _stop.deadline_s)  # `time.sleep` fails under libfaketime, which would cut the stop short
-    import structlog  # noqa: PLC0415 # commands that are no service do not load it
-
-    from tidegate_runtime import pending_work  # noqa: PLC0415 # as above
-
     structlog.get_logger().error(
         "stop_timed_out",
         reason=f"the service has not stopped within {_stop.deadline_s:g} s of the signal, and exits now",
@@ -154,7 +149,7 @@ def _report_at_deadline() -> None:
     )
 
 
-def run_until_stopped(job: Coroutine[Any, Any, T]) -> T | None:
+def run_until_stopped[T](job: Coroutine[Any, Any, T]) -> T | None:
     """Run `job` until it finishes. SIGTERM and Ctrl-C cancel it, so that it shuts down cleanly.
 
     A second Ctrl-C kills the process immediately. A second SIGTERM is ignored, because init systems and scripts may
@@ -167,7 +162,7 @@ def run_until_stopped(job: Coroutine[Any, Any, T]) -> T | None:
         return runner.run(_run_until_stopped(job))
 
 
-async def _run_until_stopped(job: Coroutine[Any, Any, T]) -> T | None:
+async def _run_until_stopped[T](job: Coroutine[Any, Any, T]) -> T | None:
     loop = _stop.loop = asyncio.get_running_loop()
     task = loop.create_task(job)
     stopping = False

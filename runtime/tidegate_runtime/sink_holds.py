@@ -5,8 +5,6 @@ built-in core, the bridges on Apache Kafka and `tidegate status` all apply this 
 that an operator has set.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from fnmatch import fnmatchcase

@@ -7,20 +7,16 @@ Every task is started by one of three functions, which differ in what happens if
 - `spawn_awaited`: the caller awaits the task, and receives the error.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterable
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import structlog
 
 from tidegate_wire.errors import TidegateError
-
-T = TypeVar("T")
 
 SHUTDOWN_STEP_S: Final = 30.0
 """How long a shutdown after a failure may wait before it is cancelled again. It may be waiting for the failed task."""
@@ -75,7 +71,7 @@ async def supervised() -> AsyncIterator[None]:
     _supervisors.setdefault(loop, []).append(supervisor)
     try:
         yield
-    except (Exception, asyncio.CancelledError):
+    except Exception, asyncio.CancelledError:
         if supervisor.failure is None:
             raise
     finally:
@@ -88,7 +84,7 @@ async def supervised() -> AsyncIterator[None]:
         raise asyncio.CancelledError if task.cancelling() else supervisor.failure
 
 
-def spawn(coroutine: Coroutine[Any, Any, T], *, name: str | None = None) -> asyncio.Task[T]:
+def spawn[T](coroutine: Coroutine[Any, Any, T], *, name: str | None = None) -> asyncio.Task[T]:
     """Start a background task. If it fails, the error is logged and the enclosing `supervised` block raises it."""
     task = _start(coroutine, name)
     supervisor = _current.get() or next(reversed(_supervisors.get(task.get_loop(), ())), None)
@@ -122,14 +118,14 @@ def spawn_for_client(
     return task
 
 
-def spawn_awaited(coroutine: Coroutine[Any, Any, T], *, name: str | None = None) -> asyncio.Task[T]:
+def spawn_awaited[T](coroutine: Coroutine[Any, Any, T], *, name: str | None = None) -> asyncio.Task[T]:
     """Start a task whose result or error the caller takes. If the caller no longer needs it, both are discarded."""
     task = _start(coroutine, name)
     task.add_done_callback(_failure_of)
     return task
 
 
-def _start(coroutine: Coroutine[Any, Any, T], name: str | None) -> asyncio.Task[T]:
+def _start[T](coroutine: Coroutine[Any, Any, T], name: str | None) -> asyncio.Task[T]:
     return asyncio.create_task(coroutine, name=name or getattr(coroutine, "__qualname__", None))
 
 
@@ -178,7 +174,7 @@ class _StartedCoroutine(Coroutine[Any, Any, None]):
     def close(self) -> None:
         self._coroutine.close()
 
-    def __await__(self) -> Generator[Any, None, None]:
+    def __await__(self) -> Generator[Any]:
         raise TypeError("it is for a task to run")
 
 

@@ -1,7 +1,5 @@
 """Allows a burst, and then an even rate (token bucket). It does no I/O."""
 
-from __future__ import annotations
-
 
 class TokenBucket:
     """Starts with `burst` tokens, and gains `rate` tokens in each unit of the caller's clock, up to `burst`.

@@ -4,8 +4,6 @@ Files are read with `tomllib`, so a running component never loads this module. E
 text that TOML can't hold.
 """
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Mapping, MutableMapping

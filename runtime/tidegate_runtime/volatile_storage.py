@@ -1,7 +1,5 @@
 """Finds out whether a directory is in RAM, where a sync succeeds and the next boot loses the data all the same."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

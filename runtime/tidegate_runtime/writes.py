@@ -5,8 +5,6 @@ that fails or is interrupted may still take effect. The notes are global to the 
 task count. Outside of `writes_noted`, as in a program that uses the SDK, a note has no effect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from enum import Enum, auto

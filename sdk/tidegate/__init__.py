@@ -12,8 +12,6 @@ The interface is at the top, and `gateway.py` sends the commands. The rest is gr
     kafka_admin/   the Kafka admin client
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from tidegate_runtime.moved_modules import keep_flat_paths as _keep_flat_paths

@@ -1,7 +1,5 @@
 """Defines `Alarm`, the record that the alarm service writes when it raises or clears an alarm."""
 
-from __future__ import annotations
-
 import re
 from typing import Final, Literal, Self
 

@@ -1,22 +1,16 @@
 """Provides `BlockingConsumer`, which reads streams with a plain `for` loop, for scripts and notebooks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime
-from typing import TYPE_CHECKING, Self, TypeVar, Unpack
+from typing import Self, Unpack
 
 from tidegate.consumer import Consumer
 from tidegate.event import Event, StreamPartition
 from tidegate.kafka_settings import Position
 from tidegate.options import BatchOptions, ConsumerOptions
-
-if TYPE_CHECKING:
-    from tidegate.mappings import TopicMappings
-
-T = TypeVar("T")
+lazy from tidegate.mappings import TopicMappings
 
 
 class BlockingConsumer:
@@ -123,7 +117,7 @@ class BlockingConsumer:
         """See `Consumer.expired_events`."""
         return self._consumer.expired_events
 
-    def _run(self, call: Awaitable[T]) -> T:
+    def _run[T](self, call: Awaitable[T]) -> T:
         """Run a call on the caller's thread, so that hooks run there too.
 
         If that thread already runs an event loop, as in a notebook, use a helper thread instead.
@@ -142,7 +136,7 @@ class BlockingConsumer:
                 raise
 
 
-async def _awaited(call: Awaitable[T]) -> T:
+async def _awaited[T](call: Awaitable[T]) -> T:
     return await call
 
 

@@ -5,8 +5,6 @@ offset, after different predecessors. So the evidence covers several records, at
 It reveals any changed range that is at least as long as its distance from the checkpoint.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterable, Mapping
 from itertools import zip_longest

@@ -1,7 +1,5 @@
 """Provides `CompletenessTracker`, which reports for each edge up to which time all its events have arrived."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Mapping

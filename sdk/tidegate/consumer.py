@@ -4,8 +4,6 @@ The blocking Kafka client (`kafka_reader`) runs on a thread (`reader_thread`). T
 hands events to the application, and decides when they count as handled. `event_buffer` tracks the offsets.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading
@@ -16,7 +14,7 @@ from contextlib import suppress
 from datetime import datetime
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Final, Literal, Self, TypeVar, get_args
+from typing import Final, Literal, Self, get_args
 
 from tidegate import kafka_settings
 from tidegate.errors import CommitRefusedError, ConfigError, TidegateError, UnreachableError
@@ -39,12 +37,8 @@ from tidegate_runtime.daemon_threads import on_daemon_thread
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.kafka_client.topic_settings import has_device_events
 from tidegate_runtime.tls.identity import TlsIdentity
-
-if TYPE_CHECKING:
-    from tidegate.mappings import TopicMappings
-    from tidegate.watermarks.completeness_thread import CompletenessThread
-
-T = TypeVar("T")
+lazy from tidegate.mappings import TopicMappings
+lazy from tidegate.watermarks.completeness_thread import CompletenessThread
 
 _log = logging.getLogger("tidegate.consumer")
 
@@ -197,8 +191,6 @@ class Consumer:
         try:
             await thread.open(deadline)
             if wanted := self._wants_completeness:
-                from tidegate.watermarks.completeness_thread import CompletenessThread  # noqa: PLC0415 # slow to load
-
                 feed = None if isinstance(wanted, int | str) else wanted
                 by_bridge_clock = feed is not None or wanted == "bridge_clock"
                 self._completeness = CompletenessThread(self._options, by_bridge_clock=by_bridge_clock, feed=feed)
@@ -267,7 +259,7 @@ class Consumer:
     def _open_reader(self) -> KafkaReader:
         return self._open_thread().reader
 
-    async def _call(self, function: Callable[[], T], deadline: Deadline | None = None) -> T:
+    async def _call[T](self, function: Callable[[], T], deadline: Deadline | None = None) -> T:
         return await self._open_thread().call(function, deadline)
 
     def _deadline(self) -> Deadline:
@@ -594,7 +586,7 @@ class Consumer:
         """
         return await self._look_up(self._identity.stream_ids)
 
-    async def _look_up(self, ask: Callable[[], T]) -> T:
+    async def _look_up[T](self, ask: Callable[[], T]) -> T:
         async with self._deadline().enforced():
             return await on_daemon_thread(ask, "tidegate-cluster-identity")
 

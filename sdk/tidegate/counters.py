@@ -3,8 +3,6 @@
 The PostgreSQL sink applies the same rule in SQL. The manual explains it in `reference/counters`.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence

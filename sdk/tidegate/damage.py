@@ -1,17 +1,13 @@
 """Reads the core nodes' reports of damaged data. Other Kafka clusters report none."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from tidegate_wire.errors import TidegateError
-
-if TYPE_CHECKING:
-    from tidegate.kafka_admin import KafkaAdmin
+lazy from tidegate.kafka_admin import KafkaAdmin
 
 DAMAGE_SETTING: Final = "tidegate.damage"
 
@@ -69,5 +65,5 @@ async def _damage_of(admin: KafkaAdmin, node: int) -> list[Damage]:
             )
             for one in json.loads(settings.get(DAMAGE_SETTING) or "[]")
         ]
-    except (TidegateError, ValueError, KeyError, TypeError):
+    except TidegateError, ValueError, KeyError, TypeError:
         return []

@@ -11,8 +11,6 @@ TidegateError                 from tidegate_wire.errors, as are the four below i
 +-- PayloadError              an event's payload does not have the expected format (also a ValueError)
 """
 
-from __future__ import annotations
-
 from tidegate_wire.errors import ConfigError, IntegrityError, RefusedError, TidegateError, UnreachableError
 
 

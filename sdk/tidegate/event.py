@@ -1,7 +1,5 @@
 """Defines `Event`, which is one Kafka record in the layout of `tidegate_wire.uplink.event`."""
 
-from __future__ import annotations
-
 import json
 import zlib
 from collections.abc import Mapping, Sequence
@@ -10,7 +8,9 @@ from datetime import UTC, datetime, timedelta
 from functools import cache
 from importlib.util import find_spec
 from operator import methodcaller
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
+
+lazy from confluent_kafka import Message
 
 from tidegate.errors import ConfigError, PayloadError
 from tidegate_wire.extras import install_command
@@ -34,11 +34,8 @@ from tidegate_wire.uplink.event import (
     SITE_KEY_HEADER,
     property_name,
 )
-
-if TYPE_CHECKING:
-    from confluent_kafka import Message
-
-    from tidegate.mappings import TopicMappings
+lazy from tidegate.mappings import TopicMappings
+lazy from tidegate_wire.sparkplug.codec import decode
 
 Header = tuple[str, bytes | None]
 
@@ -373,8 +370,6 @@ class Event(_LazyHeaders):
         if topic is None:
             return None
         require_protobuf()
-        from tidegate_wire.sparkplug.codec import decode  # noqa: PLC0415 # protobuf is optional
-
         try:
             return decode(topic, self.payload, self.sparkplug_context or Context(), self.receive_time_ms)
         except SparkplugError as error:

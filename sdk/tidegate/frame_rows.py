@@ -1,7 +1,5 @@
 """Decides which rows of a frame an event becomes, and reports the samples that are in none of them."""
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Iterator, Sequence

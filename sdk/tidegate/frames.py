@@ -1,7 +1,5 @@
 """Turns events into an Arrow table or a pandas DataFrame. Only one chunk of rows is held as Python objects."""
 
-from __future__ import annotations
-
 import importlib
 import logging
 from collections.abc import Iterable, Iterator, Sequence
@@ -137,7 +135,7 @@ def _table_of_events(events: Iterable[Event], selection: Selection) -> Any:
         for name, kind in layout.columns.items()
     )
     batches = [
-        pa.record_batch(list(map(pa.array, zip(*layout.take(), strict=True), schema.types)), schema=schema)
+        pa.record_batch(list(map(pa.array, zip(*layout.take(), strict=True), schema.types, strict=True)), schema=schema)
         for _ in _full_chunks(events, layout)
     ]
     layout.warn()

@@ -1,7 +1,5 @@
 """Defines `Gap`, a range of offsets that a consumer had to skip."""
 
-from __future__ import annotations
-
 from typing import Literal, NamedTuple
 
 from tidegate.event import StreamPartition

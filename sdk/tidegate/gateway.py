@@ -1,7 +1,5 @@
 """Provides `Gateway`, which sends commands to devices and edges and reports their outcomes."""
 
-from __future__ import annotations
-
 import asyncio
 import getpass
 import secrets
@@ -545,5 +543,5 @@ class Gateway:
 def _user_at_host() -> str:
     try:
         return f"{getpass.getuser()}@{socket.gethostname()}"
-    except (KeyError, OSError, ImportError):  # a container's user may have no name
+    except KeyError, OSError, ImportError:  # a container's user may have no name
         return socket.gethostname()

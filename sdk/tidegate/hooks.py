@@ -1,7 +1,5 @@
 """Calls a consumer's `on_assign`, `on_revoke` and `on_rewind`."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field

@@ -1,11 +1,9 @@
 """Classifies librdkafka's errors, and translates them into the SDK's errors."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from confluent_kafka import KafkaError, KafkaException, TopicPartition
 
@@ -23,8 +21,6 @@ from tidegate_runtime.address import Address, AddressError
 from tidegate_runtime.kafka_client.diagnosis import diagnose
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.kafka_client.rights import DESCRIBE_CLUSTER, Right, grant_hint, principal
-
-T = TypeVar("T")
 
 _RETRY_S: Final = 0.05
 
@@ -172,7 +168,7 @@ def unless_it_may_pass() -> Iterator[None]:
             raise
 
 
-def patiently(ask: Callable[[], T], timeout_s: float, passes: Callable[[KafkaError], bool] = is_passing) -> T:
+def patiently[T](ask: Callable[[], T], timeout_s: float, passes: Callable[[KafkaError], bool] = is_passing) -> T:
     """Call `ask`, and retry after errors for which `passes` is true until the timeout."""
     end_s = time.monotonic() + timeout_s
     while True:

@@ -1,7 +1,5 @@
 """Validates a consumer's options, and derives the librdkafka configuration from them."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import ssl
@@ -16,6 +14,7 @@ from tidegate.errors import ConfigError
 from tidegate_runtime.address import Address, AddressError
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.tls.identity import TlsIdentity
+lazy from tidegate_runtime.kafka_client import oauth
 
 Start = Literal["earliest", "latest"] | datetime | Mapping[int, int | str]
 """Where to start a partition: at its first event, its end, a time, or an offset or checkpoint for each partition."""
@@ -161,8 +160,6 @@ def login_of(options: ReaderOptions) -> Login:
 async def prepare_login(options: ReaderOptions) -> None:
     """Find out in which form a token server expects the secret. Call this before `login_settings`."""
     if (login := login_of(options)).token_url:
-        from tidegate_runtime.kafka_client import oauth  # noqa: PLC0415 # slow to load, and few clients need it
-
         with suppress(TimeoutError):  # the login itself reports a token server that does not answer
             await asyncio.wait_for(asyncio.to_thread(oauth.probe_credentials, login), options.timeout_s / 2)
 
@@ -185,8 +182,6 @@ def login_settings(login: Login) -> dict[str, Any]:
             settings |= {"ssl.certificate.pem": shown.certificates(), "ssl.key.pem": shown.key()}
             settings["ssl.key.password"] = shown.key_password
     if login.token_url:
-        from tidegate_runtime.kafka_client import oauth  # noqa: PLC0415 # as above
-
         client_id, secret = oauth.accepted_credentials(login)
         settings |= {
             "sasl.oauthbearer.method": "oidc",

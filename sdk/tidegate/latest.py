@@ -1,7 +1,5 @@
 """Merges the copies of latest values, which edges send ahead of a backlog, with a stream's own events. No I/O."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Defines what an operator can declare about a field, and combines the declarations that match one. It does no I/O."""
 
-from __future__ import annotations
-
 import fnmatch
 import math
 import re

@@ -5,8 +5,6 @@ A mapping with a setting that Tidegate 0.4.0 lacks has version 2, and with one t
 releases skip and report such a record.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Reads the mappings that a gateway has now, for events that come from somewhere else than a `Consumer`."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

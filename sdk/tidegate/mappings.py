@@ -1,7 +1,5 @@
 """Defines mappings, with which an operator says how the payloads of some topics are read. It does no I/O."""
 
-from __future__ import annotations
-
 import difflib
 import fnmatch
 import hashlib
@@ -9,18 +7,17 @@ import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import cached_property, lru_cache
 from operator import itemgetter
-from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, NamedTuple, Self
+from typing import Annotated, Any, Final, Literal, NamedTuple, Self
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, ValidationInfo, field_validator, model_validator
+lazy import jsonpath
+lazy from jsonpath import JSONPath
 
 from tidegate.errors import ConfigError
 from tidegate.mapping_fields import ALWAYS_MS, FieldMeaning, Meanings, Since, period_of, start_ms
 from tidegate_wire.mqtt.errors import MalformedPacketError
 from tidegate_wire.mqtt.topics import SHARE_PREFIX, check_topic_filter, filter_matches
-
-if TYPE_CHECKING:
-    from jsonpath import JSONPath
 
 EVENT_TIME: Final = "$event"
 """As the setting `time`, it makes the values take the event's time, whatever the payload says."""
@@ -76,8 +73,6 @@ def reference(text: str) -> Reference:
 
 
 def _compiled(query: str, written: str) -> JSONPath:
-    import jsonpath  # noqa: PLC0415 # most gateways have no mapping, and the import is slow
-
     try:
         compiled = jsonpath.compile(query, strict=True)
     except (jsonpath.JSONPathError, RecursionError) as error:
@@ -402,7 +397,7 @@ class TopicMapping(BaseModel):
     def _check_zone(cls, name: str | None) -> str | None:
         try:
             return name and ZoneInfo(name).key
-        except (ZoneInfoNotFoundError, ValueError, OSError):
+        except ZoneInfoNotFoundError, ValueError, OSError:
             raise ValueError(f"{name!r} is not a time zone, such as Europe/Berlin or UTC") from None
 
     @model_validator(mode="after")

@@ -3,8 +3,6 @@
 A sink may commit offsets anyway. So the report needs no further stream or ACL, and `tidegate group delete` removes it.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, replace

@@ -5,19 +5,15 @@ that says "online" stays true only while the bridge that would write the last wi
 combines `tidegate.edges` with `tidegate.bridges`, and costs no traffic on the uplink.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from enum import StrEnum
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from tidegate_wire.uplink.bridge_report import INTERVAL_MS, MISSED_REPORTS, BridgeProcess, BridgeReport
 from tidegate_wire.uplink.status_report import StatusReport, UplinkMessageError
-
-if TYPE_CHECKING:
-    from tidegate.event import Event
+lazy from tidegate.event import Event
 
 SILENT_AFTER_MS: Final = 9_000
 """After this long without a report, an edge that reports every 5 seconds is silent. It scales with longer intervals."""

@@ -1,7 +1,5 @@
 """Suggests stream names to a user who asked for one that does not exist."""
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Iterable
 from typing import Final

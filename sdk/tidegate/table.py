@@ -1,7 +1,5 @@
 """Provides `Table`, a mapping of the latest event for each key in a stream, which keeps itself up to date."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Hashable, Iterator, Mapping

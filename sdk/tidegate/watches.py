@@ -1,7 +1,5 @@
 """Asks edges for fresh status reports, by writing a record to `tidegate.watches`."""
 
-from __future__ import annotations
-
 import time
 
 from tidegate.event import StreamPartition

@@ -1,7 +1,5 @@
 """Pauses a sink whose destination's disk is nearly full, and measures how much room an event takes there."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Sequence

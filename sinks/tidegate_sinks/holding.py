@@ -1,7 +1,5 @@
 """Makes retention wait for a sink from its first start, and releases the group that its service had before."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable

@@ -4,8 +4,6 @@ The consumer reports what retention has deleted after a stored offset. A destina
 was emptied, and the group's commits tell which. Losses at a site and rejected events are causes of their own.
 """
 
-from __future__ import annotations
-
 import time
 import zlib
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence

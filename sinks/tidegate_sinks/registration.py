@@ -4,8 +4,6 @@ Such a sink does not join its group, because it would take partitions from a sin
 offsets at which it would start anyway, with its report.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """Reads batches from the core and writes them to a target, and waits whenever either side is down."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time
@@ -9,7 +7,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import cache, partial
-from typing import Final, Literal, TypeVar
+from typing import Final, Literal
 
 import structlog
 
@@ -72,7 +70,6 @@ LAG_TIMEOUT_S: Final = 3.0
 CONSUMER_LIMITS: Final = ConsumerLimits(batch_events_max=10_000, partition_fetch_bytes_max=1024 * 1024)
 """A sink works in large batches, so it reads in larger steps than the SDK's default."""
 
-T = TypeVar("T")
 
 _log = structlog.get_logger()
 
@@ -380,7 +377,7 @@ class Runner:
                 raise RefusedError(str(error), hint=hint) from error
             raise
 
-    async def _patiently(self, call: Callable[[], Awaitable[T]]) -> T:
+    async def _patiently[T](self, call: Callable[[], Awaitable[T]]) -> T:
         """Repeat a call to the target until the destination is available. Each new reason is logged once."""
         delay_s = RETRY_DELAY_S.first
         while True:

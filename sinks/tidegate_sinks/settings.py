@@ -1,7 +1,5 @@
 """The settings that all sinks share: what to read, and in which batches."""
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """Decides what a sink reports about itself, and when. It does no I/O but for reading its certificates."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from dataclasses import replace

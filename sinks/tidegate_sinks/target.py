@@ -1,7 +1,5 @@
 """The interface between the runner and a destination."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

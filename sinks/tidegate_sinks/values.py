@@ -1,7 +1,5 @@
 """The columns that the sinks derive from an event. Its named values come from `tidegate.values`."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Final

@@ -1,7 +1,5 @@
 """Tests the benchmarks' reports, and that the page of measurements names every benchmark."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from bench.report import Measurement, medians, print_table, ratio, side_by_side

@@ -1,7 +1,5 @@
 """Builds record batches as an edge does."""
 
-from __future__ import annotations
-
 from tidegate_bridge.uplink.batch_checks import CheckedBatch
 from tidegate_wire.identifiers import BatchSequence, ProducerEpoch, ProducerId
 from tidegate_wire.records import Compression, RecordBatchBuilder, check_batch

@@ -1,7 +1,5 @@
 """Checks Sparkplug births, on the built-in core or on Apache Kafka."""
 
-from __future__ import annotations
-
 import pickle
 
 import pytest

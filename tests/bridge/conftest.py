@@ -1,7 +1,5 @@
 """A core and bridges inside the test's own event loop, on free ports."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

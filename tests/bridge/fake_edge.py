@@ -2,8 +2,6 @@
 answers.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from types import TracebackType

@@ -1,7 +1,5 @@
 """Checks the copies of latest values, on the built-in core or on Apache Kafka."""
 
-from __future__ import annotations
-
 from tests.bridge.batches import TIME_MS
 from tests.bridge.fake_edge import FakeEdge
 from tests.support.waiting import until

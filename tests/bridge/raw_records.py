@@ -1,7 +1,5 @@
 """Builds records byte by byte, also ones that no edge would write."""
 
-from __future__ import annotations
-
 from crc32c import crc32c
 
 from tests.bridge.batches import SENT_MS, TIME_MS, own_headers

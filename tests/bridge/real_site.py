@@ -1,7 +1,5 @@
 """Runs real edges, bridges and a core in the test's event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """Provides a fake edge that keeps receipts for one partition, for tests against the built-in core and Apache Kafka."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.bridge.batches import cut

@@ -4,8 +4,6 @@ It has no CreateTopics (its topics come into being when they are written to) and
 a bridge needs it does as any Kafka does, with the leaders spread over its nodes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

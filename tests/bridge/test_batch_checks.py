@@ -1,7 +1,5 @@
 """Every way in which an edge's batch can be wrong, and what the edge is told."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.bridge.batches import SENT_MS, cut

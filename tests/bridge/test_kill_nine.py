@@ -1,7 +1,5 @@
 """Tests kill -9 of the bridge at the worst moment: the core has the batch, but the edge has no acknowledgement."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Tests that a bridge without write ACLs drops nothing, and logs which right is missing."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from structlog.testing import capture_logs

@@ -1,7 +1,5 @@
 """The table of producer ids, and its topic in a real core."""
 
-from __future__ import annotations
-
 import json
 from random import Random
 

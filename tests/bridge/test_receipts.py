@@ -1,7 +1,5 @@
 """Tests the check of receipts, and the fence, with a real bridge and a real core that is rolled back under it."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from contextlib import AsyncExitStack

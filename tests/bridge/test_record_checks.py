@@ -1,7 +1,5 @@
 """What the bridge verifies inside a batch: every record is readable, and names the edge that sent it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from random import Random

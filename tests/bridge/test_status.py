@@ -1,7 +1,5 @@
 """Tests the bridge's status reports and batch traces."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import replace

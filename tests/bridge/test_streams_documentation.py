@@ -1,7 +1,5 @@
 """docs/development/stream-formats.md lists exactly the fields of Tidegate's own streams, in order and with types."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

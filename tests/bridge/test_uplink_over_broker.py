@@ -1,7 +1,5 @@
 """Tests uplinks through a third-party MQTT broker, with a real core."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from random import Random

@@ -1,7 +1,5 @@
 """Tests edges that connect directly to the bridge, with a real core."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import struct

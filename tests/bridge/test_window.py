@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import asyncio
 
 from tidegate_bridge.uplink.in_flight_window import EDGE_SHARE, WINDOWS_PER_EDGE, InFlightWindow

@@ -3,8 +3,6 @@
 A test feeds packets to clients, reads what they are sent, and controls the time and `append`.
 """
 
-from __future__ import annotations
-
 from itertools import count
 
 from tidegate_broker.access import Access, Login

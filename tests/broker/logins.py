@@ -1,7 +1,5 @@
 """Logs clients in to a broker without sockets, and subscribes them."""
 
-from __future__ import annotations
-
 from tidegate_broker.access import Client
 from tidegate_wire.mqtt.packets import Connect, Subscribe, Subscription
 

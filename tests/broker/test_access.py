@@ -1,7 +1,5 @@
 """What an endpoint does with the decisions of its `Access`: at CONNECT, for each topic, and when rules change."""
 
-from __future__ import annotations
-
 import pytest
 import structlog
 

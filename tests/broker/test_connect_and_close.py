@@ -1,7 +1,5 @@
 """From CONNECT to the end of a connection: sessions, take-over, keep-alive, wills."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.broker.bench import V5, V311, Bench

@@ -1,7 +1,5 @@
 """Tests that password files written by mosquitto_passwd can be read, and that mosquitto reads those written here."""
 
-from __future__ import annotations
-
 import subprocess
 from contextlib import suppress
 from pathlib import Path

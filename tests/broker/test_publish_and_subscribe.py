@@ -1,7 +1,5 @@
 """Messages in and out: acknowledgement after append, QoS 0 to 2, retained, shared, windows, queues."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.broker.bench import V5, V311, Bench, Client

@@ -1,7 +1,5 @@
 """Opens a node's data directory, and creates partitions in it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Builds images of a cluster's metadata."""
 
-from __future__ import annotations
-
 from uuid import UUID
 
 from tidegate_core.cluster.metadata.image import MetadataImage, Topic, user_changed

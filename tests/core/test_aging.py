@@ -1,7 +1,5 @@
 """Records and producers age by the time that the node has run, whatever the date says."""
 
-from __future__ import annotations
-
 import os
 from contextlib import asynccontextmanager
 from dataclasses import replace

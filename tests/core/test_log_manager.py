@@ -1,7 +1,6 @@
 """The data directory: who may open it, what is in it, and what happens to it in the background."""
 
 # ruff: noqa: ASYNC240  # a test looks at its own files, and nothing else runs meanwhile
-from __future__ import annotations
 
 import asyncio
 import json

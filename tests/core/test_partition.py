@@ -1,7 +1,5 @@
 """Tests a partition: what it accepts, when it acknowledges, what consumers see, and what it does when a disk fails."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """Idempotent producers: Kafka's rules for sequences and epochs (KIP-98), and the snapshots of the table."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

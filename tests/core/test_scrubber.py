@@ -1,7 +1,5 @@
 """The background check of logs: it finds what was changed on the disk, and nothing else."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import mmap

@@ -1,7 +1,5 @@
 """Votes on disk: what survives crashes, and what is found out about a disk that forgets or changes bytes."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

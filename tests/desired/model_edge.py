@@ -1,7 +1,5 @@
 """An edge as the gateway sees it: what it keeps, what it reports, and how it answers commands."""
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, field, replace
 

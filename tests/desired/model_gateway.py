@@ -1,7 +1,5 @@
 """The real reconciler and the real CA's folder, between model edges and streams in memory, on a simulated clock."""
 
-from __future__ import annotations
-
 import shutil
 from copy import deepcopy
 from dataclasses import dataclass, field, replace

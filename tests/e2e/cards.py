@@ -1,7 +1,5 @@
 """Boots copies of one SD card image, which join with a reusable token."""
 
-from __future__ import annotations
-
 import json
 import tempfile
 from pathlib import Path

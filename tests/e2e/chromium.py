@@ -1,7 +1,5 @@
 """The options with which the tests start Chromium."""
 
-from __future__ import annotations
-
 CHROMIUM_OPTIONS = [
     "--no-sandbox",
     "--disable-gpu",

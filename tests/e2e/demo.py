@@ -1,7 +1,5 @@
 """Runs `tidegate demo`, and finds what it leaves behind."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Adds servers to a gateway of real services, and loses them."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """A terminal of the test's own, in tmux: a program runs in it, keys are pressed, and its screen is read."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that `tidegate demo` verifies what it shows, and leaves nothing behind however it ends."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

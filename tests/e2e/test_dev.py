@@ -1,7 +1,5 @@
 """A running `tidegate dev`: what it prints works when pasted, and its faults show that nothing is lost."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """Tests `tidegate dev` from start to stop: ports, persistent data, error reports and clean-up."""
 
-from __future__ import annotations
-
 import json
 import socket
 import subprocess

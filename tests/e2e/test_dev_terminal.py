@@ -1,7 +1,5 @@
 """`tidegate dev` as a person sees it: in a terminal, with keys and Ctrl+C."""
 
-from __future__ import annotations
-
 import re
 import sys
 from pathlib import Path

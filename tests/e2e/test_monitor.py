@@ -1,7 +1,5 @@
 """The real monitor on a real cluster, as an operator sees it: an outage, a leader's death, the end of the core."""
 
-from __future__ import annotations
-
 import re
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """The monitor in a real browser: numbers move, keys walk the screens, nothing is loaded from elsewhere."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterator

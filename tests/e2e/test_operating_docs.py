@@ -1,7 +1,5 @@
 """Types sections of the manual on a cluster that is built by hand, and checks the names that the pages use."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

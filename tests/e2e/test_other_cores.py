@@ -1,7 +1,5 @@
 """Tests `tidegate demo` and `tidegate dev` on a cluster that they did not start, on Apache Kafka, and via a broker."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

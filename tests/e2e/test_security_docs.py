@@ -1,7 +1,5 @@
 """Sets up TLS and ACLs by hand, types the manual's section on password files, and checks the output."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

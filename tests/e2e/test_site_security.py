@@ -52,7 +52,7 @@ def gateway(tmp_path_factory):
 def reply(address, identity, request):
     try:
         return heard(address, identity, request)
-    except (ssl.SSLError, ConnectionError):
+    except ssl.SSLError, ConnectionError:
         return b""
 
 

@@ -1,7 +1,5 @@
 """Tests the status reports of edges and bridges in the gateway's own streams, as any Kafka client reads them."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

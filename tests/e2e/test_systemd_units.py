@@ -2,8 +2,6 @@
 restrictions.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

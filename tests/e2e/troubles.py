@@ -1,7 +1,5 @@
 """Lists the entries of the troubleshooting page that the tests provoke."""
 
-from __future__ import annotations
-
 TROUBLES = {
     "a misspelled setting": "did you mean uplink?",
     "a wrong port": "can't be reached: Connection refused... -> is it running?",

@@ -1,7 +1,5 @@
 """A device that receives commands."""
 
-from __future__ import annotations
-
 from tests.support.peers import require_peer
 from tests.support.processes import Process
 

@@ -1,7 +1,5 @@
 """Clocks that a test of the event log sets."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """Provides a minimal uplink that takes events out of a log, and a core that deduplicates as Apache Kafka does."""
 
-from __future__ import annotations
-
 import shutil
 from collections import defaultdict, deque
 from functools import partial

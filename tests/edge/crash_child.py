@@ -3,8 +3,6 @@
 python -m tests.edge.crash_child DIRECTORY LEDGER
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

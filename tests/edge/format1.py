@@ -1,7 +1,5 @@
 """Writes event logs of format 1."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from contextlib import closing

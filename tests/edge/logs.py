@@ -1,7 +1,5 @@
 """Fills an event log, builds its batches and damages its file."""
 
-from __future__ import annotations
-
 from tests.edge.support import burst, event
 from tidegate_edge.event_log import AddBatchSet, EncodedBatch, EventLog, RecordedBatch
 from tidegate_edge.event_log.changes import Change

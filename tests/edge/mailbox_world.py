@@ -1,7 +1,5 @@
 """Connects an edge's mailbox to a bridge's ledger without I/O, over a link that loses and repeats messages."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """A model of everything around the window: log, broker, bridges and core, in memory, driven by one random source."""
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections.abc import Callable

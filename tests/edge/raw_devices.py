@@ -1,7 +1,5 @@
 """Runs a real edge, with devices that write MQTT packets to plain sockets."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 import struct

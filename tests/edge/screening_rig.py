@@ -1,7 +1,5 @@
 """Sends messages through an edge's filters and rate limits."""
 
-from __future__ import annotations
-
 import json
 from contextlib import asynccontextmanager
 

@@ -1,7 +1,5 @@
 """Provides a scripted bridge and core, which answer over a real broker by rules that the test sets."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from copy import deepcopy

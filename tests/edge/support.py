@@ -1,7 +1,5 @@
 """What the edge's tests share."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from collections.abc import AsyncIterator

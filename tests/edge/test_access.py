@@ -1,7 +1,5 @@
 """Tests which clients an edge admits, and what happens when its password and ACL files change."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Set

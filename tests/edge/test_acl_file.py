@@ -1,7 +1,5 @@
 """Tests the rules of mosquitto's ACL file, and the lines that are not valid rules."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from random import Random
 from typing import get_args

@@ -1,7 +1,5 @@
 """The event log says up to which time it has no events left to deliver."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """The table of devices: counts, order, bounds."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 from hypothesis import given

@@ -1,7 +1,5 @@
 """The event log: what is appended is on disk, once, in order, with sequences that are never used twice."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from pathlib import Path

@@ -2,8 +2,6 @@
 gaps.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Tests that damage loses only the affected events, that loss records name them, and that a backup can be restored."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Tests the log's format: records and views, implied batch sets through crashes, and logs that began in format 1."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

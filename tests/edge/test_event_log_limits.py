@@ -1,7 +1,5 @@
 """A full log, a full disk: nothing is acknowledged that is not on disk, nothing goes without a loss record."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sqlite3

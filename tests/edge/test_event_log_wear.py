@@ -1,7 +1,5 @@
 """Tests that an event costs one page write, and that a site above its write budget batches its commits."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.edge.courier import Core, Courier, crashed, drained

@@ -1,7 +1,5 @@
 """Delivered events stay in spare space: exactly those, as no backlog, and only while nothing else needs the space."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import time

@@ -1,7 +1,5 @@
 """Whatever report by exception leaves out, the core ends with each sensor's true last value."""
 
-from __future__ import annotations
-
 import json
 import re
 import tomllib

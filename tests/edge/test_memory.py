@@ -1,7 +1,5 @@
 """Measures the peak resident memory of a real edge whose devices fill all of its default limits at once."""
 
-from __future__ import annotations
-
 import os
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """Receipts stay small and true, however long an edge runs and however often it starts."""
 
-from __future__ import annotations
-
 import json
 from random import Random
 

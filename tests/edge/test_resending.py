@@ -1,7 +1,5 @@
 """An edge notices what the core has lost, resends exactly that, and reports the rest."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -1,7 +1,5 @@
 """Tests real logs that are copied, restored and interrupted at random, against a bridge's record of their progress."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 from random import Random

@@ -1,7 +1,5 @@
 """Tests which stream an event goes to, and which event time it gets."""
 
-from __future__ import annotations
-
 import pytest
 
 from tidegate_edge.devices.router import Route, Router

@@ -1,7 +1,5 @@
 """What happens to an event before it is stored: its device and time, report by exception, and the rate limit."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

@@ -2,8 +2,6 @@
 uplink.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import queue

@@ -40,7 +40,7 @@ class UpgradeModel:
         """Return the first step that the edge asks for within that time."""
         for _ in range(0, seconds, step_s):
             self.now_s += step_s
-            self.readings = Readings(*map(add, self.readings, self.sensors(self.now_s)))
+            self.readings = Readings(*map(add, self.readings, self.sensors(self.now_s), strict=True))
             health = replace(health, readings=self.readings)
             if step := self.progress.step(self.now_s, self.installer, health, is_pending=False):
                 return step
@@ -50,7 +50,7 @@ class UpgradeModel:
         """Let sensors publish for a time before the upgrade. The edge then counts readings every 10 s."""
         self.sensors = sensors
         for self.now_s in range(self.now_s + 1, self.now_s + seconds + 1):  # noqa: B020
-            self.readings = Readings(*map(add, self.readings, sensors(self.now_s)))
+            self.readings = Readings(*map(add, self.readings, sensors(self.now_s), strict=True))
             if self.now_s % 10 == 0:
                 self.progress.trial.flow.note(self.now_s, self.readings)
 

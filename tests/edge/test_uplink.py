@@ -1,7 +1,5 @@
 """The uplink over a real broker: what reaches the bridge, and what happens when links, bridges and batches fail."""
 
-from __future__ import annotations
-
 import json
 import random
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The window step by step: what it asks for after each input."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import pairwise
 

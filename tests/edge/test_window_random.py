@@ -1,7 +1,5 @@
 """Tests the window with lost, duplicated, late and reordered messages, crashes, refusals and two bridges."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

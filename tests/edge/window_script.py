@@ -1,7 +1,5 @@
 """Drives the send window step by step."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from itertools import count

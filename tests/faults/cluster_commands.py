@@ -1,7 +1,5 @@
 """Types commands and produces numbered records, for the tests of a cluster's backups."""
 
-from __future__ import annotations
-
 from confluent_kafka import Producer
 from typer.testing import CliRunner
 

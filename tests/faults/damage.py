@@ -1,7 +1,5 @@
 """Damages a partition's segment."""
 
-from __future__ import annotations
-
 
 def flip(directory, near):
     (segment,) = directory.glob("*.log")

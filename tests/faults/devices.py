@@ -1,7 +1,5 @@
 """Connects an MQTT 5 device to a gateway's edge."""
 
-from __future__ import annotations
-
 from paho.mqtt.enums import CallbackAPIVersion, MQTTProtocolVersion
 
 from tests.support.site import DEADLINE_S, Paho

@@ -1,7 +1,5 @@
 """A gateway whose edge has a disk that can lose its power."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.gateway import Gateway

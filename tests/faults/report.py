@@ -1,7 +1,5 @@
 """Builds the table of docs/reference/measurements.md from the trials' results: python -m tests.faults.report FILE."""
 
-from __future__ import annotations
-
 import json
 import statistics
 import sys

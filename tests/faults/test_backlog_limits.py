@@ -1,7 +1,5 @@
 """A backlog at its limit while the uplink is down: acknowledged = read + what loss records account for, exactly."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager

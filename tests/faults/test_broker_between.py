@@ -1,7 +1,5 @@
 """A broker of another project between the edge and two bridges; bridges and broker are killed under load."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import ExitStack

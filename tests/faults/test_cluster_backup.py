@@ -2,8 +2,6 @@
 docs/operate/core-backup.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import threading

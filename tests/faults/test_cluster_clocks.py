@@ -1,7 +1,5 @@
 """Tests that wall clocks which jump affect neither ordering, nor leases, nor elections."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

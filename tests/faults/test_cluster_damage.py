@@ -1,7 +1,5 @@
 """Nodes as processes, in whose logs a bit flips."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import confluent_kafka

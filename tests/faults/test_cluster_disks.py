@@ -1,7 +1,5 @@
 """Tests cluster nodes whose disks are full or slow, fail a sync, or return corrupted data."""
 
-from __future__ import annotations
-
 import struct
 import time
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Tests a leader that hangs, because it is stopped or its disk is stuck, and then resumes."""
 
-from __future__ import annotations
-
 import re
 import time
 from contextlib import contextmanager

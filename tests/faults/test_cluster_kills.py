@@ -1,7 +1,5 @@
 """Tests kill -9 in a loaded cluster: of leaders repeatedly, of two nodes of five, and of all nodes at once."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests nodes that are stopped, that return with an empty disk, or that are permanently replaced."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import time

@@ -1,7 +1,5 @@
 """Topics are a linearizable object, whatever happens to the controller: checked from what clients were told."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

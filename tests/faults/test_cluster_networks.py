@@ -1,7 +1,5 @@
 """Tests full and one-way network partitions, and flapping, slow and lossy links, in the tests' own namespaces."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable
 from contextlib import closing

@@ -1,7 +1,5 @@
 """A power cut of all nodes at one instant: what was acknowledged is on their disks, and not just in their memory."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that a misconfigured node beside a running cluster exits with one clear message, and does no harm."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Iterator

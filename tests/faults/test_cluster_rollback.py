@@ -1,7 +1,5 @@
 """Tests a node whose disk was rolled back, so that it lacks records that it had acknowledged."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A group of SDK consumers that forms while its coordinator dies, on a stream that was just made."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

@@ -1,7 +1,5 @@
 """Tests a single-node core, as a process, whose disk corrupts data or refuses writes."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

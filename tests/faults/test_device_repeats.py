@@ -1,7 +1,5 @@
 """Tests that an event arrives once if its device missed the acknowledgement and retransmits it."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager

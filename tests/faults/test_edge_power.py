@@ -2,8 +2,6 @@
 
 # ruff: noqa: F811 # a test's argument has the name of an imported fixture
 
-from __future__ import annotations
-
 import asyncio
 import mmap
 import time

@@ -1,7 +1,5 @@
 """The edge's disk fails a sync (EIO, injected into the running process): what was acknowledged is safe all the same."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

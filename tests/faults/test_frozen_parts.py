@@ -1,7 +1,5 @@
 """Tests a component that is frozen for ten seconds with SIGSTOP, like a stalled disk or a paused virtual machine."""
 
-from __future__ import annotations
-
 import signal
 import time
 from pathlib import Path

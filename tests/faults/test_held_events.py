@@ -1,7 +1,5 @@
 """A real edge is killed while `interval_s_min` holds events."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

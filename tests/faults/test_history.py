@@ -1,7 +1,5 @@
 """The checker of histories itself: it finds each kind of broken promise, by hand and on a real core."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import replace

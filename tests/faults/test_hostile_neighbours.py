@@ -1,7 +1,5 @@
 """Clients that attack an edge, all at once, while honest devices run there: these lose nothing; memory is bounded."""
 
-from __future__ import annotations
-
 import random
 import socket
 import threading

@@ -3,8 +3,6 @@
 No acknowledged event may be lost or duplicated.
 """
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The checker of metadata histories, on histories that are known to be linearizable or not."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

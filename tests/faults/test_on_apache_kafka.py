@@ -5,8 +5,6 @@ fail. No acknowledged event may be lost, duplicated or reordered. The seed choos
 moments, and TIDEGATE_FAULT_ROUNDS repeats the whole series.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

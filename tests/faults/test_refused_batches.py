@@ -1,7 +1,5 @@
 """Batches that the bridge or the core will not take: other streams go on, and nothing vanishes in silence."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

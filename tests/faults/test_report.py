@@ -1,7 +1,5 @@
 """Tests the table of fault results."""
 
-from __future__ import annotations
-
 from tests.faults.report import table
 from tests.support.history import Verdict
 from tests.support.trial import Outcome

@@ -3,8 +3,6 @@
 It has no record of what it sent since, and must not lose new events.
 """
 
-from __future__ import annotations
-
 import shutil
 import sqlite3
 from collections import Counter

@@ -1,7 +1,5 @@
 """The rigs for power cuts, failing and slow syncs, small disks and clocks do what their names say, on tiny programs."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The rig for network faults does what its name says: tried with sockets alone, before a cluster is put on it."""
 
-from __future__ import annotations
-
 import os
 import random
 import socket
@@ -59,7 +57,7 @@ def answers(network: Network, source: int, target: int, sent: int = 1, due: int 
                 here.settimeout(30 if received < due else 0.2)
                 here.recv(100)
                 received += 1
-        except (TimeoutError, ConnectionRefusedError):
+        except TimeoutError, ConnectionRefusedError:
             return received
 
 

@@ -1,7 +1,5 @@
 """Tests SIGTERM to each component under load. It must exit with code 0, and no event may be lost or duplicated."""
 
-from __future__ import annotations
-
 import signal
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Real processes with report by exception and a rate limit: every acknowledged message is accounted for."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 

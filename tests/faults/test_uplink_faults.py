@@ -1,7 +1,5 @@
 """A bad link between edge and bridge: it flaps, goes silent, loses the answers, breaks in the middle of a batch."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager

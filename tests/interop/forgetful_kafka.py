@@ -1,7 +1,5 @@
 """An Apache Kafka node that deletes old records and forgets producers at once."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """What the tests of other projects' Kafka clients share."""
 
-from __future__ import annotations
-
 import gc
 import subprocess
 import warnings

@@ -57,7 +57,7 @@ def through_telegraf(core, tmp_path):
         try:
             with build_opener(ProxyHandler({})).open(f"http://127.0.0.1:{port}/query?{question}") as answer:
                 return json.load(answer)["results"][0]["series"][0]["values"]
-        except (URLError, KeyError):
+        except URLError, KeyError:
             return []
 
     with Process([require_peer("influxd"), "-config", str(tmp_path / "influxdb.conf")], tmp_path / "influxd.log"):

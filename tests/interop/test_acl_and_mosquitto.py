@@ -1,7 +1,5 @@
 """Gives the same ACL file to mosquitto and to an edge, and checks that both refuse and deliver the same messages."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import AsyncExitStack

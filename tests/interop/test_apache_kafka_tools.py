@@ -1,7 +1,5 @@
 """Apache Kafka's own command-line tools and Java clients against three core nodes."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

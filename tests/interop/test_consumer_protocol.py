@@ -1,7 +1,5 @@
 """librdkafka's and Java's consumers with `group.protocol=consumer` (KIP-848), against three core nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that ACLs set with Apache Kafka's own tool apply on a cluster of real nodes, also after the controller dies."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Other projects' Kafka clients against a core node in a process of its own."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import subprocess

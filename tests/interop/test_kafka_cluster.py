@@ -1,7 +1,5 @@
 """Other projects' Kafka clients against three core nodes, one of which is killed with kill -9 while they work."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import subprocess

@@ -1,7 +1,5 @@
 """Logins at an Apache Kafka that is set up as hosted ones are, with each mechanism; and Kafka's tools at the core."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys
@@ -107,7 +105,7 @@ def hosted(tmp_path_factory):
             async def logged_in():
                 try:
                     return await cluster_at(*way("SCRAM-SHA-512"))
-                except (LoginRefused, CoreUnreachable):  # the broker still loads the accounts, or what TLS needs
+                except LoginRefused, CoreUnreachable:  # the broker still loads the accounts, or what TLS needs
                     return None
 
             return await until(logged_in, "the login works", 300, every_s=0.05)

@@ -2,8 +2,6 @@
 clients without a certificate from the CA.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """Other projects' MQTT clients against the endpoint: paho-mqtt, mosquitto_pub and mosquitto_sub."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import queue

@@ -1,7 +1,5 @@
 """Other projects' consumers read on through a restore of the core, and Tidegate's counts leave its jump out."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

@@ -1,7 +1,5 @@
 """A producer that writes weeks of a site's readings within minutes, so that a retention has something to delete."""
 
-from __future__ import annotations
-
 import json
 import secrets
 import threading

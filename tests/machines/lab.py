@@ -8,8 +8,6 @@
 Each machine has its own ext4 disk on top of a shared root. A power cut loses all that was not flushed to that disk.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

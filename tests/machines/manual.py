@@ -1,7 +1,5 @@
 """Types the commands of the manual on a lab's machines, and checks the output that the manual quotes."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """Builds this checkout's Debian packages and their signed repository, and serves it to a lab."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A device that publishes numbered readings all the time, and the check that the table has them."""
 
-from __future__ import annotations
-
 import itertools
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Builds Debian root file systems with mmdebstrap, and keeps them in build/ under a hash of their options."""
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import shutil

@@ -3,8 +3,6 @@
 The packages are built by packaging/debian, with its scripts, but hold no code. Only systemctl is a stand-in.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

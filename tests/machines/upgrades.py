@@ -1,7 +1,5 @@
 """Rolls versions out on a lab's machines, and watches the installer at a site."""
 
-from __future__ import annotations
-
 import json
 import platform
 from concurrent.futures import Future, ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """A whole gateway of real processes with their metrics served, for all tests of this folder."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import islice

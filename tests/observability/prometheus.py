@@ -1,7 +1,5 @@
 """Runs a real Prometheus with the example configuration and the rules beside it."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Runs promtool, Prometheus's own checker."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Reads a component's metrics and health over real HTTP."""
 
-from __future__ import annotations
-
 import http.client
 import json
 from collections.abc import Mapping

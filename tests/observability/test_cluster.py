@@ -1,7 +1,5 @@
 """Tests that the metrics of three core nodes show what happens to them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

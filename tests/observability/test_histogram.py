@@ -1,7 +1,5 @@
 """Histograms, and what becomes of them in a scrape."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

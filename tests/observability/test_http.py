@@ -1,7 +1,5 @@
 """Tests the HTTP server for /metrics with misbehaving clients."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator

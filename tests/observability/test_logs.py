@@ -1,7 +1,5 @@
 """Tests what components write to their logs, and what they never write."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests the three components of a running gateway, as Prometheus and a supervisor see them."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

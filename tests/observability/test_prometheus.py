@@ -1,7 +1,5 @@
 """A real Prometheus scrapes a real gateway, by the example configuration and with the rules beside it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any

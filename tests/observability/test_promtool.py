@@ -1,7 +1,5 @@
 """Runs promtool, Prometheus's own checker, on the components' metrics and on the alert rules."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Checks that each test in bugs.toml passes without its bug, and fails with it. The bugs go into a copy."""
 
-from __future__ import annotations
-
 import argparse
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Reads the list of bugs, and plants them in a copy of the checkout."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import shutil

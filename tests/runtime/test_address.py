@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 
 from tidegate_runtime.address import Address, AddressError, MqttUrl, hide_password

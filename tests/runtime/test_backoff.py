@@ -1,7 +1,5 @@
 """Tests the exponential backoff that all components share."""
 
-from __future__ import annotations
-
 import pytest
 
 from tidegate_runtime.backoff import Backoff

@@ -1,7 +1,5 @@
 """Logins as values and from Kafka's files; SCRAM; tokens; a conversation's frames."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 from base64 import b64decode

@@ -1,7 +1,5 @@
 """Tests the hand-written Produce codec against kio's."""
 
-from __future__ import annotations
-
 import struct
 from datetime import timedelta
 from typing import Any

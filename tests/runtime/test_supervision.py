@@ -1,7 +1,5 @@
 """Tests that no task of a component fails unnoticed, and that no client's task ends the component."""
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import subprocess

@@ -1,7 +1,5 @@
 """Handshakes of real certificates, in memory."""
 
-from __future__ import annotations
-
 import shutil
 import ssl
 from datetime import UTC, datetime, timedelta

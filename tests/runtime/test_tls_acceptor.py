@@ -1,7 +1,5 @@
 """A listener with TLS, and clients over real sockets: Python's own, and openssl's."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import random

@@ -1,7 +1,5 @@
 """Tests the token bucket that all components share."""
 
-from __future__ import annotations
-
 import pytest
 
 from tidegate_runtime.token_bucket import TokenBucket

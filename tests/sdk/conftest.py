@@ -1,7 +1,5 @@
 """A core for the tests of the SDK: the real one, in its own process."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

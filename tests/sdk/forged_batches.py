@@ -1,7 +1,5 @@
 """Writes record batches that a consumer can't read."""
 
-from __future__ import annotations
-
 import struct
 from datetime import timedelta
 

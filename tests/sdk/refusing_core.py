@@ -2,8 +2,6 @@
 coordinating a group.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from collections.abc import AsyncIterator

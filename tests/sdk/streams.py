@@ -1,7 +1,5 @@
 """Streams to read from: written with an ordinary Kafka producer, in the layout that an edge writes."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import time

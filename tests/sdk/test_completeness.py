@@ -1,7 +1,5 @@
 """The time up to which an edge's events are complete."""
 
-from __future__ import annotations
-
 import random
 import time
 from datetime import UTC, datetime

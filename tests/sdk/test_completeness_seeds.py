@@ -1,7 +1,5 @@
 """A member's complete times in seeded histories, the scan of unread batches, and the requests for reports. No I/O."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Reading streams without a group, from a real core."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

@@ -1,7 +1,5 @@
 """`Consumer(completeness=True)` against a core node. The tests write the events and the status reports."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Groups and commits, with a real core."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
@@ -12,6 +10,8 @@ from unittest import mock
 
 import pytest
 from confluent_kafka import KafkaError, KafkaException
+lazy from confluent_kafka import Consumer as KafkaConsumer
+lazy from confluent_kafka import TopicPartition
 
 from tests.sdk.refusing_core import RefusingCore
 from tests.sdk.streams import Core, assert_in_order, numbers
@@ -133,9 +133,6 @@ async def test_automatic_commits_happen_while_the_loop_runs(core: Core, monkeypa
 
 
 def _committed(core: Core, stream: str) -> int:
-    from confluent_kafka import Consumer as KafkaConsumer  # noqa: PLC0415 # an outsider's view
-    from confluent_kafka import TopicPartition  # noqa: PLC0415
-
     outsider = KafkaConsumer({"bootstrap.servers": core.address, "group.id": f"group-of-{stream}"})
     (partition,) = outsider.committed([TopicPartition(stream, 0)], timeout=10)
     outsider.close()

@@ -1,7 +1,5 @@
 """The SDK's examples run, and its pages leave nothing of the public API out."""
 
-from __future__ import annotations
-
 import inspect
 import re
 import sqlite3

@@ -1,7 +1,5 @@
 """Ordinary jobs: a nightly run, batches by size and time, offsets in the user's database, and stopping."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import subprocess

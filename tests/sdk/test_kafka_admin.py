@@ -1,7 +1,5 @@
 """Tests the admin client against a single core node, a cluster of three, and a Kafka that supports few of its APIs."""
 
-from __future__ import annotations
-
 import asyncio
 import struct
 import time

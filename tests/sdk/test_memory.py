@@ -1,7 +1,5 @@
 """Tests that events which compress very well can't make a consumer hold much memory."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """What scripts and notebooks use: the blocking loop, tables of events, pickling, and identities."""
 
-from __future__ import annotations
-
 import json
 import pickle
 from dataclasses import replace

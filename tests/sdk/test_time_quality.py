@@ -1,7 +1,5 @@
 """`time_quality` describes the event's time, whether the edge or the device gave it."""
 
-from __future__ import annotations
-
 import pytest
 
 from tidegate import Event

@@ -1,7 +1,5 @@
 """Tests that an unreadable record does not keep other records from being read."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

@@ -1,7 +1,5 @@
 """The device without I/O: what it sends, what it sends again, and what survives losses and power cuts."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

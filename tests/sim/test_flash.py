@@ -1,7 +1,5 @@
 """The flash file: what survives a crash at any byte, and what is refused."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

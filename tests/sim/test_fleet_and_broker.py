@@ -1,7 +1,5 @@
 """Fleets against a real mosquitto: what a subscriber receives is what the ledger says."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

@@ -1,7 +1,5 @@
 """Fleets against Tidegate's own MQTT endpoint: in QoS 2 each event once, through power cuts and lost connections."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """The fleet's ledger: each event once, whole lines only, one fleet at a time."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Signals, clocks and traces: the same seed gives the same values."""
 
-from __future__ import annotations
-
 from itertools import islice
 from pathlib import Path
 from random import Random

@@ -1,7 +1,6 @@
 """`python -m tests.simulator --seed N -v` replays one seed; `--seeds N` runs many on all cores."""
 
 # ruff: noqa: T201  # a command talks to its user
-from __future__ import annotations
 
 import argparse
 import signal

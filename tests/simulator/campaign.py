@@ -1,7 +1,5 @@
 """Many seeds on all cores: progress, and the seeds that break something with the command that replays one."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ They use the Kafka protocol, record every response, and always have a timeout. T
 `tests.support`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 from collections.abc import Awaitable, Callable, Sequence
@@ -78,7 +76,7 @@ class Clients:
         try:
             async with asyncio.timeout(TIMEOUT_S):
                 answer = await self._cluster.network.ask(CLIENT, node.address, frame, may_double=api is Api.PRODUCE)
-        except (TimeoutError, LinkBroken):
+        except TimeoutError, LinkBroken:
             return None
         return decode_response(response_type(api, version), answer)[1]
 

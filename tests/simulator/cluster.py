@@ -4,8 +4,6 @@ A node is started, killed and started again; each time is a `Life`. Everything t
 system is simulated while the cluster runs (`Cluster.running`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

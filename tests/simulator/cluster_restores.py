@@ -1,7 +1,5 @@
 """Runs one seed in which nodes are restored from backups several times, and crash in the elections that follow."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Runs one seed with whole nodes: a cluster is created, used and disturbed, and then left to recover and checked."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping

@@ -8,8 +8,6 @@ Every life of a node gets a folder of its own, made from what its last one left:
 its tasks are cleared away, it does to files that nobody looks at any more.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Combines an edge's stream policies with flapping links, a full log, a full disk, clock steps and restarts."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import tempfile

@@ -4,8 +4,6 @@ The edge is the whole `Agent`: broker, screening, event log on SQLite, and uplin
 sockets, threads and clocks are replaced.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import time

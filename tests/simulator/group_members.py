@@ -5,8 +5,6 @@ sent a request that the coordinator accepted. After that the coordinator may hav
 still believes that it owns its partitions, and its commits must be refused once another member has taken them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections import Counter

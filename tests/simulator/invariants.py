@@ -4,8 +4,6 @@ Source: Ongaro's thesis, figure 3.2 (election safety, leader completeness, state
 (commitment of entries from earlier terms).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Hashable, Iterable, Sequence
 from typing import Final, NamedTuple

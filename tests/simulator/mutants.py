@@ -3,8 +3,6 @@
 They are put into the real classes for the time of a test, and nowhere else.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

@@ -5,8 +5,6 @@ duplicate and reorder them, or that fail in one or both directions.
 encoded, and is decoded, by the real codecs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from collections.abc import Awaitable, Callable, Mapping

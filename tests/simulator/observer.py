@@ -1,7 +1,5 @@
 """Checks every replica of the real nodes against the invariants whenever it may have changed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass

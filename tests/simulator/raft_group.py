@@ -4,8 +4,6 @@ Messages are lost, delayed, duplicated and reordered, disks lose what was not sy
 speeds.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 from collections.abc import Callable

@@ -1,10 +1,8 @@
 """Simulates one replica in memory: the real Raft core, and a model of the replication around it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from tests.simulator.invariants import Batch
 from tidegate_core.raft.messages import (
@@ -21,9 +19,7 @@ from tidegate_core.raft.messages import (
 from tidegate_core.raft.replica import Replica
 from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
 from tidegate_wire.kafka.messages import ErrorCode
-
-if TYPE_CHECKING:
-    from tests.simulator.raft_group import Group
+lazy from tests.simulator.raft_group import Group
 
 TIMING: Final = Timing(election_timeout_ms=1000, stagger_ms=80, retry_ms=250)
 SWEEP_MS: Final = 100

@@ -1,7 +1,5 @@
 """Runs one seed at the Raft level: a group is created, disturbed, and left to recover."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random

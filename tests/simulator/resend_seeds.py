@@ -1,7 +1,5 @@
 """Rolls a real core back under a real bridge and edge, also during a resend and together with a restored edge."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -3,8 +3,6 @@
 The bridge is `UplinkService` with its Kafka client. Only its MQTT listener and the sockets are replaced.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Seeds of whole nodes, and the bugs that they have to find."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 

@@ -1,7 +1,5 @@
 """Runs an edge with all its policies through bad days, and plants bugs that must be found."""
 
-from __future__ import annotations
-
 from collections import Counter
 from unittest.mock import AsyncMock, patch
 

@@ -1,7 +1,5 @@
 """Runs a consumer group with members of both protocols on simulated clusters, and plants bugs that must be found."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulator import mutants

@@ -1,7 +1,5 @@
 """The checkers on histories that are bad on purpose: a checker that finds nothing proves nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Seeds of the Raft level, and the bugs that it has to find."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 

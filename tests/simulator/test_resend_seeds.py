@@ -1,7 +1,5 @@
 """Rolls the core back at random under a real bridge and edge, and plants bugs that must be found."""
 
-from __future__ import annotations
-
 from collections import Counter
 from unittest.mock import patch
 

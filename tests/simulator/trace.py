@@ -1,7 +1,5 @@
 """Records the events of a run in order, as a hash for comparing two runs and as readable lines."""
 
-from __future__ import annotations
-
 import hashlib
 from collections import deque
 from collections.abc import Callable

@@ -8,8 +8,6 @@ Callbacks belong to a `Life`, one process of a node that the simulator can kill:
 everything that a life begins.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import selectors
@@ -19,11 +17,8 @@ from concurrent.futures import Executor, Future
 from contextlib import contextmanager
 from contextvars import Context, ContextVar
 from random import Random
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final
 from unittest.mock import patch
-
-T = TypeVar("T")
-P = ParamSpec("P")
 
 STARTS_AT_S: Final = 1000.0
 
@@ -139,7 +134,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         if error is not None and (life is None or not life.is_dead):
             self.fail(error)
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run it to its end.
 
         Raises:
@@ -178,7 +173,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         """What a job tells its loop arrives a little later."""
         return self.call_later(self.random.uniform(0, 0.0005), callback, *args, context=context)
 
-    def run_in_executor(  # type: ignore[override]  # typeshed has a TypeVarTuple here
+    def run_in_executor[T](  # type: ignore[override]  # typeshed has a TypeVarTuple here
         self, executor: Executor | None, func: Callable[..., T], *args: Any
     ) -> asyncio.Future[T]:
         done: asyncio.Future[T] = self.create_future()
@@ -261,7 +256,7 @@ class VirtualExecutor(Executor):
             wanted_s = self._last_start_s = max(wanted_s, self._last_start_s + 1e-6)
         return wanted_s
 
-    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Run it soon. Nobody in the core waits for what this returns."""
         assert not kwargs
         self._loop.run_in_executor(self, fn, *args)

@@ -1,7 +1,5 @@
 """Runs mosquitto, a subscriber and the MQTT sink's target."""
 
-from __future__ import annotations
-
 from contextlib import asynccontextmanager, contextmanager
 
 from paho.mqtt.client import Client

@@ -1,7 +1,5 @@
 """Reads the Parquet sink's files with DuckDB."""
 
-from __future__ import annotations
-
 import duckdb
 
 

@@ -1,7 +1,5 @@
 """Opens the PostgreSQL sink's target, writes readings to it and changes its tables."""
 
-from __future__ import annotations
-
 import json
 import os
 import pickle

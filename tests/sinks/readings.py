@@ -1,7 +1,5 @@
 """Feeds readings and gaps to the PostgreSQL sink, for the tests of its summaries."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from typing import NamedTuple

@@ -123,7 +123,7 @@ def minio(directory, port, console_port):
         try:
             with build_opener(ProxyHandler({})).open(f"http://127.0.0.1:{port}/minio/health/cluster", timeout=5):
                 return True
-        except (URLError, OSError):
+        except URLError, OSError:
             return False
 
     with Process([*command, str(directory / "minio")], directory / "minio.log", environment):

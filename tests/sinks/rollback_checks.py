@@ -1,7 +1,5 @@
 """Checks running sinks through a rollback of the built-in core or of Apache Kafka."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 
 from tests.sinks.mqtt_rig import broker, subscriber

@@ -1,7 +1,5 @@
 """Builds Sparkplug B events."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from tests.sinks.rig import event

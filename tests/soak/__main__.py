@@ -58,7 +58,7 @@ def run(minutes):
         try:
             for record in soak(gateway, minutes):
                 print(json.dumps(record), file=file, flush=True)
-        except (Exception, KeyboardInterrupt):  # the samples so far still get their table
+        except Exception, KeyboardInterrupt:  # the samples so far still get their table
             traceback.print_exc()
     return path
 

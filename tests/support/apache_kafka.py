@@ -1,7 +1,5 @@
 """Runs Apache Kafka's command-line tools and clusters. Maven fetches the jars, once for each pom.xml."""
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Creates CAs and certificates for tests, in the same way as `tidegate pki`."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 

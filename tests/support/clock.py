@@ -1,7 +1,5 @@
 """A wall clock that jumps under a running process, by libfaketime; its monotonic clock goes on as it should."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.support.peers import require_peer

@@ -1,7 +1,5 @@
 """A core cluster of real processes: nodes that are killed, frozen, wiped and started again, each with its own port."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 import sys
@@ -192,7 +190,7 @@ class Cluster:
         """One node's picture; None if it gives none."""
         try:
             return view_cluster(self.plans[node_id].address, topic)
-        except (OSError, MessageError):
+        except OSError, MessageError:
             return None
 
     def leaders(self, topic: str, *asked: int) -> dict[int, int]:
@@ -265,7 +263,7 @@ class Cluster:
             for index in behind & leaders.keys():
                 try:
                     caught_up = view_caught_up(self.plans[leaders[index]].address, topic, index) or {}
-                except (OSError, MessageError):
+                except OSError, MessageError:
                     continue
                 if all(caught_up.get(node_id, -1) >= since_ms for node_id in self.node_ids):
                     behind.discard(index)

@@ -1,7 +1,5 @@
 """Lists the releases, and provides their programs. Benchmarks can also run those of any other commit."""
 
-from __future__ import annotations
-
 import compileall
 import fcntl
 import os

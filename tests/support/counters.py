@@ -1,7 +1,5 @@
 """What faulty meters send, and the increase of each of their steps."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from tidegate.mapping_fields import FieldMeaning, Meaning

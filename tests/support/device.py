@@ -1,12 +1,10 @@
 """A device under the test's control, packet by packet, over a blocking socket."""
 
-from __future__ import annotations
-
 import socket
 import struct
 from contextlib import suppress
 from types import TracebackType
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 
 from tidegate_wire.mqtt.decode import Decoder
 from tidegate_wire.mqtt.encode import encode
@@ -22,8 +20,6 @@ from tidegate_wire.mqtt.packets import (
 from tidegate_wire.mqtt.properties import NO_PROPERTIES, Properties
 
 ANSWER_TIMEOUT_S: Final = 30.0
-
-P = TypeVar("P")
 
 
 class Device:
@@ -71,7 +67,7 @@ class Device:
         assert self._socket is not None, "not connected"
         self._socket.sendall(data)
 
-    def receive(self, kind: type[P], timeout_s: float = ANSWER_TIMEOUT_S) -> P:
+    def receive[P](self, kind: type[P], timeout_s: float = ANSWER_TIMEOUT_S) -> P:
         """The next packet, which has to be of this kind.
 
         Raises:

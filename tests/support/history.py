@@ -3,8 +3,6 @@
 Sans-IO: `load` records while it runs, tests of the checker write histories by hand. Times are seconds of one clock.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields

@@ -1,7 +1,5 @@
 """System calls of a running process that fail or take long, by strace: a disk that breaks, or is slow."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

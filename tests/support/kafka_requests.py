@@ -1,7 +1,5 @@
 """Single Kafka requests to one node, each on a connection of its own: no client library retries or looks elsewhere."""
 
-from __future__ import annotations
-
 import datetime
 import socket
 import struct

@@ -5,15 +5,12 @@ remembered, as in Lowe, "Testing for linearizability" (2017). Histories of diffe
 (linearizability is local), which keeps each search short.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import reduce
 from operator import or_
-from typing import Final, Generic, TypeVar
+from typing import Final
 
-S = TypeVar("S", bound=Hashable)
 """State of the object."""
 
 STEPS_MAX: Final = 2_000_000
@@ -36,12 +33,12 @@ class Operation:
     session, and never from the future."""
 
 
-Step = Callable[[S, Operation], Iterable[S]]
+type Step[S] = Callable[[S, Operation], Iterable[S]]
 """The states that an operation may lead to from a state, given its outcome; none: it can't have happened there."""
 
 
 @dataclass(frozen=True, slots=True)
-class Explanation(Generic[S]):
+class Explanation[S: Hashable]:
     """The longest order that was found."""
 
     order: tuple[Operation, ...]
@@ -63,7 +60,7 @@ class Explanation(Generic[S]):
         return "\n".join(lines)
 
 
-def explain(operations: Sequence[Operation], initial: S, step: Step[S]) -> Explanation[S]:
+def explain[S: Hashable](operations: Sequence[Operation], initial: S, step: Step[S]) -> Explanation[S]:
     """Search for a linearization.
 
     Raises:
@@ -72,7 +69,7 @@ def explain(operations: Sequence[Operation], initial: S, step: Step[S]) -> Expla
     return _Search(operations, initial, step).run()
 
 
-class _Search(Generic[S]):
+class _Search[S: Hashable]:
     """Depth first over sets of operations done, kept as bits."""
 
     def __init__(self, operations: Sequence[Operation], initial: S, step: Step[S]) -> None:

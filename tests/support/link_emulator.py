@@ -8,8 +8,6 @@ between any two places but CLEAN_ADDRESS, and is answered with `set`. Ends with 
 standard library.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import fcntl

@@ -2,8 +2,6 @@
 committed offsets.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

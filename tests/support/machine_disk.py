@@ -1,7 +1,5 @@
 """Checks the disk that holds the tests' data, because the monitor rightly warns when that disk is nearly full."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 

@@ -6,8 +6,6 @@ of systemd there is what pages use: units from packaging/systemd/ are started by
 `scp FILES MACHINE:FOLDER` copies to the machine's directory.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

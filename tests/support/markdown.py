@@ -1,7 +1,5 @@
 """What tests need of Markdown: fenced blocks, headings, links."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass

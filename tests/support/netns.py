@@ -4,8 +4,6 @@ All namespaces hang on one switch: a bridge in the clients' namespace, or, for d
 machine's own network is not touched. Needs root, iproute2 and nftables.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import itertools

@@ -1,7 +1,5 @@
 """Other projects' programs that tests run against; a missing one skips its tests, or fails them where CI needs all."""
 
-from __future__ import annotations
-
 import shutil
 
 import pytest

@@ -1,7 +1,5 @@
 """TCP ports for programs that can't listen on port 0, or that come back on the port they had."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

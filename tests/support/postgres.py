@@ -1,7 +1,5 @@
 """A PostgreSQL server of the test's own, on a free port of 127.0.0.1."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

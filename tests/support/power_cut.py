@@ -5,8 +5,6 @@ time. Whoever writes stands still meanwhile: the images are of the same instant.
 whole, never torn or re-ordered; the simulator does that. Needs root, loop devices and xfsprogs.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Real processes for tests: started on free ports, watched, killed by their pid, their output shown on failure."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """A TCP relay with faults: what a bad link does to an uplink, at the test's command."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

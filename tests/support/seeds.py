@@ -1,7 +1,5 @@
 """Random choices of a test, with a seed that a failure shows."""
 
-from __future__ import annotations
-
 import os
 import random
 

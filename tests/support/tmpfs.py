@@ -1,7 +1,5 @@
 """A small file system of a test's own, to be filled up."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """An OAuth server on loopback that gives signed tokens for client credentials."""
 
-from __future__ import annotations
-
 import json
 import threading
 import time

@@ -1,7 +1,5 @@
 """Clients that make, delete and look at topics through any node, and what a topic is to the linearizability checker."""
 
-from __future__ import annotations
-
 import random
 import threading
 import time
@@ -129,7 +127,7 @@ def _carry_out(node: Address, name: str, action: Action, replicas: int) -> str |
             code = delete_topic(node, name, REQUEST_TIMEOUT_S)
         else:
             code = create_topic(node, name, action[1], replicas, REQUEST_TIMEOUT_S)
-    except (OSError, MessageError):
+    except OSError, MessageError:
         return None
     outcomes = {
         ErrorCode.none: "done",

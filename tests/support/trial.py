@@ -4,8 +4,6 @@ time.
 Each trial prints its line; with TIDEGATE_FAULT_REPORT=FILE it is appended there too, for `tests.faults.report`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

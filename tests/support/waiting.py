@@ -1,7 +1,5 @@
 """The one way in which tests wait for something that sets no event: `wait_until`, or `until` in an event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import time

@@ -1,7 +1,5 @@
 """Drives the monitor in tests, by giving it a snapshot and reading the text on its screen."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.tui import pictures

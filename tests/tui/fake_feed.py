@@ -3,8 +3,6 @@
 It shows the snapshots that it is given, and records the changes that it is asked to make.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 

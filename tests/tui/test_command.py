@@ -1,7 +1,5 @@
 """Tests the `tidegate tui` command line, and that each error says what to do next."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """Tests the key bar: its text, clicks on it, and that it leaks nothing."""
 
-from __future__ import annotations
-
 import gc
 from collections import Counter
 

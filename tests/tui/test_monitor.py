@@ -1,7 +1,5 @@
 """What the monitor does, key by key: driven as a person drives it, read as the text on its screen."""
 
-from __future__ import annotations
-
 import csv
 import json
 from dataclasses import replace

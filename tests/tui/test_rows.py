@@ -1,7 +1,5 @@
 """Tables without a terminal: layout, filter, order; and numbers and text as they are shown."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

@@ -1,7 +1,5 @@
 """80x24, which every terminal has: no number is cut off, and what does not fit is said elsewhere on the screen."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

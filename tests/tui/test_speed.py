@@ -1,7 +1,5 @@
 """Tests that the monitor does no work for what is not visible. `bench/monitor.py` measures the timings."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

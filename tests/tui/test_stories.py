@@ -1,7 +1,5 @@
 """Tests typical uses of the monitor, each as a sequence of keys and the resulting screen."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests the monitor's web server and its page without a browser. tests/e2e/test_monitor_web.py uses one."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

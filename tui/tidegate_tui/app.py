@@ -1,7 +1,5 @@
 """Runs the Textual app, which passes the feed's snapshots to the screen that is open."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

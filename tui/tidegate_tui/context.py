@@ -1,7 +1,5 @@
 """Defines what every screen is given: the source of its data, its permissions and its drawing characters."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -1,14 +1,12 @@
 """Defines the dialogs that open over a screen: help, a choice, an export, a form and a confirmation."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json
 from abc import abstractmethod
 from collections.abc import Iterable, Mapping, Sequence, Set
 from pathlib import PurePath
-from typing import ClassVar, TypeVar
+from typing import ClassVar
 
 from textual.app import ComposeResult
 from textual.binding import Binding, BindingType
@@ -22,8 +20,6 @@ from tidegate_tui.export import Export, export_text, rows_in_words, write_export
 from tidegate_tui.text import safe_text
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.uplink.commands import EXPIRES_S, Command
-
-Answer = TypeVar("Answer")
 
 # A short list to choose from, over the screen.
 
@@ -203,7 +199,7 @@ class ExportDialog(ModalScreen[str | None]):
         self.dismiss(None)
 
 
-class FormDialog(ModalScreen[Answer | None]):
+class FormDialog[Answer](ModalScreen[Answer | None]):
     """Asks for several texts. Its result is what `parse` makes of them, or None if the user cancels."""
 
     BINDINGS: ClassVar[list[BindingType]] = [Binding("escape", "dismiss", "Cancel", key_display="Esc")]

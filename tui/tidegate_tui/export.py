@@ -1,14 +1,11 @@
 """Exports tables as JSONL or CSV files, and builds shell commands that show a selection."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path, PurePath
-from typing import TypeAlias
 
 from tidegate.event import Event
 from tidegate_admin.observe.state.feed import TailFrom
@@ -19,7 +16,7 @@ from tidegate_wire.uplink.event import EDGES_STREAM, LOSS_STREAM
 # Tables as files: JSONL or CSV, by the name's ending.
 
 
-Scalar: TypeAlias = str | int | float | bool | None
+type Scalar = str | int | float | bool | None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

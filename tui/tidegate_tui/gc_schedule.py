@@ -6,8 +6,6 @@ young objects are collected as usual, and the whole heap is collected only when 
 is never idle, the collection runs right after a key press has been drawn.
 """
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable
 from contextlib import ExitStack

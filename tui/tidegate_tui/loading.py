@@ -1,7 +1,5 @@
 """Decides whether data is still loading, so that no screen presents what it has not read as nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Lists the monitor's screens with their keys, and switches between them."""
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 from textual.app import App

@@ -1,7 +1,5 @@
 """Defines the operator's commands that the monitor offers. The command line supplies them, from its own code."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol
 

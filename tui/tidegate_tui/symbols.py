@@ -3,8 +3,6 @@
 Health is always shown as a symbol and a word. Colour is only an addition.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum

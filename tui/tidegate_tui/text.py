@@ -4,11 +4,9 @@ Text from devices must never be interpreted, neither as terminal escape sequence
 escaped here, and then drawn as `textual.content.Content`, never as a markup string.
 """
 
-from __future__ import annotations
-
 import unicodedata
 from enum import StrEnum
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from rich.cells import cell_len, set_cell_size
 
@@ -104,7 +102,7 @@ class Piece(NamedTuple):
     ink: TextRole = TextRole.PLAIN
 
 
-Line: TypeAlias = tuple[Piece, ...]
+type Line = tuple[Piece, ...]
 
 
 def plain(line: Line) -> str:

@@ -1,7 +1,5 @@
 """Defines the monitor's colour themes, and the filter for terminals that support only ASCII."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Final
 

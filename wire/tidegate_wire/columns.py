@@ -1,22 +1,17 @@
 """Processes one field of many messages at once, without a Python step or object for each message."""
 
-from __future__ import annotations
-
 import struct
 import sys
 from array import array
 from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 from operator import itemgetter
-from typing import Final, TypeVar
-
-K = TypeVar("K")
-V = TypeVar("V")
+from typing import Final
 
 _IS_SWAPPED: Final = sys.byteorder == "little"
 
 
-def look_up(table: Mapping[K, V], keys: Sequence[K]) -> Sequence[V]:
+def look_up[K, V](table: Mapping[K, V], keys: Sequence[K]) -> Sequence[V]:
     """Return the value of each key. A key that occurs many times is looked up only once."""
     if len(table) > 1 and len(keys) > 1:
         values: Sequence[V] = itemgetter(*keys)(table)
@@ -24,7 +19,7 @@ def look_up(table: Mapping[K, V], keys: Sequence[K]) -> Sequence[V]:
     return [table[keys[0]]] * len(keys) if keys else []
 
 
-def distinct(column: Sequence[V]) -> tuple[V, ...]:
+def distinct[V](column: Sequence[V]) -> tuple[V, ...]:
     """Return each value of a column once. It is fastest if all values are equal."""
     if column and column[0] == column[-1] and column.count(column[0]) == len(column):
         return (column[0],)

@@ -7,8 +7,6 @@ TidegateError            what failed, why, and (in the hint) what to do next
 +-- IntegrityError       exit code 5: data is lost, duplicated, out of order or damaged
 """
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 

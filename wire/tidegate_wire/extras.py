@@ -1,13 +1,12 @@
 """Words the command that adds an extra to this installation, whether pip, uv, apt or a container build made it."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import sys
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
+lazy from importlib import metadata
 
 _ONLY_WITH_PIP: Final = {"amqtt", "frames"}
 """The extras that are not part of `all`, and so are in no Debian package."""
@@ -20,8 +19,6 @@ _IMAGES: Final = {
 
 def install_command(extra: str | None) -> str:
     """Return the shell command that installs an extra's packages. With None, it installs only the base ones."""
-    from importlib import metadata  # noqa: PLC0415 # it loads slowly, and only an error needs it
-
     wanted = f"[{extra}]" if extra else ""
     installer = (metadata.distribution("tidegate").read_text("INSTALLER") or "").strip()
     is_packaged = installer.startswith("tidegate-")

@@ -1,7 +1,5 @@
 """Defines how many sites a gateway can have. Every limit that grows with the fleet derives from this number."""
 
-from __future__ import annotations
-
 from typing import Final
 
 SITES_MAX: Final = 250_000

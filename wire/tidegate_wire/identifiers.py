@@ -1,7 +1,5 @@
 """Defines a type for each kind of number, so that an offset is never passed where an epoch belongs."""
 
-from __future__ import annotations
-
 from typing import NewType
 
 Offset = NewType("Offset", int)

@@ -3,8 +3,6 @@
 Each stream is created with one partition. The constant for its name is in the module that has its records' format.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum

@@ -1,7 +1,5 @@
 """Names the streams that hold a gateway's mappings. `tidegate.mapping_records` has the format of a mapping."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Container

@@ -4,8 +4,6 @@
 cluster that the gateway has left, or one that is only half filled.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import asdict, dataclass

@@ -1,7 +1,5 @@
 """Turns what an operator wants to allow or deny into ACLs, and ACLs back into words. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple

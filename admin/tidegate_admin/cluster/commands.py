@@ -1,19 +1,15 @@
 """Explains why a command to devices, or its cancellation, has not had its effect."""
 
-from __future__ import annotations
-
 import asyncio
 import glob
 import json
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from tidegate_admin.fleet.sites.labels import nearest
 from tidegate_runtime.hints import by_platform, restart
 from tidegate_wire.errors import RefusedError, TidegateError, UnreachableError
 from tidegate_wire.uplink.commands import ALL, NO_RULE, Status
-
-if TYPE_CHECKING:
-    from tidegate.gateway import Gateway, Sent
+lazy from tidegate.gateway import Gateway, Sent
 
 HINTS_MAX: Final = 10
 """Only the first unknown edges get a hint, because finding a similar name is slow in a large fleet."""
@@ -31,7 +27,7 @@ async def unknown_edges(gateway: Gateway, sent: Sent) -> dict[str, str]:
     try:
         async with asyncio.timeout(_LOOK_UP_TIMEOUT_S):
             known = set(await gateway.edges())
-    except (TidegateError, TimeoutError):  # sending does not need the right to read status reports
+    except TidegateError, TimeoutError:  # sending does not need the right to read status reports
         return {}
     unknown = [edge for edge in not_fetched(sent) if edge not in known]
     return {edge: nearest(edge, known) if index < HINTS_MAX else "" for index, edge in enumerate(unknown)}

@@ -1,13 +1,11 @@
 """Checks whether consumer groups may be reset or deleted, and works out the offsets of a reset."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import threading
 from collections.abc import Sequence
 from datetime import datetime
-from typing import Final, Literal, NamedTuple, TypeAlias
+from typing import Final, Literal, NamedTuple
 
 from tidegate.alarms import ALARMS_GROUP
 from tidegate.event import StreamPartition
@@ -21,8 +19,9 @@ from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.writes import Write, note_write
 from tidegate_wire.errors import ConfigError, UnreachableError
 from tidegate_wire.kafka.offset_jumps import OffsetJump, count_offsets
+lazy from tidegate.reading.offset_lookup import offsets_at_time
 
-Target: TypeAlias = Literal["start", "end"] | int | datetime
+type Target = Literal["start", "end"] | int | datetime
 
 _ENDS: Final[dict[str, Target]] = {"start": "start", "earliest": "start", "end": "end", "latest": "end"}
 _NAME_BYTES_MAX: Final = 32_767
@@ -202,8 +201,6 @@ async def offsets_since(
     partitions: Sequence[StreamPartition], time: datetime, core: str, login: Login
 ) -> dict[StreamPartition, int]:
     """Search as the SDK does for a consumer's `start`, which a device with a wrong clock does not mislead."""
-    from tidegate.reading.offset_lookup import offsets_at_time  # noqa: PLC0415 # only a time needs the extra `sdk`
-
     stop = threading.Event()
     try:
         return await asyncio.to_thread(offsets_at_time, partitions, time, core=core, login=login, stop=stop)

@@ -4,8 +4,6 @@ They only allow, and name no more than the gateway's own topics and groups. So o
 components, which the denies of the roles of `tidegate acl add` would prevent.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections import defaultdict

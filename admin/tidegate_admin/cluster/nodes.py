@@ -3,8 +3,6 @@
 The long procedures yield a line of progress at each step, and may repeat a line while they wait.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 from collections.abc import AsyncIterator, Iterator

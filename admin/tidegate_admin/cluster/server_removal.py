@@ -3,8 +3,6 @@
 Each step can be repeated, so an interrupted removal is finished by running it again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

@@ -4,8 +4,6 @@ All functions raise `TidegateError` if the cluster does not answer, or refuses. 
 the group has no members. No offset moves.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Carries out `tidegate stream adopt` and `disown`, which decide whose a topic of a shared cluster is."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from tidegate.kafka_admin import KafkaAdmin, ownership, streams

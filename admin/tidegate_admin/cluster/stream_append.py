@@ -1,7 +1,5 @@
 """Writes records to one of Tidegate's own streams with the admin client."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection
 from functools import partial

@@ -1,7 +1,5 @@
 """Reads and writes `tidegate.streams`, from which a bridge creates a deleted stream again as it was (ADR 0057)."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
@@ -98,7 +96,7 @@ async def read_returned(admin: KafkaAdmin, now_ms: int) -> ReturnedStreams:
     try:
         records = newest_records(await read_newest(admin, STREAMS_STREAM))
         existing = (await admin.known_cluster()).topics
-    except (CoreUnreachable, RequestRefused):
+    except CoreUnreachable, RequestRefused:
         return ReturnedStreams([], [])
     return describe_returned({name: one for name, one in records.items() if name in existing}, now_ms)
 

@@ -1,7 +1,5 @@
 """Turns the options of `tidegate stream` into topic settings, and tells which changes can delete events. No I/O."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from typing import Final

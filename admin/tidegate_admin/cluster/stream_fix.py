@@ -1,7 +1,5 @@
 """Carries out `tidegate stream fix`, and words what it and `tidegate doctor` say about the settings of Apache Kafka."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 from collections.abc import Callable, Sequence
@@ -29,6 +27,7 @@ from tidegate_runtime.kafka_client.topic_settings import (
 from tidegate_wire.internal_streams import INTERNAL_STREAMS
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.kafka.stream_owners import Ownership, adopt_command
+lazy from tidegate_runtime.enrolment.lasting_keys import Uncopied
 
 MORE_NODES: Final = (
     "run three nodes; `tidegate stream fix` then sets the replication factor to 3 and min.insync.replicas to 2"
@@ -155,8 +154,6 @@ def _leave(report: FixReport, stream: str, problem: Problem, remedy: str) -> Non
 
 async def _prepare_site_list(admin: KafkaAdmin) -> None:
     """Make sure that compaction will remove no record of an earlier version, as a bridge does that may change it."""
-    from tidegate_runtime.enrolment.lasting_keys import Uncopied  # noqa: PLC0415 # it loads cryptography
-
     uncopied = Uncopied()
     async for record in StreamTail(admin, SITES_STREAM).read_on():
         uncopied.take(record)

@@ -1,7 +1,5 @@
 """Turns the setting `stream` into the names of the streams to read now."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Collection

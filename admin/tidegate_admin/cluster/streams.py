@@ -1,7 +1,5 @@
 """Lists, creates, changes, moves and deletes streams. A change is planned first, so that its risks can be confirmed."""
 
-from __future__ import annotations
-
 import dataclasses
 import time
 from collections.abc import AsyncIterator, Mapping, Sequence
@@ -175,7 +173,7 @@ async def consequences_of_deletion(admin: KafkaAdmin, reports: Sequence[StreamRe
     """
     try:
         sites = await _streams_by_site(admin)
-    except (CoreUnreachable, RequestRefused):
+    except CoreUnreachable, RequestRefused:
         sites = None
     lines = []
     for one in reports:

@@ -1,7 +1,5 @@
 """Lists the topics that a gateway needs on a shared cluster, and asks the cluster about them without creating any."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass

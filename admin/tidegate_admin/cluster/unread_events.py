@@ -1,7 +1,5 @@
 """Says how many unread events of which sink or group a change of a stream's retention deletes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Reads back what applies on a shared cluster, and words the promises that this weakens for `tidegate status`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 

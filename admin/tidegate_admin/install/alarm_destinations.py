@@ -1,7 +1,5 @@
 """Keeps the destinations of `alarms install --notify` in the settings file, apart from the operator's own tables."""
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Mapping, Sequence
 from typing import Any, Final

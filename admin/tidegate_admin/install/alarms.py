@@ -1,7 +1,5 @@
 """Installs the alarm service, with the rules of an operator's file and the destinations of --notify."""
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Recognizes an SD card that was copied from another site, and puts that site's files aside."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

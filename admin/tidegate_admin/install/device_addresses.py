@@ -1,7 +1,5 @@
 """Says where the devices of a site that has joined connect, and whether they need a password."""
 
-from __future__ import annotations
-
 import fcntl
 import ipaddress
 import socket

@@ -1,7 +1,5 @@
 """Sets up the edge of a site that joins, and finds an installed edge's data."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterable, Mapping

@@ -3,8 +3,6 @@
 A systemd credential is copied only when the service starts. An edge has to see a deleted account at once.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 import subprocess

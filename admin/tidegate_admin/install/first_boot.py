@@ -3,8 +3,6 @@
 The token is deleted last, and every step before can be repeated. So after a power cut, the next boot completes the job.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import time

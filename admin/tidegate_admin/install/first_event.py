@@ -1,7 +1,5 @@
 """Stores the first event of a new site whose devices need a password, which `edge join` does not have."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

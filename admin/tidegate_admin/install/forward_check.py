@@ -1,7 +1,5 @@
 """Keeps `edge install` from stopping a topic on which the site has forwarded readings."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import cast
 

@@ -1,7 +1,5 @@
 """Derives a site's name from its machine's host name and serial number."""
 
-from __future__ import annotations
-
 import re
 import socket
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Installs a component as a systemd service: settings in /etc, a unit, and data in /var/lib, which is never removed."""
 
-from __future__ import annotations
-
 import compileall
 import os
 import re

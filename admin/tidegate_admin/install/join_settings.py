@@ -1,7 +1,5 @@
 """Chooses the settings that a joining machine gives the gateway, and those that a replacement takes from it."""
 
-from __future__ import annotations
-
 import json
 import tomllib
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Checks host names, ports and disks before an installation changes anything."""
 
-from __future__ import annotations
-
 import errno
 import ipaddress
 import re

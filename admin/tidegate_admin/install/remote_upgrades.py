@@ -3,8 +3,6 @@
 The package tidegate-edge runs this when it is installed by hand, and the installer runs it after a successful trial.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from importlib.metadata import distribution

@@ -1,7 +1,5 @@
 """Implements `tidegate edge join --rename-from`. Stored events have the old name, so they are sent under it first."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable, Mapping

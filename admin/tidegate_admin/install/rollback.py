@@ -1,7 +1,5 @@
 """Undoes an installation that fails or is interrupted, so that a machine is never left half installed."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import stat
@@ -10,13 +8,11 @@ from functools import partial
 from itertools import takewhile
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
 from tidegate_runtime.files import replace_file
 from tidegate_wire.errors import TidegateError
-
-if TYPE_CHECKING:
-    from tidegate_admin.install.installation import Installation
+lazy from tidegate_admin.install.installation import Installation
 
 
 class Rollback:

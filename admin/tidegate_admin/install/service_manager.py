@@ -1,7 +1,5 @@
 """Finds what starts and stops a machine's services: systemd, or the containers that share its volume."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Protocol
 

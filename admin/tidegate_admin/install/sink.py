@@ -1,7 +1,5 @@
 """Completes the settings of an installed sink or alarm service, above all with a login of its own."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re
@@ -41,6 +39,7 @@ from tidegate_wire.internal_streams import streams_of
 from tidegate_wire.kafka.acls import Acl, Operation, Permission, ResourceType, parse_pattern
 from tidegate_wire.kafka.stream_records import STREAMS_STREAM
 from tidegate_wire.uplink.event import EDGES_STREAM
+lazy from tidegate_admin.install import sink_database
 
 _PERSONAL_FOLDERS: Final = ("home", "root", "tmp", "var/tmp")
 """Files there disappear with a user or at a reboot, and a service can't see them."""
@@ -83,8 +82,6 @@ def _draft(sink: Installation, given: Mapping[str, str]) -> BaseModel:
 
 
 def _with_database(sink: Installation, given: Mapping[str, str]) -> tuple[dict[str, str], list[Notice]]:
-    from tidegate_admin.install import sink_database  # noqa: PLC0415 # only this sink's extra has psycopg
-
     values, before = dict(given), read_toml(sink.config).values if sink.config.exists() else {}
     if not values.get("dsn", before.get("dsn")):
         values["dsn"] = sink_database.default_dsn(sink)
@@ -181,7 +178,7 @@ def _context_for(service: Installation, chosen: Mapping[str, Any]) -> store.Cont
     core = chosen.get("core", ())
     try:
         addresses = Address.parse_list(core if isinstance(core, str) else ",".join(map(str, core))) if core else []
-    except (AddressError, TypeError):  # the check of the settings reports it
+    except AddressError, TypeError:  # the check of the settings reports it
         return None
     known = Address.parse_list(context.core)
     is_server = ServerLayout(service.root).has_service("core") and context.source == store.ContextFile.of_machine().path

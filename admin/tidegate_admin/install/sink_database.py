@@ -4,8 +4,6 @@ The password is saved first, then the role is created, and then the database. No
 it has been done, so a command that was interrupted can be repeated.
 """
 
-from __future__ import annotations
-
 import secrets
 import shlex
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Releases the events that retention keeps for an installed sink, when the sink is uninstalled or replaced."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator

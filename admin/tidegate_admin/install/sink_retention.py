@@ -3,8 +3,6 @@
 Each offer is a command to paste. A question would stop a script that runs at a terminal.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Talks to systemd, and writes paths in the syntax of its units."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import time

@@ -1,7 +1,5 @@
 """Reads a site's token file: the token, or the `edge join` command as it was copied from a terminal, and settings."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Moves a machine's services to the version that a package has just installed."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sysconfig
@@ -20,6 +18,9 @@ from tidegate_runtime.files import read_text, replace_file
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.tls.identity import TlsIdentity
 from tidegate_wire.errors import RefusedError, TidegateError
+lazy from tidegate.kafka_admin import KafkaAdmin
+lazy from tidegate.kafka_admin.health import until_healthy
+lazy from tidegate_admin.install.server import migration
 
 _HEALTHY_WITHIN_S: Final = 90.0
 """How long a core node's restart waits for the other nodes, one of which may just have been upgraded."""
@@ -64,8 +65,6 @@ async def upgrade_services() -> AsyncIterator[str]:
                 failures.append(unit)
     _systemctl("daemon-reload")
     if not failures and _systemctl("is-active", "tidegate-bridge") == "active":
-        from tidegate_admin.install.server import migration  # noqa: PLC0415 # an edge has no Kafka client
-
         for notice in await asyncio.to_thread(migration.migrate_gateway, Path("/")):
             yield f"{notice.kind}: {notice.text}"
     if failures:
@@ -99,9 +98,6 @@ def _rewrite_unit(service: ServiceName) -> Installation:
 async def wait_until_spare(node: Installation, timeout_s: float = _HEALTHY_WITHIN_S) -> str | None:
     """Wait until the cluster can spare this node. If that takes too long, return the reason."""
     # The edge's package has no Kafka client.
-    from tidegate.kafka_admin import KafkaAdmin  # noqa: PLC0415
-    from tidegate.kafka_admin.health import until_healthy  # noqa: PLC0415
-
     settings = dict(node.settings())
     identity = TlsIdentity.of(settings["tls_certificate"], settings["tls_key"], settings["tls_authorities"])
     address = settings["advertise"] or settings["listen"]

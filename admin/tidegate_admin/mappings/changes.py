@@ -1,7 +1,5 @@
 """Saves and removes mappings in `tidegate.mappings`."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Merges the entries that a command gives into a mapping's `fields` and `sensors`. It does no I/O."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Mapping, Sequence
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Finds out whether a change of the mappings reaches into the past, and how a date would avoid that. It does no I/O."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Finds the entries of a mapping that can never match, or match nothing that was seen. It does no I/O."""
 
-from __future__ import annotations
-
 import difflib
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Checks a sensor's new name against the recent events of its topic, because a mistyped id names nothing."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable, Sequence
 from dataclasses import replace

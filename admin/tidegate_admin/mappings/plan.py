@@ -3,8 +3,6 @@
 Only one mapping applies to a topic. So that no change hides a sensor's name, each name moves to that mapping.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Shows how a payload, or the latest events of some topics, are read. It changes nothing."""
 
-from __future__ import annotations
-
 import heapq
 import re
 import time

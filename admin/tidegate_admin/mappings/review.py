@@ -1,7 +1,5 @@
 """Checks a saved change of the mappings against the gateway's recent events and sites."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import lru_cache
 from typing import Final
@@ -57,7 +55,7 @@ async def known_sites(registry: MappingRegistry) -> list[str] | None:
             if EDGES_STREAM not in (await registry.admin.describe_cluster()).topics:
                 return None
             return await Gateway(registry.core, login=registry.login).edges()
-    except (TidegateError, TimeoutError):
+    except TidegateError, TimeoutError:
         return None
 
 

@@ -1,7 +1,5 @@
 """Reads and writes mappings as TOML, with a `[[mapping]]` table for each."""
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Iterable
 from pathlib import Path

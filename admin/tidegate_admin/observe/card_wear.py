@@ -1,7 +1,5 @@
 """Describes an SD card's expected life, and how to extend it."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tidegate_wire.uplink.card_life import card_life_years

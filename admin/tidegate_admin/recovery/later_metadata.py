@@ -5,8 +5,6 @@ internal streams. Both are in the folder of the settings. So they outlive the da
 backup and of the changes that are kept with it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

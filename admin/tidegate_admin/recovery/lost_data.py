@@ -1,39 +1,36 @@
 """Finds out whether this server has lost its cluster, so that every command gives the services' own diagnosis."""
 
-# ruff: noqa: PLC0415 # a bridge needs no core
-from __future__ import annotations
+# a bridge needs no core
 
 import os
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
+
+lazy from pydantic import BaseModel
 
 from tidegate_admin.install.server.layout import ServerLayout
 from tidegate_runtime.address import Address
 from tidegate_runtime.cluster_file import CLUSTER_FILE_NAME, RememberedCluster
 from tidegate_wire.errors import IntegrityError, TidegateError
-
-if TYPE_CHECKING:
-    from pydantic import BaseModel
-
-    from tidegate_admin.install.rollback import Rollback
-    from tidegate_admin.observe.state.model import Alert
-    from tidegate_admin.recovery.backup.folder import ServerBackup
-    from tidegate_core.cluster.known_cluster import KnownCluster
+lazy from tidegate_admin.install.rollback import Rollback
+lazy from tidegate_admin.observe.state.finding import Finding
+lazy from tidegate_admin.observe.state.model import Alert
+lazy from tidegate_admin.recovery.backup.folder import ServerBackup
+lazy from tidegate_admin.recovery.backup.overwriting import may_refill
+lazy from tidegate_core.cluster.known_cluster import STATE_FOLDER, KnownCluster
+lazy from tidegate_core.cluster.known_voters import KnownVoters
+lazy from tidegate_runtime.causes import CLUSTER_LOST
 
 
 def known_cluster(layout: ServerLayout | None, settings: BaseModel) -> KnownCluster:
     """Return what a node with these settings remembers. Only an installed node has a `layout`. Raises `OSError`."""
-    from tidegate_core.cluster.known_cluster import STATE_FOLDER, KnownCluster
-
     default_file = layout.root / "var/lib/tidegate" / STATE_FOLDER / CLUSTER_FILE_NAME if layout else None
     return KnownCluster(cast("Any", settings), default_file)
 
 
 def obstacle_to_node(layout: ServerLayout | None, settings: BaseModel) -> IntegrityError | None:
     """Return the error with which a node with these settings would exit, even if other nodes are running."""
-    from tidegate_core.cluster.known_voters import KnownVoters
-
     voters = KnownVoters(cast("Any", settings), Address.parse(dict(settings)["listen"])).addresses
     return known_cluster(layout, settings).obstacle(voters)
 
@@ -48,8 +45,6 @@ def remembered_cluster_id(layout: ServerLayout) -> str:
 
 def lacks_only_data(layout: ServerLayout, backup: ServerBackup) -> bool:
     """Whether the server's node has its settings but not its data, and belongs to the backup's gateway."""
-    from tidegate_admin.recovery.backup.overwriting import may_refill
-
     with suppress(TidegateError, OSError):
         if (node := layout.installation("core")).config.exists():
             known = known_cluster(layout, node.settings())
@@ -112,9 +107,6 @@ def diagnose(core: str, *, answers: bool) -> IntegrityError | None:
 
 def cluster_alerts(core: str, now_ms: int) -> list[Alert]:
     """Return the diagnosis of a cluster that answers, for `tidegate status`."""
-    from tidegate_admin.observe.state.finding import Finding
-    from tidegate_runtime.causes import CLUSTER_LOST
-
     if (error := diagnose(core, answers=True)) is None:
         return []
     text, hint = (f"{one[:1].upper()}{one[1:]}" for one in (str(error), f"{error.hint}."))

@@ -3,8 +3,6 @@
 `offset_evidence.py` explains marks, and chooses the offset at which the restored node continues.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -84,7 +82,7 @@ def _reading(path: Path, evidence: Evidence) -> Iterator[None]:
     """Turn a failure to read the path into a gap in the evidence."""
     try:
         yield
-    except (TidegateError, DamagedFile, OSError):
+    except TidegateError, DamagedFile, OSError:
         evidence.add_unreadable(path)
 
 

@@ -1,7 +1,5 @@
 """Backs up and restores this machine's core node. Without a data directory, it reads the node's settings file."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections import Counter

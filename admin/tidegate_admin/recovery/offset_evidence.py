@@ -18,15 +18,11 @@ For example, the only backup ends at offset 5,000, and is restored 60 s after it
 A small jump is preferred, because a reader of offset ranges, such as Spark, steps through every skipped offset.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from tidegate_core.log.leaps import CLOCK_MIN_MS, CLOCK_OFFSET_MIN, Mark, plan_restore
-
-if TYPE_CHECKING:
-    from tidegate_core.cluster.backup import NodeCopy
+lazy from tidegate_core.cluster.backup import NodeCopy
 
 HAS_SEVERAL_NODES: Final = "the cluster has several nodes; they don't jump if most nodes still have their data"
 HAD_SEVERAL_NODES: Final = "the cluster has had several nodes"

@@ -1,13 +1,10 @@
 """Describes where readers of offset ranges continue after an offset jump (ADR 0055). It does no I/O."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-if TYPE_CHECKING:
-    from tidegate.kafka_admin.streams import StreamReport
+lazy from tidegate.kafka_admin.streams import StreamReport
 
 READERS: Final = "readers of offset ranges, such as Spark with maxOffsetsPerTrigger,"
 MANUAL: Final = "see `tidegate manual reference/offset-jumps`"

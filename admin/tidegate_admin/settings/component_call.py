@@ -1,7 +1,5 @@
 """Collects the settings of a component: its options, environment and file, a context, and its desired configuration."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
@@ -18,6 +16,9 @@ from tidegate_admin.settings.loading import GatheredSettings, Origin, Provenance
 from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_admin.trust.contexts.option_names import LOGIN_OPTIONS
 from tidegate_wire.uplink.desired_config import overrides_in_words
+lazy from tidegate_admin.trust.contexts.lookup import find_cluster
+lazy from tidegate_edge.configuration.desired import TODAYS_NAMES, DesiredConfiguration
+lazy from tidegate_edge.former_defaults import FORMER_DEFAULTS, read_kept_defaults
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -55,8 +56,6 @@ class ComponentCall:
         gathered: GatheredSettings[Any] = self.gather()
         if self.component.name != "edge" or gathered.settings is None:
             return gathered
-        from tidegate_edge.configuration.desired import TODAYS_NAMES, DesiredConfiguration  # noqa: PLC0415 # only edges have its extra
-
         found = DesiredConfiguration(gathered.settings)
         if found.unusable:
             return _with_kept_defaults(replace(gathered, notices=[Notice("warning", found.unusable)]))
@@ -68,8 +67,6 @@ class ComponentCall:
 
     def _from_context(self, notices: list[Notice], values: Mapping[str, Any]) -> tuple[str, Mapping[str, str]]:
         """Return the context's name, and the address and login that it adds to a sink's settings."""
-        from tidegate_admin.trust.contexts.lookup import find_cluster  # noqa: PLC0415 # other components start without contexts
-
         given = {name: str(values[name]) for name in LOGIN_OPTIONS if name in values}
         core = values.get("core")
         if "client_properties" in given or not isinstance(core, list | None):
@@ -83,8 +80,6 @@ class ComponentCall:
 
 
 def _with_kept_defaults(gathered: GatheredSettings[Any]) -> GatheredSettings[BaseModel]:
-    from tidegate_edge.former_defaults import FORMER_DEFAULTS, read_kept_defaults  # noqa: PLC0415 # only edges have its extra
-
     settings = gathered.valid()
     kept = read_kept_defaults(settings)
     if kept is None:

@@ -1,7 +1,5 @@
 """Describes each setting of a component, for `config explain`, `init` and the reference page."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from datetime import date, time

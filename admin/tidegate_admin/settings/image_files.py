@@ -3,8 +3,6 @@
 An installed file replaces the image's. An edge reads both, so that a mounted file still applies after it has joined.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Final

@@ -9,8 +9,6 @@ Mistakes raise one `SettingsError` with a line for each wrong setting: where it 
 what is allowed.
 """
 
-from __future__ import annotations
-
 import difflib
 import re
 import tomllib
@@ -19,7 +17,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from pathlib import Path
-from typing import Any, Final, Generic, TypeAlias, TypeVar
+from typing import Any, Final
 
 from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
@@ -44,7 +42,7 @@ from tidegate_wire.errors import ConfigError
 # `tomllib`: invalid TOML is not detected here.
 
 
-KeyPath: TypeAlias = tuple[str | int, ...]
+type KeyPath = tuple[str | int, ...]
 """The path to a key, with an index for each list of tables: ("streams", 0, "name")."""
 
 _KEY_PART: Final = re.compile(r'"((?:[^"\\]|\\.)*)"|\'([^\']*)\'|([A-Za-z0-9_-]+)')
@@ -166,8 +164,6 @@ _SERVICE_LINK: Final = re.compile(r"_(SERVICE_HOST|SERVICE_PORT_\w+|PORT|PORT_\d
 _UNQUOTED_UNIT: Final = re.compile(r"= *[0-9.]+ ?[A-Za-z]")
 _TOML_PLACE: Final = re.compile(r" \(at line (\d+), column (\d+)\)$")
 
-Settings = TypeVar("Settings", bound=BaseModel)
-
 
 class Origin(Enum):
     """Where a setting's value came from; the first one that has it wins."""
@@ -215,7 +211,7 @@ class SettingsError(ConfigError):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class LoadedSettings(Generic[Settings]):
+class LoadedSettings[Settings: BaseModel]:
     """Checked settings, and for each field where its value came from."""
 
     settings: Settings
@@ -223,7 +219,7 @@ class LoadedSettings(Generic[Settings]):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class GatheredSettings(Generic[Settings]):
+class GatheredSettings[Settings: BaseModel]:
     """Settings as they were given, whether valid or not."""
 
     settings: Settings | None
@@ -275,7 +271,7 @@ def variable_for(component: str, field: str) -> str:
     return f"{ENVIRONMENT_PREFIX}_{component}_{field}".upper().replace("-", "_")
 
 
-def load_settings(
+def load_settings[Settings: BaseModel](
     model: type[Settings],
     *,
     component: str,
@@ -299,7 +295,7 @@ def load_settings(
     return LoadedSettings(settings=gathered.valid(), provenance=gathered.provenance)
 
 
-def gather_settings(
+def gather_settings[Settings: BaseModel](
     model: type[Settings],
     *,
     component: str,

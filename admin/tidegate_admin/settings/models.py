@@ -1,7 +1,5 @@
 """Imports the model of a component's settings."""
 
-from __future__ import annotations
-
 import importlib
 
 from pydantic import BaseModel, create_model

@@ -4,8 +4,6 @@ A setting's name says which unit it counts in. The text becomes a number where i
 and sites of any version, get only numbers.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from fractions import Fraction

@@ -1,7 +1,5 @@
 """The settings that the sinks and the alarm service share: which streams to read, and how to log in to the core."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any, Final, Self

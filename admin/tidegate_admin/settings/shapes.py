@@ -1,7 +1,5 @@
 """Derives from a setting's pydantic field which kind of option it becomes, and a description of its allowed values."""
 
-from __future__ import annotations
-
 import types
 from collections.abc import Iterator
 from dataclasses import dataclass

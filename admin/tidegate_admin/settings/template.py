@@ -4,8 +4,6 @@ Required settings have an example value, and the rest are commented out. A `#` w
 commented-out setting, and `# ` marks prose.
 """
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Container, Iterator, Mapping
 from pathlib import Path

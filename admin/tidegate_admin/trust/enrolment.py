@@ -1,7 +1,5 @@
 """Gets an edge its key and certificate, with the token of its site."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Mapping

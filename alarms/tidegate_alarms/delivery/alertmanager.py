@@ -4,8 +4,6 @@ Alertmanager identifies an alert by its labels, forgets its alerts when it resta
 that has ended before its group's next notification. `LIMITS` makes the outbox allow for that.
 """
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime, timedelta, tzinfo
 from http import HTTPStatus

@@ -1,7 +1,5 @@
 """Reads what an HTTP answer says beyond its status: that the request has failed, or how long to wait. No I/O."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextlib import suppress

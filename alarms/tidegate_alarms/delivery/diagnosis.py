@@ -6,8 +6,6 @@ answers, so this module also wraps `requests.Session.send`. It wraps urllib3's `
 last library that would rewrite a URL. The wrappers do nothing outside of `observed`.
 """
 
-from __future__ import annotations
-
 import http.client
 import logging
 import os

@@ -1,7 +1,5 @@
 """Keeps a recipient's notice about the service itself on this machine, because the core may be what has failed."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

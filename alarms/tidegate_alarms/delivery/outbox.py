@@ -5,8 +5,6 @@ batch with `confirm` or `fail` before any other call but `changes`. It stores `c
 the journal. A successor gets what was stored, takes the records from that position on, and then calls `reconcile`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple

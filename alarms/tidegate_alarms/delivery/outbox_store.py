@@ -6,8 +6,6 @@ sent/DIGEST        the last position at which nothing was due, from which releas
 sent-copy/DIGEST   the same; if the two differ, release 0.4.0 has been active since
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress

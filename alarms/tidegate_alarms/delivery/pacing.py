@@ -1,7 +1,5 @@
 """Decides how large a recipient's next message may be, and how soon it may go. It does no I/O."""
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import Final, NamedTuple
 

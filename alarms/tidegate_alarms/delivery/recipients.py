@@ -1,7 +1,5 @@
 """Reads a destination's URL, and makes an Apprise service for each of its recipients."""
 
-from __future__ import annotations
-
 import re
 from copy import deepcopy
 from typing import Any, Final, NamedTuple

@@ -7,8 +7,6 @@ result at the new address. Only the last of these is a delivery. A message that 
 that is lost, so every doubt counts as a failure.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from http import HTTPStatus

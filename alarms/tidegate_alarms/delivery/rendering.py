@@ -1,7 +1,5 @@
 """Fits a message to a service: within its size, and with no text that a chat would take for markup. It does no I/O."""
 
-from __future__ import annotations
-
 import json
 import re
 from datetime import tzinfo

@@ -4,8 +4,6 @@ Apprise, requests and urllib3 each parse a URL and build it again. On the way, t
 parameters, and change the percent-encoding. That breaks a signed URL, or sends a message to the wrong thread of a chat.
 """
 
-from __future__ import annotations
-
 import posixpath
 import string
 from collections.abc import Collection

@@ -1,15 +1,11 @@
 """Decides which destinations get an alarm. It does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from tidegate.alarms import STATUS_RULE, Alarm
 from tidegate_runtime.desired.scope import Labels
-
-if TYPE_CHECKING:
-    from tidegate_alarms.notify import Notify
+lazy from tidegate_alarms.notify import Notify
 
 _FALLBACK: Final = 4
 """From this rank on, a destination gets an alarm only because none has asked for it."""

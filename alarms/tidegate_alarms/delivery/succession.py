@@ -1,7 +1,5 @@
 """Decides which stored outbox each recipient continues with after the settings have changed. It does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from pydantic import BaseModel

@@ -1,7 +1,5 @@
 """Decides how a message without an alarm is sent, from the options that Apprise declares. It does no I/O."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any, Final

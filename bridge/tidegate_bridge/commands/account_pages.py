@@ -3,8 +3,6 @@
 A fleet's accounts can have gigabytes, so the bridge remembers only where each page is.
 """
 
-from __future__ import annotations
-
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.kafka.internal_streams import StreamReader
 from tidegate_runtime.desired.judgement import Pages

@@ -1,7 +1,5 @@
 """The clock by which a bridge lets commands expire."""
 
-from __future__ import annotations
-
 import time
 
 from tidegate_runtime.boot_clock import BootClock

@@ -5,8 +5,6 @@ outcomes, and acts. It only ever sends what operators have written to `tidegate.
 delivers. A failure here never stops events.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter, defaultdict
@@ -14,7 +12,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import structlog
 
@@ -39,9 +37,7 @@ from tidegate_wire.records import Record, RecordBatchBuilder
 from tidegate_wire.uplink.commands import OUTCOMES_STREAM, Outcome, Status, commands_stream
 from tidegate_wire.uplink.event import EDGES_STREAM, partition_for
 from tidegate_wire.uplink.json_fields import UplinkMessageError
-
-if TYPE_CHECKING:
-    from tidegate_runtime.enrolment.site_list import SiteList
+lazy from tidegate_runtime.enrolment.site_list import SiteList
 
 POLL_S: Final = 0.5
 REFUSED_PAUSE_S: Final = 10.0

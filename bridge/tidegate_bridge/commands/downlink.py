@@ -4,8 +4,6 @@ Any bridge can answer any poll. It first reads `tidegate.outcomes` to the end, a
 stored the outcomes that the reply depends on. Waiting polls are answered together. A failure here never stops events.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import sqlite3

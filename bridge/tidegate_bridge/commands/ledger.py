@@ -9,8 +9,6 @@ leaves the command out of its reply if it then finds that a withdrawal came firs
 If `sent` came first, the cancellation goes on to the edge.
 """
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from contextlib import closing, suppress

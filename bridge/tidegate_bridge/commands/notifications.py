@@ -1,7 +1,5 @@
 """Schedules when to notify each edge that has open commands. No I/O."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterator
 from typing import Final, NamedTuple

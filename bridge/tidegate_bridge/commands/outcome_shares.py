@@ -5,8 +5,6 @@ edge names the devices, so it has a budget. Everything else is charged to the ed
 that only after the core was restored, or while a bridge that has just started is still reading the commands.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Sequence
 from typing import Final

@@ -4,8 +4,6 @@ Every bridge writes what the copies lack, so none needs a lease. Each reads a co
 never takes another bridge's newer record for a wrong one. Readers ignore a command that two bridges have copied.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 Each message uses one version: the newest that Apache Kafka 2.4, Apache Kafka 4 and the built-in core all support.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final

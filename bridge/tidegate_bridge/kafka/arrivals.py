@@ -16,8 +16,6 @@ A default retention also keeps what a sink has yet to copy, until the checkpoint
 If a checkpoint is lost or overwritten, records are only kept for longer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple

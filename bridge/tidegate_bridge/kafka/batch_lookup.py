@@ -1,7 +1,5 @@
 """Finds out whether the cluster still has a batch: by a request of the built-in core, or else by fetching the batch."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time
@@ -193,7 +191,7 @@ class BatchLookup:
         try:
             async with asyncio.timeout(ANSWER_S / 5):
                 cluster = await self._client.describe([key[0]], at=address)
-        except (CoreUnreachable, CoreRefused, TimeoutError):
+        except CoreUnreachable, CoreRefused, TimeoutError:
             return None
         leaders = cluster.topics[key[0]].leaders if key[0] in cluster.topics else []
         node = leaders[key[1]] if key[1] < len(leaders) else None

@@ -1,7 +1,5 @@
 """Searches a partition for a producer's batches. Consecutive searches share their work, so each batch is read once."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import defaultdict

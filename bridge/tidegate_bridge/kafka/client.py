@@ -1,14 +1,12 @@
 """Adds what only the bridge needs to the cluster client: channels for batches, missing topics, and frozen leaders."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import structlog
 
@@ -76,7 +74,6 @@ PROBE_TOPIC: Final = "tidegate.commands.-probe"
 _RESTORED: Final = "tidegate.restored.ms"
 """A node setting that only the built-in core has."""
 
-R = TypeVar("R")
 
 Tenure = tuple[Address, int, int]
 """A partition's leader, and how often the connections to that node and the partition's leadership have changed.
@@ -472,7 +469,7 @@ class KafkaClient(ClusterClient[ProducerConnection]):
         _raise_for(result.error_code, f"partition {partition} of {topic}", result.message)
         return Offset(result.base_offset)
 
-    async def _ask_leader(self, topic: str, partition: int, request: Any, read: Callable[[Any], tuple[Any, R]]) -> R:
+    async def _ask_leader[R](self, topic: str, partition: int, request: Any, read: Callable[[Any], tuple[Any, R]]) -> R:
         connection = await self.leader(topic, partition)
         try:
             code, answer = read(await connection.call(request))

@@ -5,8 +5,6 @@ or which the gateway never had. It has an outdated site list and outdated comman
 events that it would store.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import replace

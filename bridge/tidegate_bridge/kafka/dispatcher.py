@@ -1,7 +1,5 @@
 """Sends batches from the per-partition send queues to the partition leaders, and passes the responses back."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Any, Final

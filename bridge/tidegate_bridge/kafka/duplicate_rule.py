@@ -18,8 +18,6 @@ edge that it may be a duplicate.
 The built-in core refuses the batches of a producer that it has evicted, except for the first. Only that one is checked.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, NamedTuple
 

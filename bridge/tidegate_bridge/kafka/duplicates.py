@@ -1,7 +1,5 @@
 """Collects the evidence with which `duplicate_rule` recognises a retransmission that the cluster would store again."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections import OrderedDict

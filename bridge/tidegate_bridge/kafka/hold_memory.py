@@ -6,8 +6,6 @@ up again, or until `tidegate group delete` or `uninstall` deletes the record. A 
 keeps more.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Final

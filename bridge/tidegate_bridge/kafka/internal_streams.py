@@ -1,7 +1,5 @@
 """Reads and writes Tidegate's internal streams. Writes are batched, and reads resume from the last position."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time
@@ -111,7 +109,7 @@ class CompactedWriter:
         self._taken, self._unwritten = self._unwritten, {}
         try:
             await self.write(self._taken)
-        except (TidegateError, asyncio.CancelledError):
+        except TidegateError, asyncio.CancelledError:
             self._unwritten = self._taken | self._unwritten  # a newer value of the same key wins
             self._changed.set()
             raise

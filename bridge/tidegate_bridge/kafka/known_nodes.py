@@ -1,7 +1,5 @@
 """Remembers the core's nodes, so that a bridge finds a grown cluster even if the nodes in `core` are offline."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress

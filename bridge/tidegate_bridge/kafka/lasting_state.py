@@ -4,12 +4,10 @@ Earlier versions kept the site list under an unlimited retention, which a provid
 have created any of these streams by hand. A bridge that may not change them leaves that to `tidegate stream fix`.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import structlog
 
@@ -21,9 +19,7 @@ from tidegate_runtime.enrolment import SITES_STREAM
 from tidegate_runtime.kafka_client import topic_settings
 from tidegate_runtime.kafka_client.topic_settings import CLEANUP_POLICY
 from tidegate_wire.internal_streams import COMPACTION_LAG, NEVER_COMPACTED_MS, find_internal
-
-if TYPE_CHECKING:
-    from tidegate_runtime.enrolment.lasting_keys import Uncopied
+lazy from tidegate_runtime.enrolment.lasting_keys import Uncopied
 
 REFUSED_PAUSE_S: Final = 3_600.0
 
@@ -72,8 +68,6 @@ class LastingState:
         _log.info("stream_compacted", stream=name)
 
     async def _copy_sites(self) -> None:
-        from tidegate_runtime.enrolment.lasting_keys import Uncopied  # noqa: PLC0415 # it loads cryptography
-
         async for records in self._sites.read_on():
             self._uncopied = self._uncopied or Uncopied()
             for record in records:

@@ -3,8 +3,6 @@
 `kafka_client.topic_settings` does the judging. A setting that the cluster does not reveal is assumed to fit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence

@@ -3,8 +3,6 @@
 On the built-in core, every topic is the gateway's. On another cluster, `tidegate_wire.kafka.stream_owners` decides.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time
@@ -93,7 +91,7 @@ class StreamOwnership:
         try:
             async with asyncio.timeout(CONFIRM_TIMEOUT_S):
                 topic = (await self._client.describe_ids([stream])).topics.get(stream)
-        except (TimeoutError, CoreUnreachable):
+        except TimeoutError, CoreUnreachable:
             topic, pause_s = None, UNCONFIRMED_S
         else:
             if topic is None:

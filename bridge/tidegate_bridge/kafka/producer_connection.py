@@ -1,7 +1,5 @@
 """Adds to a Kafka connection what the bridge needs: a check of the versions, and the partitions that it writes to."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

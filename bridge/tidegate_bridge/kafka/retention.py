@@ -6,8 +6,6 @@ delete only from topics that the gateway owns. Any failure here only keeps recor
 this side by side.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time
@@ -370,7 +368,7 @@ async def _ask_leaders(own: KafkaClient, asked: _Offsets, request: Callable[[_Of
         name = next(iter(share))
         try:
             response = await (await own.leader(name, next(iter(share[name])))).call(request(share))
-        except (CoreUnreachable, CoreRefused):  # a topic that was just deleted is refused
+        except CoreUnreachable, CoreRefused:  # a topic that was just deleted is refused
             continue
         yield response
 

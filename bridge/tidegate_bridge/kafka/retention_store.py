@@ -4,8 +4,6 @@ Kafka can't change a topic and write a record in one step. Each sequence here is
 events for longer.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping
 from contextlib import suppress

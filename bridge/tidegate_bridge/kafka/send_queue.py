@@ -10,8 +10,6 @@ returned to the edge, which resends from its own disk.
                  +----- all of them, once none is left ------+ to be tried again
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import Enum

@@ -1,18 +1,12 @@
 """Lets many callers share one request to the core, so that a storm of handshakes does not cause a storm of requests."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Generic, TypeVar
 
 from tidegate_runtime.tasks import cancel_and_wait, spawn_awaited
 
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 
-
-class SharedRequest(Generic[Item, Result]):
+class SharedRequest[Item, Result]:
     """Runs one `request(items)` at a time. Callers that arrive meanwhile share the next one.
 
     A caller never gets the result of a request that began before its call, so the result is never outdated.

@@ -1,7 +1,5 @@
 """Reads the offsets of the sinks' consumer groups from Apache Kafka."""
 
-from __future__ import annotations
-
 import time
 from typing import Final
 

@@ -3,8 +3,6 @@
 The records are read anew for each decision, so that a bridge never acts on those of a history that the core has lost.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Collection, Mapping

@@ -1,7 +1,5 @@
 """Holds a bridge's site CAs, and records which components have learned a CA rotation."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path

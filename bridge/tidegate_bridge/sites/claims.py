@@ -4,8 +4,6 @@ A bridge writes the record that `claim` returns, reads the site list again, and 
 one order, so they agree on which machine got a name, or a token's last use.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Final

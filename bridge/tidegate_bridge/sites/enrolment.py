@@ -5,8 +5,6 @@ the core. The site list is in the stream `tidegate.sites`, so any bridge can ans
 CA's certificate admits sites and follows revocations like any other, and leaves signing to the bridge in `join`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -4,8 +4,6 @@ Each HTTP request at `join_listen` is translated into a request of `tidegate_run
 the password or as a bearer token. A client that sends PEM receives PEM, because small devices can't read PKCS #7.
 """
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Mapping
 from contextlib import suppress

@@ -14,8 +14,6 @@ records of the CA's folder and then a new version. When a bridge reads that vers
 own copy has, and admits edges again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os
@@ -197,7 +195,7 @@ class SiteListFollower:
             return
         try:
             record = SiteRecord.decode(json.dumps({"statement": signed}), self.authorities())
-        except (RefusedError, RecursionError):
+        except RefusedError, RecursionError:
             return
         if self._was_lost(record):
             self._doubted_version_s = self.known.version_s

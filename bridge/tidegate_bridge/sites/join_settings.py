@@ -3,8 +3,6 @@
 They come only with the token, and never later, so whoever steals an edge can't choose its replacement's settings.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tidegate_bridge.sites.claims import check_room

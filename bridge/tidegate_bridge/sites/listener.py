@@ -1,7 +1,5 @@
 """Listens at `join_listen`. Each TLS connection carries one request, as a line of JSON or as HTTP (EST)."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

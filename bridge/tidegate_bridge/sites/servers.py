@@ -5,8 +5,6 @@ machine and the signer, which runs where the CA's folder is. Both authenticate t
 token that the bridge never sees, so the bridge can't have a key of its own certified.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ The join itself revokes nothing, because the machine may be a spare that never r
 revoked: both deliver their events, and `tidegate status` reports a duplicate edge id.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import dataclass

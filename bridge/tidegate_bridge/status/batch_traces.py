@@ -1,7 +1,5 @@
 """Writes batch traces (timings) to `tidegate.batches`, and the bridge's totals to `tidegate.bridges`."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 With `spread_sites`, the list also says among which bridges the edges choose (ADR 0091).
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Merges and paces the requests for brief status reports, so that many consumers cost no more than one. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import islice
 from typing import Final

@@ -4,8 +4,6 @@ A PostgreSQL sink asks all sites after each full hour. If 10,000 sites answered 
 and a report that an alarm needs would wait for a minute.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import islice
 from typing import Final

@@ -4,8 +4,6 @@ The bridge also reads `tidegate.edges`. There it finds tombstones, last wills th
 the reports that a broker delivered to other bridges. It does not decode the reports of other bridges' edges.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Iterable

@@ -1,13 +1,11 @@
 """Tracks each edge's last status report, which edges are monitored, and duplicate edge ids. No I/O."""
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from itertools import filterfalse
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from tidegate_wire.fleet_size import SITES_MAX, SITES_TRACKED_MAX
 from tidegate_wire.uplink.messages import DUPLICATE_ID_MS
@@ -32,8 +30,6 @@ _UNKNOWN_ADDRESS: Final = "an unknown address"
 
 RETURNS_OF_TWINS: Final = 3
 """Alternations that prove a duplicate id. A dead process's last report, written late by its bridge, causes only two."""
-
-V = TypeVar("V")
 
 
 @dataclass(slots=True)
@@ -306,7 +302,7 @@ class EdgeRoster:
         return duplicate if now_s < known.duplicate_until_s else ""
 
 
-def put_bounded(table: dict[str, V], key: str, value: V, keys_max: int = EDGES_MAX) -> V:
+def put_bounded[V](table: dict[str, V], key: str, value: V, keys_max: int = EDGES_MAX) -> V:
     """Store and return a value. If the table then has too many keys, drop its earliest one."""
     table[key] = value
     if len(table) > keys_max:

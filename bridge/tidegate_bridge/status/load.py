@@ -4,8 +4,6 @@ CPU time alone understates that for a process which a container's limit or other
 bridge also samples whether a timer fires on time, which it does only in an idle loop. The higher share counts.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final, NamedTuple
 

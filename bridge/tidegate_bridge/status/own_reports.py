@@ -1,7 +1,5 @@
 """Writes the bridge's own status reports to `tidegate.bridges`."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

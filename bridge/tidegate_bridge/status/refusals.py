@@ -1,7 +1,5 @@
 """Remembers which edges the bridge refuses at present, and why. It does no I/O, and its times are monotonic."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 

@@ -5,8 +5,6 @@ change. The bridge that writes a report has decoded it anyway, and puts a digest
 the same headers as the site's previous record need not be decoded.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator
 from hashlib import blake2b

@@ -4,8 +4,6 @@ A report costs more than a batch, and every edge sends one when it connects. Bey
 and only the newest report of each waits, which is also all that `tidegate.edges` keeps.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Knows which sites can't deliver events, and why, for the bridge's status report and its metrics."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Container, Iterable
 from itertools import islice

@@ -1,7 +1,5 @@
 """Remembers the machines that can't join because of their token. It does no I/O, and its times are monotonic."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tidegate_runtime.enrolment.errors import TokenUnusableError

@@ -1,7 +1,5 @@
 """Counts each stored batch once, although the core acknowledges its retransmissions too. No I/O."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Takes the claims of completeness out of a status report that may be older than a rollback of the core. No I/O."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, to_json

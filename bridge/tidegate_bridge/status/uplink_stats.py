@@ -1,7 +1,5 @@
 """Counts the messages of edges, and logs those that are refused."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import asdict, dataclass, field
 from typing import Final

@@ -6,8 +6,6 @@ edge has to check its receipts (see `rollback_fence`), each error is replaced by
 edge keeps the batch.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Decides which certificates may open an uplink."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from fnmatch import fnmatchcase

@@ -1,7 +1,5 @@
 """A token bucket for each edge, which bounds its share of something that all edges use. No I/O."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import Final
 

@@ -5,8 +5,6 @@ waits. The edge's later batches with that producer id wait too, so that they sta
 births waits in the same way while they are copied, and so does one whose readers may need further mappings.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import deque

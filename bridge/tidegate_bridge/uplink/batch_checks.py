@@ -4,8 +4,6 @@ The order of all checks is part of the uplink's contract: size, form, records (`
 partition.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass

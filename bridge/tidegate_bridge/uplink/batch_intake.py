@@ -3,8 +3,6 @@
 Taking a batch never waits. One that finds the window full goes into the waiting room.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -4,8 +4,6 @@ A reader needs a node's birth to resolve the aliases in its data. So a birth is 
 the core does not take the copy soon, the batch goes ahead and the copy is retried in the background.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

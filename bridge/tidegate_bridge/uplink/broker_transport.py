@@ -14,8 +14,6 @@ paho-mqtt runs its own thread, whose callbacks only pass work to the event loop.
 publishes with QoS 0, so that paho never queues anything.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import ssl
@@ -23,7 +21,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import structlog
 from paho.mqtt.client import Client, ConnectFlags, DisconnectFlags, MQTTMessage
@@ -73,7 +71,6 @@ _OTHER_PROTOCOL: Final = {
 }
 
 _log = structlog.get_logger()
-R = TypeVar("R")
 
 
 class BrokerUnreachable(UnreachableError):  # noqa: N818  # says what happened
@@ -446,7 +443,7 @@ class _Connection:
         self._changed.set()
 
 
-async def _answered(future: asyncio.Future[R]) -> R:
+async def _answered[R](future: asyncio.Future[R]) -> R:
     """The broker's answer.
 
     Raises:

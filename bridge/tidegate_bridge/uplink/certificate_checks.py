@@ -4,8 +4,6 @@
 connection, only the mark of what it has seen.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Runs `DeflatedPackets` between an edge's socket and the bridge's broker."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any, Final

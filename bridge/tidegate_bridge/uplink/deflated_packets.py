@@ -3,8 +3,6 @@
 The broker sees only real topics and sizes, so its access rules and limits apply as they do without deflate.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tidegate_wire.mqtt.primitives import encode_binary, encode_varint

@@ -12,8 +12,6 @@ another edge. An edge, an administrator or another bridge may connect with anoth
 but can then neither publish nor receive.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Container, Sequence
 from dataclasses import replace

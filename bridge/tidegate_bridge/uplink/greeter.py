@@ -1,7 +1,5 @@
 """Reads an edge's `Hello`, and sends its `Welcome`. Between the two, `handshake` asks the core."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import replace
 from typing import Final

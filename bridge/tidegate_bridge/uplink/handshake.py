@@ -5,8 +5,6 @@ edge that waits repeats its `Hello` with a new token, and accepts only an answer
 that one, at the place of the first, and answers it with the work that it has already done.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import OrderedDict

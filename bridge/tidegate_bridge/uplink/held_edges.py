@@ -1,7 +1,5 @@
 """Tracks which edges must check their receipts again before the bridge produces their batches (ADR 0054). No I/O."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass

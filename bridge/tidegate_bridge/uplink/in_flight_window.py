@@ -1,7 +1,5 @@
 """Limits the batches and bytes that a bridge has in flight, in total and for each edge."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from typing import Final

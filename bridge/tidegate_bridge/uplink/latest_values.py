@@ -3,8 +3,6 @@
 Copies are written once, without a producer id. If that fails, the edge sends whatever is newest by then.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

@@ -8,8 +8,6 @@ looks that batch up before it produces another. If the batch is present, the par
 ends at offset 400, or has another batch at 700, the cluster was rolled back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple

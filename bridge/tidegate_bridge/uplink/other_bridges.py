@@ -5,8 +5,6 @@ cut off, they must leave. The bridge can't tell the two apart by itself, so it c
 client. Each says in its CONNACK whether it has the same troubles with the core.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Collection
@@ -69,7 +67,7 @@ async def ask_bridge(address: str, identity: TlsIdentity | None, troubles: Colle
             connack = await _connack(Address.parse(address), identity)
     except ConnectionRefusedError:
         return Finding.NO_BETTER
-    except (OSError, ValueError, MqttError, TidegateError):
+    except OSError, ValueError, MqttError, TidegateError:
         return Finding.UNKNOWN
     if connack.reason_code in (ReasonCode.SERVER_UNAVAILABLE, ReasonCode.SERVER_BUSY):
         return Finding.NO_BETTER

@@ -1,7 +1,5 @@
 """Watches for overload, and asks the edges to wait while the bridge or the core can't keep up (ADR 0090)."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque

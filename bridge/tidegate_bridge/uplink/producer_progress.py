@@ -7,8 +7,6 @@ producer's last batch before an edge drops anything.
 The records also show which producer ids an edge has finished with. In a large fleet those are deleted (ADR 0004).
 """
 
-from __future__ import annotations
-
 import sys
 import zlib
 from collections.abc import Callable, Iterable

@@ -6,8 +6,6 @@ progress (see `producer_progress`). The bridge that gives an edge a new id also 
 tombstones, so that the topic grows with the number of edges, and not with their restarts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import sys
@@ -218,7 +216,7 @@ class Producers:
                     remedy=f"run `tidegate stream alter {PRODUCERS_STREAM} --force "
                     f"--retention {SITE_OFFLINE_MS_MAX // 86_400_000}d`",
                 )
-            except (TidegateError, MessageError):  # the client logs an outage
+            except TidegateError, MessageError:  # the client logs an outage
                 pass
             await asyncio.sleep(pause_s)
 

@@ -5,8 +5,6 @@ the core does not take the copy soon, the batch goes ahead, and the reader waits
 without such readers, has no copies, and its batches are not searched.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Asks the cluster about an edge's receipts, and gives the verdicts of a handshake by `receipt_rule` (ADR 0054)."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -168,7 +166,7 @@ class ReceiptChecks:
         short = [
             name
             for name, verdict in verdicts.items()
-            if any(map(_is_short, hello.receipts[name].receipts, verdict.held))
+            if any(map(_is_short, hello.receipts[name].receipts, verdict.held, strict=False))
         ]
         if not short:
             return

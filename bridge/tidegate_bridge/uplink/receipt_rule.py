@@ -14,8 +14,6 @@ present, and the one at 60 is lost. That proves 40 records. The scan between tho
 batch, so the count is 50.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from typing import Final, NamedTuple, Protocol
 

@@ -3,8 +3,6 @@
 The work is a generator that yields after about a millisecond, so that the caller can serve other edges in between.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Generator
 from contextlib import suppress
@@ -108,7 +106,7 @@ def check_records(
     return batch
 
 
-def _convert_to_gzip(batch: CheckedBatch, records: bytes) -> Generator[None, None, None]:
+def _convert_to_gzip(batch: CheckedBatch, records: bytes) -> Generator[None]:
     pieces: list[bytes] = []
     bytes_max = _GZIP_GROWTH_MAX * len(batch.record_batch) + _GZIP_SPARE_BYTES
     with suppress(RecordsTooLarge):
@@ -134,7 +132,7 @@ class _Records:
         self._rewritten = bytearray()
         self._rewritten_until = 0
 
-    def check(self) -> Generator[None, None, None]:
+    def check(self) -> Generator[None]:
         """Raise MalformedRecords at the first record that is not a valid event of this edge."""
         header, view = self._batch.header, memoryview(self._data)
         is_usual = TIME_DELTA_MS_MAX <= header.base_timestamp_ms <= TIMESTAMP_MS_MAX - TIME_DELTA_MS_MAX
@@ -163,7 +161,7 @@ class _Records:
         """Return the records with their changed headers, or None if no header was changed."""
         return bytes(self._rewritten) + self._data[self._rewritten_until :] if self._rewritten else None
 
-    def _check_record(self) -> Generator[None, None, None]:
+    def _check_record(self) -> Generator[None]:
         data, start = self._data, self._position
         size_bytes, body = decode_varint(data, start)
         end = body + size_bytes
@@ -243,7 +241,7 @@ class _Records:
             raise MalformedRecords(f"a field has a length of {size_bytes} bytes, but {end - start} are left")
         return None if size_bytes < 0 else self._data[start:after]
 
-    def _rename(self, start: int, body: int, positions: list[int]) -> Generator[None, None, None]:
+    def _rename(self, start: int, body: int, positions: list[int]) -> Generator[None]:
         name, record = (USER_PREFIX + HEADER_EDGE).encode(), bytearray()
         for number, position in enumerate(positions, start=1):
             record += self._data[body:position] + encode_varint(len(name)) + name

@@ -6,8 +6,6 @@ payload can pass for a header. It never rejects a record. What it does not match
 accepts everything that is matched here.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable
 from functools import cache

@@ -1,7 +1,5 @@
 """Checks the edges' status reports before they are written to the core."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from tidegate_bridge.status.edge_reports import EdgeReports, read_edges_report

@@ -5,8 +5,6 @@ acknowledged batch again (see `newest_batches`). If the batch is lost, every edg
 that what it resends is not overtaken. After an ordinary failover, edges notice nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
@@ -165,7 +163,7 @@ class RollbackFence:
             try:
                 async with asyncio.timeout(left_s):
                     await self._all.ask()
-            except (TidegateError, MessageError, TimeoutError):
+            except TidegateError, MessageError, TimeoutError:
                 if not self._client.connections:  # the wait starts when the cluster is back
                     self._unsettled_s = None
                     raise CoreUnreachable("the core does not answer") from None

@@ -10,8 +10,6 @@ check     -> the site list -> an answer, with the revocations of the edge's devi
 committed or refused it. Nothing is kept that edge or core do not have too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

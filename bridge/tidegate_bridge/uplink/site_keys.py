@@ -4,8 +4,6 @@ The bridge does this, and not the edge, so that it holds for every site at once 
 (ADR 0064). A batch keeps its producer, sequences and partition, so the cluster still recognises a retransmission.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from dataclasses import dataclass
 from fnmatch import fnmatchcase

@@ -4,8 +4,6 @@ An existing topic of another application is refused. A stream that was deleted c
 settings that `tidegate.streams` has for it.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Mapping
 from contextlib import suppress

@@ -5,8 +5,6 @@ transmissions. One that has offered `Feature.BUSY` gets a notice before all that
 intervals. Any other edge can only be kept by an error for one of its batches, which makes it send that batch again.
 """
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 from collections.abc import Hashable, Iterator, Mapping

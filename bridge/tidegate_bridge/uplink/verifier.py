@@ -1,7 +1,5 @@
 """Runs the record checks in short turns, so that one edge's large batches do not delay the other edges."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict, deque
 from collections.abc import Callable, Generator

@@ -5,8 +5,6 @@ batch loses its records, and only its header waits. Its edge is asked for it aga
 so the edge pays for one more transmission at most.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Hashable, Iterator
 from dataclasses import dataclass

@@ -1,10 +1,8 @@
 """Keeps the table of connected clients, and decides whether there is room for another one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Protocol
 
 import structlog
 
@@ -30,11 +28,8 @@ class Connection(Protocol):
         """Close the connection from the broker's side."""
 
 
-C = TypeVar("C", bound=Connection)
-
-
 @dataclass(slots=True)
-class Clients(Generic[C]):
+class Clients[C: Connection]:
     """The connected clients, and the callbacks through which the listener takes part in their logins."""
 
     _context: Context

@@ -8,8 +8,6 @@ On a slow disk, the clients of the last commit count as waiting if they are abou
 clients would form two groups, and each would wait for the other's sync as well as its own (ADR 0051).
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Final, NamedTuple

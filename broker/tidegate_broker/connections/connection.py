@@ -5,8 +5,6 @@ handles what the client is sent. Both write to its `Output`. A client that break
 reason if it speaks MQTT 5. Other clients are not affected.
 """
 
-from __future__ import annotations
-
 from collections.abc import Set
 from dataclasses import replace
 from typing import Final

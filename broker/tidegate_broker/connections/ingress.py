@@ -1,7 +1,5 @@
 """Holds what all publishing clients share: the routes to subscribers and to the host, and the rules for shedding."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -7,8 +7,6 @@ One identity may fill half of the intake. When the intake is full, identities th
 to twice its capacity. So a client that floods the broker waits for the disk, and the others do not wait for it.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence, Set
 from operator import attrgetter

@@ -1,7 +1,5 @@
 """Checks what a CONNECT asks for, and builds the CONNACK that answers it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ with it, except that they overtake the acknowledgements of messages. So a slow d
 PINGRESP waits only for CONNACK, so that a client does not give up its connection.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Protocol

@@ -6,8 +6,6 @@ controller may poll many devices in turn. So the connections of one machine shar
 whole site share another. A client may wait longer if it shows that it is not blocked.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 IDLE_SHARE: Final = 0.1

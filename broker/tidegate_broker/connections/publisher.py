@@ -9,8 +9,6 @@ Every message takes the same path: `take_messages`, `_take`, `_answer`. The mess
 delivered together at its end, so that a subscriber costs one step for each run and not for each message.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import deque
 from collections.abc import Sequence

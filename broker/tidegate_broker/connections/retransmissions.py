@@ -17,8 +17,6 @@ only if the later ones follow.
 Positions count a device's entries and only rise, because a removal may reach the disk before the entries it removes.
 """
 
-from __future__ import annotations
-
 import sys
 from array import array
 from collections import OrderedDict

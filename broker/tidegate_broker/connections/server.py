@@ -4,8 +4,6 @@ The broker works in turns. A turn begins with an event from a socket, the clock 
 which each connection writes once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Set
 
 from tidegate_broker.access import Access, Login, ReservedReaders, nobody_reads

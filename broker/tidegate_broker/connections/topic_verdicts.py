@@ -1,7 +1,5 @@
 """Remembers on which topics a client may publish, and whether their messages are events."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

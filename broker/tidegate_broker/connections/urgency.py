@@ -5,8 +5,6 @@ Without credit, an urgent message waits like any other. A reserve is kept for to
 sensor does not take the credit that a door needs.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple

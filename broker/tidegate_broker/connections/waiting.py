@@ -5,8 +5,6 @@ empty, the stream's further events join it, so nothing overtakes within a stream
 events move to the intake a few at a time, so that they exceed its limit only a little.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from dataclasses import dataclass
 from typing import Final, Protocol

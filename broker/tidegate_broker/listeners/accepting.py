@@ -1,7 +1,5 @@
 """Opens a listening socket for which a reconnect storm can wait."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

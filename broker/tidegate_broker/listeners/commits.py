@@ -1,7 +1,5 @@
 """Runs the broker's commits: gives groups and pages to the host when they are due, and reports the results."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import deque

@@ -1,7 +1,5 @@
 """Runs the broker on asyncio: listens on sockets, and passes messages and state to the host to be stored."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math
@@ -43,6 +41,7 @@ from tidegate_runtime.tls.identity import ServerTls, peer_certificate
 from tidegate_wire.mqtt.errors import MqttError
 from tidegate_wire.mqtt.messages import ReceivedMessage
 from tidegate_wire.mqtt.states import State
+lazy from tidegate_broker.listeners.websocket import WebSocket
 
 log = structlog.get_logger()
 
@@ -167,8 +166,6 @@ class MqttEndpoint:
         """
         loop = self._loop
         if websocket:
-            from tidegate_broker.listeners.websocket import WebSocket  # noqa: PLC0415 - most sites start without its library
-
             layer = WebSocket
         is_plain = tls is None and layer is None
         make: Callable[[], asyncio.BufferedProtocol] = partial(_ClientProtocol, self, loop, rules, is_plain=is_plain)

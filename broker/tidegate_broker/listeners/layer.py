@@ -1,7 +1,5 @@
 """Defines a layer between a socket and the MQTT protocol, which changes the bytes that pass."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """Reads all plain TCP sockets that are ready in one callback of the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import select

@@ -1,7 +1,5 @@
 """Tells an MQTT client why its certificate was rejected. TLS has alerts for that, but Python's ssl can't send them."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

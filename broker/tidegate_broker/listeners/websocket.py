@@ -3,8 +3,6 @@
 The MQTT protocol owns the connection from its first byte, so its limits and timeouts cover the HTTP handshake too.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any, Final

@@ -3,8 +3,6 @@
 The state is in memory. What must survive a restart is also written to the journal, and `restore` reads it back.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial

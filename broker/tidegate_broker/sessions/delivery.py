@@ -1,7 +1,5 @@
 """Represents a message that is queued for subscribers or in flight to them, and encodes it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import Enum, auto
 from typing import Final, NamedTuple

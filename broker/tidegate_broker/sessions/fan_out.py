@@ -1,7 +1,5 @@
 """Prepares published messages once for all the subscribers that receive them in the same form."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from tidegate_broker.sessions.delivery import Delivery

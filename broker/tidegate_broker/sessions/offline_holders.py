@@ -3,8 +3,6 @@
 MQTT can't tell a client that a part of its session is gone. So the whole session ends, and CONNACK reports that.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from itertools import count
 from typing import Final

@@ -1,7 +1,5 @@
 """Defines the interface through which a session sends to its client."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from tidegate_wire.mqtt.packets import ProtocolVersion

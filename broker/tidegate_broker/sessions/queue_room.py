@@ -11,8 +11,6 @@ The broker can't know whether an offline client will return, so it goes by the q
   shares, they ask for room as one large queue, so they can't push out what a sleeping device has stored.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable
 from typing import Final, Protocol

@@ -4,8 +4,6 @@ The messages are not copied into a subscriber's queue. A new subscription gets a
 which advances as the client takes the messages. One turn does a bounded amount of this work.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass

@@ -7,8 +7,6 @@ A message gets its number, and with it its packet id, when it is queued. Sending
 and after a restart it is sent with the same packet id.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Sequence
 from enum import Enum, auto

@@ -4,8 +4,6 @@ The names are kept in a sorted list. Unlike a tree, it needs no memory for each 
 at any name and continue there later, even after a restart.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left, insort
 from typing import Final

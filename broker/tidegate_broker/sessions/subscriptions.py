@@ -4,11 +4,9 @@ A session gets one copy of a message however many of its filters match, at their
 identifiers (MQTT 5, section 3.3.4). In a shared subscription, one member gets the message (section 4.8.2).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Protocol
 
 from tidegate_wire.mqtt.packets import Subscription
 from tidegate_wire.mqtt.topics import SHARE_PREFIX, TopicTree, split_shared
@@ -30,9 +28,6 @@ class Subscriber(Protocol):
 
     def may_hear(self, topic: str) -> bool:
         """Whether the subscriber may receive the messages of the topic."""
-
-
-S = TypeVar("S", bound=Subscriber)
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +63,7 @@ def _merged(grants: Iterable[Grant]) -> Grant | None:
 
 
 @dataclass(slots=True)
-class Target(Generic[S]):
+class Target[S: Subscriber]:
     """A session that a route leads to."""
 
     subscriber: S
@@ -79,7 +74,7 @@ class Target(Generic[S]):
 
 
 @dataclass(slots=True)
-class ShareGroup(Generic[S]):
+class ShareGroup[S: Subscriber]:
     """The members of one `$share/{group}/{filter}`. They receive its messages in rotation."""
 
     name: str
@@ -100,7 +95,7 @@ class ShareGroup(Generic[S]):
 
 
 @dataclass(slots=True)
-class Route(Generic[S]):
+class Route[S: Subscriber]:
     """Where a topic's messages go."""
 
     targets: list[Target[S]]
@@ -108,7 +103,7 @@ class Route(Generic[S]):
     """The shared subscriptions, each with the members that may receive the topic. There is at least one in each."""
 
 
-class Subscriptions(Generic[S]):
+class Subscriptions[S: Subscriber]:
     """The subscriptions of every session of an endpoint."""
 
     def __init__(self) -> None:

@@ -4,8 +4,6 @@ A will is on disk from CONNECT on. After a restart, its client has one keep-aliv
 died in the meantime is reported, and a live one is not. `make_way` handles programs that change their client id.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace

@@ -5,8 +5,6 @@ it continues from its last saved reading, because no trustworthy clock can tell 
 deadline can come late, but never early.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from typing import Any, Final, NamedTuple

@@ -1,7 +1,5 @@
 """Defines the interface between the broker and its host, the program that stores its messages and its state."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Awaitable, Callable, Sequence, Set
 from typing import Protocol

@@ -5,8 +5,6 @@ called pages, and stores each page atomically. A packet that confirms a change (
 waits for its page. Other changes are committed together with the next events.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple

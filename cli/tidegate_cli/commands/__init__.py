@@ -3,13 +3,12 @@
 Data goes to stdout, and messages go to stderr. The module `failures` lists the exit codes.
 """
 
-from __future__ import annotations
-
 import gc
 import importlib
 import sys
 from collections.abc import Container, Mapping, Sequence
 from typing import Annotated, Final
+lazy from importlib import metadata
 
 import typer
 
@@ -17,6 +16,7 @@ from tidegate_admin.components import COMPONENTS, Component
 from tidegate_cli.commands import completion, components
 from tidegate_cli.commands.failures import EXIT_INTERRUPTED, USAGE_ERROR, prepare_stdout, report_usage
 from tidegate_cli.commands.framework import HELP_FLAGS, CommandsByHeading, command_group
+lazy from tidegate_cli.commands import alarms, config, sink_postgres
 
 HELP = """Tidegate is a store-and-forward gateway from MQTT to Kafka.
 
@@ -135,8 +135,6 @@ def make_app(*, completed: Container[str] = (), called: Sequence[str] = ()) -> t
         app.add_typer(sinks, name="sink", short_help="Copy events into PostgreSQL, Parquet or MQTT.")
     _add(app, {name: row for name, row in COMMANDS.items() if wants_all or name == first})
     if wants_all:
-        from tidegate_cli.commands import config  # noqa: PLC0415 # as those of the table
-
         explain = config.make_app(completed=completed)
         app.add_typer(explain, name="config", short_help="Explain settings, or roll them out to sites.")
     return app
@@ -150,12 +148,8 @@ def _add_component(app: typer.Typer, component: Component, completed: Container[
     if not is_called or any(flag in called for flag in HELP_FLAGS) or (following and following[0][:1].isalpha()):
         _add(group, COMPONENT_COMMANDS.get(component.name, _SINK_SERVICE if component.is_sink else {}), component)
         if component.name == "sink-postgres":
-            from tidegate_cli.commands import sink_postgres  # noqa: PLC0415 # as those of the table
-
             sink_postgres.add_commands(group, component, at_once=is_completed)
         elif component.name == "alarms":
-            from tidegate_cli.commands import alarms  # noqa: PLC0415 # as above
-
             alarms.add_commands(group, component, at_once=is_completed)
     components.add_runner(
         app, component, group, at_once=is_completed or is_called, called=() if is_completed else called
@@ -180,8 +174,6 @@ def _add(app: typer.Typer, commands: Mapping[str, tuple[str, str]], component: C
 
 def _print_version(requested: bool) -> None:
     if requested:
-        from importlib import metadata  # noqa: PLC0415 # it takes as long to load as all the rest
-
         typer.echo(f"tidegate {metadata.version('tidegate')}")
         raise typer.Exit
 

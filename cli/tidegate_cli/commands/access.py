@@ -1,12 +1,10 @@
 """Implements `tidegate user` and `tidegate acl`, which manage the core's users and their permissions."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterable
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -17,11 +15,13 @@ from tidegate_cli.commands.shared_cluster import ACLS_HELP, plan_acls
 from tidegate_cli.commands.terminal import printable, table
 from tidegate_cli.commands.tls_options import Core, ask_core, with_login
 from tidegate_wire.errors import ConfigError, RefusedError
+lazy from tidegate.kafka_admin.access import list_acls, list_users, remove_user, set_password
+lazy from tidegate_admin.cluster import access
+lazy from tidegate_admin.trust.readers.grants import add_acls_by_hand, remove_acls_by_hand
+lazy from tidegate_runtime.kafka_client.client_files import read_text
+lazy from tidegate_wire.kafka.acls import Acl, AclFilter
 
-if TYPE_CHECKING:
-    from tidegate_wire.kafka.acls import Acl
-
-# ruff: noqa: PLC0415 # `tidegate --help` must not load a Kafka client
+# `tidegate --help` must not load a Kafka client
 
 USER_HELP = """\b
 Examples:
@@ -149,9 +149,6 @@ def _add_user(
     password_stdin: Annotated[bool, typer.Option("--password-stdin", help="Read the password from stdin.")] = False,
     login: LoginOptions,
 ) -> None:
-    from tidegate.kafka_admin.access import set_password
-    from tidegate_runtime.kafka_client.client_files import read_text
-
     if password_file is not None:
         password = read_text(password_file).rstrip("\r\n")
     elif password_stdin or not sys.stdin.isatty():
@@ -166,8 +163,6 @@ def _add_user(
 
 @with_login
 def _list_users(*, core: Core, as_json: Json = False, login: LoginOptions) -> None:
-    from tidegate.kafka_admin.access import list_users
-
     found = sorted(ask_core(core, login, list_users).items())
     users = [{"name": name, "mechanisms": [scram.mechanism for scram in scrams]} for name, scrams in found]
     rows = [(name, ", ".join(scram.mechanism for scram in scrams)) for name, scrams in found]
@@ -176,8 +171,6 @@ def _list_users(*, core: Core, as_json: Json = False, login: LoginOptions) -> No
 
 @with_login
 def _remove_user(name: User, *, core: Core, login: LoginOptions) -> None:
-    from tidegate.kafka_admin.access import remove_user
-
     ask_core(core, login, lambda admin: remove_user(admin, name))
     say(f"{printable(name)} is removed")
 
@@ -196,9 +189,6 @@ def _add_acls(
     host: Host = "*",
     login: LoginOptions,
 ) -> None:
-    from tidegate_admin.cluster import access
-    from tidegate_admin.trust.readers.grants import add_acls_by_hand
-
     acls = access.Rules(role, allow or (), deny or (), stream or (), group or (), cluster, host).acls(name)
     _show(ask_core(core, login, lambda admin: add_acls_by_hand(admin, acls)))
 
@@ -211,10 +201,6 @@ def _list_acls(
     as_json: Json = False,
     login: LoginOptions,
 ) -> None:
-    from tidegate.kafka_admin.access import list_acls
-    from tidegate_admin.cluster import access
-    from tidegate_wire.kafka.acls import AclFilter
-
     of_name = AclFilter(principal=name and access.principal(name))
     acls = sorted(ask_core(core, login, lambda admin: list_acls(admin, of_name)))
     if as_json:
@@ -238,9 +224,6 @@ def _remove_acls(
     host: Host = "*",
     login: LoginOptions,
 ) -> None:
-    from tidegate_admin.cluster import access
-    from tidegate_admin.trust.readers.grants import remove_acls_by_hand
-
     rules = access.Rules(role, allow or (), deny or (), stream or (), group or (), cluster, host)
     filters = rules.filters(name, everything=everything)
     removed = ask_core(core, login, lambda admin: remove_acls_by_hand(admin, filters))
@@ -250,6 +233,4 @@ def _remove_acls(
 
 
 def _show(acls: Iterable[Acl]) -> None:
-    from tidegate_admin.cluster import access
-
     typer.echo(table(("name", "rule", "operation", "on", "from"), access.in_words(acls)))

@@ -1,7 +1,5 @@
 """The commands of `tidegate alarms` that try rules, test destinations and list alarms."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import Counter
@@ -9,7 +7,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from datetime import UTC, datetime, tzinfo
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Final, cast
+from typing import Annotated, Final, cast
 
 import typer
 
@@ -21,13 +19,20 @@ from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.notices import show_notices
 from tidegate_runtime.hints import as_root, check_running
 from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
+lazy from tidegate.alarms import Alarm
+lazy from tidegate_admin.settings.component_call import ComponentCall
+lazy from tidegate_admin.trust.contexts.store import ContextFile
+lazy from tidegate_alarms.control import mark_muted
+lazy from tidegate_alarms.heartbeat import Heartbeat
+lazy from tidegate_alarms.history import try_rules
+lazy from tidegate_alarms.journal import list_alarms
+lazy from tidegate_alarms.notices import about_destinations, about_outages, about_rules
+lazy from tidegate_alarms.notifier import notifiers_of
+lazy from tidegate_alarms.settings import AlarmSettings
+lazy from tidegate_alarms.wording import describe, local_time, printable
+lazy from tidegate_cli.commands.component_command import keyword, make_function
 
-if TYPE_CHECKING:
-    from tidegate.alarms import Alarm
-    from tidegate_admin.settings.component_call import ComponentCall
-    from tidegate_alarms.settings import AlarmSettings
-
-# ruff: noqa: PLC0415 # `--help` needs neither pydantic nor the service
+# `--help` needs neither pydantic nor the service
 
 TRY_HELP: Final = """\b
 Examples:
@@ -76,8 +81,6 @@ def add_commands(group: typer.Typer, component: Component, *, at_once: bool) -> 
 
 
 def _make(act: Callable[..., None], help_text: str, since: str | None, component: Component) -> Callable[..., None]:
-    from tidegate_cli.commands.component_command import keyword, make_function
-
     time = typer.Option("--since", metavar="TIME", help="A duration such as 7d, or an ISO 8601 time.")
     as_json = typer.Option("--json", help="Print one JSON object for each alarm.")
     own = {
@@ -88,10 +91,6 @@ def _make(act: Callable[..., None], help_text: str, since: str | None, component
 
 
 def _try(call: ComponentCall, *, since: str, as_json: bool) -> None:
-    from tidegate_alarms.history import try_rules
-    from tidegate_alarms.notices import about_destinations, about_outages, about_rules
-    from tidegate_alarms.wording import local_time, printable
-
     if not (settings := _settings(call)).alarm:
         raise ConfigError("there is no rule to try", hint="give --config a file with [[alarm]] tables")
     table, events, unjudged, sites = asyncio.run(try_rules(settings, _time(since)))
@@ -129,9 +128,6 @@ def _try(call: ComponentCall, *, since: str, as_json: bool) -> None:
 
 
 def _test(call: ComponentCall) -> None:
-    from tidegate_alarms.heartbeat import Heartbeat
-    from tidegate_alarms.notifier import notifiers_of
-
     notifiers = notifiers_of((settings := _settings(_with_destinations(call))).notify, settings.zone)
     if not notifiers and not settings.heartbeat_url:
         install = as_root("tidegate alarms install --notify URL")
@@ -157,8 +153,6 @@ def _test(call: ComponentCall) -> None:
 
 def _with_destinations(call: ComponentCall) -> ComponentCall:
     """A call without a file or a destination of its own means the installed service."""
-    from tidegate_admin.trust.contexts.store import ContextFile
-
     installed = ContextFile.of_machine().path.with_name("alarms.toml")
     if call.file is not None or not installed.exists():
         return call
@@ -167,9 +161,6 @@ def _with_destinations(call: ComponentCall) -> ComponentCall:
 
 
 def _list(call: ComponentCall, *, since: str, as_json: bool) -> None:
-    from tidegate_alarms.control import mark_muted
-    from tidegate_alarms.journal import list_alarms
-
     alarms, is_running = asyncio.run(list_alarms(settings := _settings(call), _time(since) if since else None))
     _print(*asyncio.run(mark_muted(settings, alarms)), as_json=as_json)
     if not is_running:
@@ -192,7 +183,5 @@ def _time(text: str) -> datetime:
 
 
 def _print(alarms: Iterable[Alarm], zone: tzinfo, *, as_json: bool) -> None:
-    from tidegate_alarms.wording import describe
-
     for alarm in sorted(alarms, key=lambda alarm: alarm.began_ms):
         typer.echo(json.dumps(alarm.model_dump()) if as_json else describe(alarm, zone))

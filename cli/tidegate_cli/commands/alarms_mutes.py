@@ -1,27 +1,26 @@
 """The commands of `tidegate alarms` that mute sites and sensors, and retire sensors."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import json
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Final, cast
+from typing import Annotated, Final, cast
 
 import typer
 
 from tidegate_admin.components import Component
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.notices import show_notices
+lazy from tidegate_admin.settings.component_call import ComponentCall
+lazy from tidegate_alarms.cluster import wall_ms
+lazy from tidegate_alarms.control import NOT_RUNNING, Control, open_control
+lazy from tidegate_alarms.mutes import Target
+lazy from tidegate_alarms.settings import AlarmSettings
+lazy from tidegate_alarms.wording import local_time, printable
+lazy from tidegate_cli.commands.component_command import make_function
 
-if TYPE_CHECKING:
-    from tidegate_admin.settings.component_call import ComponentCall
-    from tidegate_alarms.control import Control
-    from tidegate_alarms.mutes import Target
-    from tidegate_alarms.settings import AlarmSettings
-
-# ruff: noqa: PLC0415 # `--help` needs neither pydantic nor the service
+# `--help` needs neither pydantic nor the service
 
 MUTE_HELP: Final = """\b
 Examples:
@@ -90,9 +89,6 @@ async def _retire(control: Control, *, site: Site, sensor: Sensor, reason: Reaso
 
 
 async def _list(control: Control, *, as_json: AsJson = False) -> None:
-    from tidegate_alarms.cluster import wall_ms
-    from tidegate_alarms.wording import local_time, printable
-
     rows: list[tuple[str, Target, str, int]] = [
         *(("mute", one, "is muted until", one.until_ms) for one in control.table.lasting(wall_ms()).values()),
         *(("retirement", one, "was retired at", one.time_ms) for one in control.table.retirements.values()),
@@ -106,8 +102,6 @@ async def _list(control: Control, *, as_json: AsJson = False) -> None:
 
 def make_command(act: Callable[..., Awaitable[None]], help_text: str, component: Component) -> Callable[..., None]:
     """Build a command with the service's settings, and the keyword parameters of `act`."""
-    from tidegate_alarms.control import NOT_RUNNING, Control, open_control
-    from tidegate_cli.commands.component_command import make_function
 
     async def run(settings: AlarmSettings, options: dict[str, object]) -> None:
         async with open_control(settings) as control:

@@ -1,12 +1,10 @@
 """Implements `tidegate alarms sensors`, which prints the alarm service's table of outcomes."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from datetime import tzinfo
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import typer
 
@@ -15,12 +13,13 @@ from tidegate_cli.commands.alarms_mutes import make_command
 from tidegate_cli.commands.failures import say
 from tidegate_runtime.hints import check_running
 from tidegate_wire.errors import RefusedError, UnreachableError
+lazy from tidegate_admin.fleet.sites.labels import nearest
+lazy from tidegate_alarms.cluster import wall_ms
+lazy from tidegate_alarms.control import Control
+lazy from tidegate_alarms.outcomes import Outcome
+lazy from tidegate_alarms.wording import local_time, printable, shortened, with_unit
 
-if TYPE_CHECKING:
-    from tidegate_alarms.control import Control
-    from tidegate_alarms.outcomes import Outcome
-
-# ruff: noqa: PLC0415 # `--help` needs neither pydantic nor the service
+# `--help` needs neither pydantic nor the service
 
 HELP: Final = """\b
 Examples:
@@ -41,9 +40,6 @@ AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON object for 
 
 
 async def _sensors(control: Control, *, site: Site = None, problems: Problems = False, as_json: AsJson = False) -> None:
-    from tidegate_admin.fleet.sites.labels import nearest
-    from tidegate_alarms.cluster import wall_ms
-
     if not control.is_running:
         raise UnreachableError(
             "the alarm service is not running, so no sensor is watched", hint=check_running("alarms")
@@ -64,7 +60,7 @@ async def _sensors(control: Control, *, site: Site = None, problems: Problems = 
     else:
         cells = [_cells(one, muted_ms.get(str(at)), control.zone) for at, one in enumerate(shown)]
         widths = [max(map(len, column)) for column in zip(_HEADINGS, *cells, strict=True)]
-        lines = ["  ".join(map(str.ljust, line, widths)).rstrip() for line in (_HEADINGS, *cells)]
+        lines = ["  ".join(map(str.ljust, line, widths, strict=True)).rstrip() for line in (_HEADINGS, *cells)]
     if shown:
         typer.echo("\n".join(lines))
     counts = Counter(kind for one in rows for kind in ("not_judged", "is_fallback") if getattr(one, kind))
@@ -75,8 +71,6 @@ async def _sensors(control: Control, *, site: Site = None, problems: Problems = 
 
 
 def _cells(row: Outcome, muted_ms: int | None, zone: tzinfo) -> list[str]:
-    from tidegate_alarms.wording import local_time, printable, shortened, with_unit
-
     value = "" if row.value is None else shortened(with_unit(row.value, row.unit), 30)
     told = ", ".join(row.recipients) + (" (fallback)" if row.is_fallback else "") if row.recipients else "nobody"
     told += f" (muted until {local_time(muted_ms, zone)})" if muted_ms else ""

@@ -1,7 +1,6 @@
 """Implements `tidegate cluster backup` and `restore`, which are run on each node because they work on its files."""
 
-# ruff: noqa: PLC0415  # `tidegate --help` must not load the core
-from __future__ import annotations
+# `tidegate --help` must not load the core
 
 from pathlib import Path
 from typing import Annotated, Final
@@ -9,6 +8,8 @@ from typing import Annotated, Final
 import typer
 
 from tidegate_cli.commands.terminal import printable
+lazy from tidegate_admin.recovery import node_backup as backup
+lazy from tidegate_admin.settings.image_files import preferring_installed
 
 BACKUP_HELP = """\b
 Examples:
@@ -44,9 +45,6 @@ _CONFIG: Final = Path("/etc/tidegate/core.toml")
 
 def back_up(folder: Folder, *, data_dir: DataDir = None, config: Config = _CONFIG) -> None:
     """Back up a node."""
-    from tidegate_admin.recovery import node_backup as backup
-    from tidegate_admin.settings.image_files import preferring_installed
-
     config = preferring_installed("core", config)
     copy = backup.back_up_node(folder, data_dir, config)
     records = sum(log.records for log in copy.logs.values())
@@ -66,9 +64,6 @@ def restore(
     config: Config = _CONFIG,
 ) -> None:
     """Restore a node."""
-    from tidegate_admin.recovery import node_backup as backup
-    from tidegate_admin.settings.image_files import preferring_installed
-
     config = preferring_installed("core", config)
     found = backup.Backup(folder)
     for line in found.description:

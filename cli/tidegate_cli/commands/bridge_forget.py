@@ -1,7 +1,5 @@
 """Implements `tidegate bridge forget`."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Annotated
 
@@ -11,6 +9,7 @@ from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.terminal import printable
 from tidegate_cli.commands.tls_options import Core, ask_core, with_login
+lazy from tidegate_admin.observe.state.forget import forget_bridges
 
 HELP = """\b
 Examples:
@@ -32,7 +31,5 @@ def forget(
     login: LoginOptions,
 ) -> None:
     """Forget bridges that were taken out of service."""
-    from tidegate_admin.observe.state.forget import forget_bridges  # noqa: PLC0415 # `tidegate --help` must not load a client
-
     ask_core(core, login, partial(forget_bridges, names=names, core=core, login=login.resolve()))
     say(f"forgotten: {printable(', '.join(names))}")

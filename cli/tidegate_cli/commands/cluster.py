@@ -1,14 +1,13 @@
 """Implements `tidegate cluster`, with its health check and its rolling restart."""
 
-# ruff: noqa: PLC0415  # `tidegate --help` must not load a client
-from __future__ import annotations
+# `tidegate --help` must not load a client
 
 import asyncio
 import dataclasses
 import json
 import time
 from collections.abc import AsyncIterator
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import typer
 
@@ -18,10 +17,9 @@ from tidegate_cli.commands.framework import command_group
 from tidegate_cli.commands.terminal import printable, table
 from tidegate_cli.commands.tls_options import Core, ask_core, with_login
 from tidegate_wire.errors import RefusedError, UnreachableError
-
-if TYPE_CHECKING:
-    from tidegate.kafka_admin import KafkaAdmin
-    from tidegate.kafka_admin.health import Health, NodeHealth
+lazy from tidegate.kafka_admin import KafkaAdmin
+lazy from tidegate.kafka_admin.health import Health, NodeHealth, check_health
+lazy from tidegate_admin.cluster import nodes
 
 WATCH_S: Final = 1.0
 
@@ -97,8 +95,6 @@ def health(
             shown = text
             await asyncio.sleep(WATCH_S)
 
-    from tidegate.kafka_admin.health import check_health
-
     if watch:
         ask_core(core, login, keep_watching, ANSWER_S)
     try:
@@ -122,8 +118,6 @@ def restart(
     login: LoginOptions,
 ) -> None:
     """Restart the nodes one at a time."""
-    from tidegate_admin.cluster import nodes
-
     ask_core(core, login, lambda admin: print_progress(nodes.restart_nodes(admin, command)))
 
 

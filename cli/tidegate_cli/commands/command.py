@@ -1,14 +1,12 @@
 """Implements `tidegate command`, which sends commands to devices and edges and reports their outcomes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -28,9 +26,7 @@ from tidegate_cli.commands.tls_options import Core, with_login
 from tidegate_runtime.signals import run_until_stopped
 from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
 from tidegate_wire.uplink.commands import ALL, EXPIRES_S, PAYLOAD_BYTES_MAX, Command, Outcome, Status, why_refused
-
-if TYPE_CHECKING:
-    from tidegate.gateway import Gateway, Sent
+lazy from tidegate.gateway import Gateway, Sent
 
 HELP = """\b
 Examples:
@@ -243,8 +239,6 @@ async def _warn_of_unknown_edges(gateway: Gateway, sent: Sent, *, after_s: float
 
 
 def _gateway(core: str, channel: str, timeout_s: float, login: LoginOptions) -> Gateway:
-    from tidegate.gateway import Gateway  # noqa: PLC0415 # `tidegate --help` must not load a Kafka client
-
     return Gateway(core, channel=channel, timeout_s=timeout_s, login=login.resolve())
 
 
@@ -263,7 +257,7 @@ async def _print_ends(gateway: Gateway, sent: Sent, wait_s: float, *, as_json: b
 def _line(command: Command, outcomes: list[Outcome]) -> str:
     try:
         time = f"{datetime.fromtimestamp(command.time_ms / 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
-    except (OverflowError, ValueError, OSError):
+    except OverflowError, ValueError, OSError:
         time = str(command.time_ms)
     who = printable(f"{command.id} {command.sender or '-'} {command.edge} {command.device or '-'}")
     payload = printable(command.payload[:_SHOWN_BYTES])

@@ -1,12 +1,11 @@
 """Implements `tidegate completion`, which prints a shell script that completes commands and options."""
 
-from __future__ import annotations
-
 import os
 from enum import Enum
 from typing import Annotated, Final
 
 import typer
+lazy from typer.completion import get_completion_inspect_parameters, get_completion_script
 
 from tidegate_cli.commands.kept_changes import Keeping
 
@@ -42,8 +41,6 @@ class Shell(Enum):
 def completion(*, shell: Annotated[Shell, typer.Argument(help="The shell.", show_default=False)]) -> None:
     """Print a shell completion script."""
     # Typer has no public import path for this function, and only this command needs it.
-    from typer.completion import get_completion_script  # type: ignore[attr-defined] # noqa: PLC0415
-
     typer.echo(get_completion_script(prog_name="tidegate", complete_var=_VARIABLE, shell=shell.value))
 
 
@@ -52,7 +49,5 @@ def words_to_complete() -> frozenset[str]:
     if _VARIABLE not in os.environ:
         return frozenset()
     # This call registers the shells with Typer. Without add_completion, Typer does not make it itself.
-    from typer.completion import get_completion_inspect_parameters  # noqa: PLC0415 # as above
-
     get_completion_inspect_parameters()
     return frozenset(word for name in _WORDS for word in os.environ.get(name, "").split())

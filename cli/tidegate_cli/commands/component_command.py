@@ -4,8 +4,6 @@ These are the command that runs the component, and `config explain`. Each settin
 and can be given as an option, as an environment variable or as a key in the `--config` file.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import gc
@@ -14,7 +12,7 @@ import inspect
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
 
 import typer
 from pydantic import BaseModel
@@ -43,9 +41,10 @@ from tidegate_runtime.signals import run_until_stopped, stop_deadline
 from tidegate_runtime.tasks import spawn, supervised
 from tidegate_runtime.tls.identity import watch_certificates
 from tidegate_wire.errors import ConfigError
-
-if TYPE_CHECKING:
-    from tidegate_edge.diagnostics.doctor import EdgeState
+lazy from tidegate_admin.install.bridges.running import name_in_logs, run_with_further_bridges
+lazy from tidegate_admin.install.container_edge.start import ContainerStart
+lazy from tidegate_admin.observe.doctor.inside_edge import run_checks
+lazy from tidegate_edge.diagnostics.doctor import EdgeState
 
 _UNUSABLE: Final = {
     errno.EROFS: "give a --data-dir on a writable disk; if this disk should be writable, look for errors in dmesg",
@@ -71,8 +70,6 @@ def run_component(call: ComponentCall) -> None:
     """Run the component until a signal stops it."""
     container = None
     if call.component.name == "edge" and (root := volume()):
-        from tidegate_admin.install.container_edge.start import ContainerStart  # noqa: PLC0415 # only containers need it
-
         (container := ContainerStart(call, root, show_notices)).join()
     gathered = call.gather()
     show_notices(gathered.notices)
@@ -99,16 +96,12 @@ def _runner(run: Callable[..., Awaitable[None]], call: ComponentCall, settings: 
     """Add what a component needs from the layers above it."""
     if call.component.name != "bridge":
         return partial(run, run_checks=_run_checks) if call.component.name == "edge" else run
-    from tidegate_admin.install.bridges.running import name_in_logs, run_with_further_bridges  # noqa: PLC0415 # only a bridge has its extra
-
     name_in_logs(settings, call.file)
     return partial(run_with_further_bridges, run)
 
 
 def _run_checks(state: EdgeState) -> list[dict[str, Any]]:
     """Answer `tidegate site doctor`. An edge that is never asked does not load the checks."""
-    from tidegate_admin.observe.doctor.inside_edge import run_checks  # noqa: PLC0415
-
     return run_checks(state)
 
 

@@ -1,7 +1,5 @@
 """Registers the commands that run the components. A component is imported only when it runs."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Container, Sequence
 from contextlib import suppress
@@ -16,6 +14,7 @@ from tidegate_cli.commands.framework import command_group
 from tidegate_cli.commands.loading import compiled_on_use
 from tidegate_cli.commands.platforms import PORTABLE, require_linux
 from tidegate_wire.errors import ConfigError
+lazy from tidegate_cli.commands import component_command
 
 SINK_HELP: Final = """\b
 Examples:
@@ -95,6 +94,4 @@ def _runner(component: Component, called: Sequence[str] = ()) -> Callable[..., N
     require_linux(component.words)
     os.environ.setdefault("PYDANTIC_DISABLE_PLUGINS", "1")  # otherwise pydantic reads every package's metadata
     with compiled_on_use():
-        from tidegate_cli.commands import component_command  # noqa: PLC0415 # pydantic and the component: `--help` needs neither
-
         return component_command.make(component, called)

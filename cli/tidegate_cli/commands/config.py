@@ -1,12 +1,10 @@
 """Implements `tidegate config`, which explains settings, and `tidegate init`, which writes a settings file."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable, Container
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -20,10 +18,12 @@ from tidegate_cli.commands.rollouts import WithWaitSwitch
 from tidegate_cli.commands.terminal import printable, styled
 from tidegate_runtime.address import hide_password
 from tidegate_wire.errors import ConfigError
-
-if TYPE_CHECKING:
-    from tidegate_admin.settings.component_call import ComponentCall
-    from tidegate_admin.settings.facts import SettingFacts
+lazy from tidegate_admin.settings.component_call import ComponentCall
+lazy from tidegate_admin.settings.facts import SettingFacts, former_facts, setting_facts
+lazy from tidegate_admin.settings.models import settings_model
+lazy from tidegate_admin.settings.shapes import has_secrets
+lazy from tidegate_admin.settings.template import config_template, write_template
+lazy from tidegate_cli.commands import component_command
 
 HELP = """\b
 Examples:
@@ -77,8 +77,6 @@ def make_app(*, completed: Container[str] = ()) -> typer.Typer:
 
 
 def _explainer(component: Component) -> Callable[..., None]:
-    from tidegate_cli.commands import component_command  # noqa: PLC0415 # pydantic and the component: `--help` needs neither
-
     words = (
         f"\b\nExamples:\n  # Needs the file {component.name}.toml, with all required settings:\n"
         f"  tidegate config explain {component.name} --config {component.name}.toml\n"
@@ -93,8 +91,6 @@ def _explainer(component: Component) -> Callable[..., None]:
 
 
 def _explain(call: ComponentCall, *, print_json: bool) -> None:
-    from tidegate_admin.settings.facts import former_facts, setting_facts  # noqa: PLC0415 # as above
-
     gathered = call.effective()
     show_notices(gathered.notices)
     facts = setting_facts(call.model, gathered, component=call.component.name)
@@ -151,10 +147,6 @@ def init(
     force: Annotated[bool, typer.Option("--force", help="Overwrite an existing file.")] = False,
 ) -> None:
     """Write a commented configuration file."""
-    from tidegate_admin.settings.models import settings_model  # noqa: PLC0415 # pydantic: `--help` does not need it
-    from tidegate_admin.settings.shapes import has_secrets  # noqa: PLC0415 # as above
-    from tidegate_admin.settings.template import config_template, write_template  # noqa: PLC0415 # as above
-
     model = settings_model(component_named(component))
     text = config_template(model, component=component.value)
     if output == "-":

@@ -1,7 +1,5 @@
 """Asks the operator before a command destroys something."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable
 from typing import Annotated

@@ -1,7 +1,6 @@
 """Implements the two commands that a gateway's containers run: `tidegate service` and `tidegate server setup`."""
 
-# ruff: noqa: PLC0415 # `tidegate --help` loads this file, and must not load a component
-from __future__ import annotations
+# `tidegate --help` loads this file, and must not load a component
 
 import os
 from functools import partial
@@ -19,6 +18,18 @@ from tidegate_cli.commands.notices import show_notices
 from tidegate_runtime.container import is_container
 from tidegate_runtime.hints import as_root
 from tidegate_wire.errors import ConfigError
+lazy from tidegate_admin.install.bridges.plan import parse_ports
+lazy from tidegate_admin.install.containers.failure import SetupFailure
+lazy from tidegate_admin.install.containers.jobs import run_jobs
+lazy from tidegate_admin.install.containers.service import enter, run_on_request
+lazy from tidegate_admin.install.containers.setup import Declared, Setup
+lazy from tidegate_admin.install.server.layout import ServerLayout
+lazy from tidegate_admin.install.server.record import OuterPorts
+lazy from tidegate_admin.settings.component_call import ComponentCall
+lazy from tidegate_cli.commands.component_command import run_component
+lazy from tidegate_cli.commands.server_backup import show_restored
+lazy from tidegate_cli.commands.server_growth import show_progress
+lazy from tidegate_runtime.signals import stop_deadline
 
 SERVICE_HELP = """\b
 Examples:
@@ -58,26 +69,16 @@ def service(
     root: Root = SYSTEM,
 ) -> None:
     """Run a container's service."""
-    from tidegate_runtime.signals import stop_deadline
-
     with stop_deadline():
         _serve(name, ready_file, root)
 
 
 def _serve(name: str, ready_file: Path, root: Path) -> None:
-    from tidegate_admin.install.containers.service import enter, run_on_request
-    from tidegate_admin.install.server.layout import ServerLayout
-
     _require_container()
     layout, component = ServerLayout(root.absolute()), None if name == "admin" else _component_of(name)
     enter(layout.root, ready_file)
     if component is None:
-        from tidegate_admin.install.containers.jobs import run_jobs
-
         raise typer.Exit(run_jobs(layout, ready_file))
-    from tidegate_admin.settings.component_call import ComponentCall
-    from tidegate_cli.commands.component_command import run_component
-
     installed = layout.installation(name)
     flags = {"ready_file": str(ready_file)} | ({"service_name": installed.instance} if installed.instance else {})
     call = ComponentCall(component=component, model=installed.model, flags=flags, file=installed.config)
@@ -125,14 +126,6 @@ def setup(
 ) -> None:
     """Set up, migrate or restore a gateway in containers."""
     _require_container()
-    from tidegate_admin.install.bridges.plan import parse_ports
-    from tidegate_admin.install.containers.failure import SetupFailure
-    from tidegate_admin.install.containers.setup import Declared, Setup
-    from tidegate_admin.install.server.layout import ServerLayout
-    from tidegate_admin.install.server.record import OuterPorts
-    from tidegate_cli.commands.server_backup import show_restored
-    from tidegate_cli.commands.server_growth import show_progress
-
     layout = ServerLayout(prepare_root(context, root))
     with SetupFailure(layout.root).recorded():
         if not (hosts := host.replace(",", " ").split()):

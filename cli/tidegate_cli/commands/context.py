@@ -1,12 +1,11 @@
 """Implements `tidegate context`, which saves clusters with their credentials, and chooses the one that commands use."""
 
-# ruff: noqa: PLC0415  # `tidegate --help` must not load the contexts
-from __future__ import annotations
+# `tidegate --help` must not load the contexts
 
 import json
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
@@ -17,9 +16,10 @@ from tidegate_cli.commands.notices import show_notices
 from tidegate_cli.commands.terminal import printable, table
 from tidegate_cli.commands.tls_options import with_login_options
 from tidegate_wire.errors import ConfigError
-
-if TYPE_CHECKING:
-    from tidegate_admin.trust.contexts.store import Context
+lazy from tidegate_admin.trust.contexts import changes, export
+lazy from tidegate_admin.trust.contexts import store as contexts
+lazy from tidegate_admin.trust.contexts.store import Context
+lazy from tidegate_runtime.files import decode_text, read_text
 
 HELP = """\b
 Examples:
@@ -128,8 +128,6 @@ def make_app() -> typer.Typer:
 
 
 def _list(*, as_json: Json = False) -> None:
-    from tidegate_admin.trust.contexts import store as contexts
-
     saved = contexts.visible()
     found = [_fields(context, saved.current) for _, context in sorted(saved.contexts.items())]
     if as_json:
@@ -146,9 +144,6 @@ def _list(*, as_json: Json = False) -> None:
 
 
 def _show(name: OptionalName = None, *, as_json: Json = False) -> None:
-    from tidegate_admin.trust.contexts import changes
-    from tidegate_admin.trust.contexts import store as contexts
-
     fields = _fields(changes.required(name), contexts.visible().current)
     words = fields | {"current": "yes" if fields["current"] else "no"}
     text = table((), [(key, value) for key, value in words.items() if value])
@@ -168,14 +163,10 @@ def _add(
     system: System = False,
     login: LoginOptions,
 ) -> None:
-    from tidegate_admin.trust.contexts import changes
-
     _report_saved(changes.add(name, core, login.given, ca_dir, use=use, force=force, system=system))
 
 
 def _use(name: Name, *, system: System = False) -> None:
-    from tidegate_admin.trust.contexts import changes
-
     context = changes.required(name)
     notices = changes.use(context, system=system)
     say(f"commands now use the context {context.name} ({printable(context.core)})")
@@ -183,16 +174,11 @@ def _use(name: Name, *, system: System = False) -> None:
 
 
 def _remove(name: Name, *, system: System = False) -> None:
-    from tidegate_admin.trust.contexts import changes
-    from tidegate_admin.trust.contexts import store as contexts
-
     changes.remove(name, system=system)
     say(f"the context {name} is removed; the current context is {printable(contexts.visible().current or 'none')}")
 
 
 def _export(name: OptionalName = None) -> None:
-    from tidegate_admin.trust.contexts import changes, export
-
     typer.echo(export.export(changes.required(name)))
 
 
@@ -203,9 +189,6 @@ def _import(
     use: Use = False,
     force: Force = False,
 ) -> None:
-    from tidegate_admin.trust.contexts import changes, export
-    from tidegate_runtime.files import decode_text, read_text
-
     if file is not None and file != Path("-"):
         text = read_text(file, bytes_max=export.BYTES_MAX)
     elif sys.stdin.isatty():
@@ -216,8 +199,6 @@ def _import(
 
 
 def _report_saved(context: Context) -> None:
-    from tidegate_admin.trust.contexts import store as contexts
-
     if contexts.visible().current == context.name:
         say(f"the context {context.name} is saved, and commands now use it")
     else:

@@ -1,13 +1,12 @@
 """Implements `tidegate config diff`, `apply` and `rollback`, which manage the desired configuration of sites."""
 
-# ruff: noqa: PLC0415 # `tidegate --help` loads this file, and must not load a Kafka client
-from __future__ import annotations
+# `tidegate --help` loads this file, and must not load a Kafka client
 
 import json
 import sys
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -25,9 +24,8 @@ from tidegate_cli.commands.terminal import printable, styled
 from tidegate_cli.commands.tls_options import Core, with_login
 from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
 from tidegate_wire.uplink.desired_config import HOLD_S, ROLLBACK_S, TRIAL_S, protects_readings
-
-if TYPE_CHECKING:
-    from tidegate_admin.fleet.configuration.rollout import ConfigurationResult, Selection
+lazy from tidegate_admin.fleet.configuration.rollout import ConfigurationResult, Selection, planned, roll_back
+lazy from tidegate_admin.fleet.rollout.engine import Cluster, Pace
 
 DIFF_HELP = """\b
 Examples:
@@ -95,8 +93,6 @@ def diff(  # one parameter per option
     login: LoginOptions,
 ) -> None:
     """Print the differences between the reported and the desired configuration."""
-    from tidegate_admin.fleet.configuration.rollout import planned
-
     selection = _selection(site, group, labels, directory, everyone=everyone or not (site or group))
 
     async def compare() -> list[ConfigurationResult]:
@@ -142,9 +138,6 @@ def apply(  # one parameter per option
     login: LoginOptions,
 ) -> None:
     """Send the desired configuration to the sites that differ from it."""
-    from tidegate_admin.fleet.configuration.rollout import planned
-    from tidegate_admin.fleet.rollout.engine import Pace
-
     selection = _selection(site, group, labels, directory, everyone=everyone or bool(labels and not (site or group)))
     pace = Pace(0 if no_wait else trial_s + ROLLBACK_S if wait is None else wait, at_once)
     show = partial(_show, as_json=as_json, has_waves=bool(at_once))
@@ -173,9 +166,6 @@ def rollback(
     login: LoginOptions,
 ) -> None:
     """Return sites to their previous settings."""
-    from tidegate_admin.fleet.configuration.rollout import roll_back
-    from tidegate_admin.fleet.rollout.engine import Cluster
-
     show = partial(_show, as_json=as_json, has_waves=False)
     cluster = Cluster(core, login, ca_dir=directory)
     results = finished(roll_back(cluster, site or (), wait, show, may_stop_readings=may_stop_readings))
@@ -217,8 +207,6 @@ def _selection(
     *,
     everyone: bool,
 ) -> Selection:
-    from tidegate_admin.fleet.configuration.rollout import Selection
-
     if everyone == bool(sites or groups):
         raise ConfigError("select the sites with either --all, or --site NAME and --group NAME, or --label KEY=VALUE")
     return Selection(sites=sites or (), groups=groups or (), labels=labels or (), ca_dir=directory)

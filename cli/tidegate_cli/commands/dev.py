@@ -1,7 +1,5 @@
 """Defines `tidegate dev` with its subcommands, and `tidegate demo`."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import json
@@ -11,7 +9,7 @@ import shlex
 import sys
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
@@ -29,9 +27,11 @@ from tidegate_cli.commands.terminal import table
 from tidegate_cli.commands.tls_options import find_cluster, with_login
 from tidegate_runtime.signals import run_until_stopped, stop_deadline
 from tidegate_wire.errors import ConfigError
-
-if TYPE_CHECKING:
-    from tidegate_devtools.local.core_access import CoreAccess
+lazy from tidegate_admin.trust.contexts.running_dev import default_data_dir, running_data_dir
+lazy from tidegate_devtools import demo as demonstration
+lazy from tidegate_devtools.dev import environment, faults, remote
+lazy from tidegate_devtools.dev.options import DevOptions, RequestedPorts
+lazy from tidegate_devtools.local.core_access import CoreAccess
 
 HELP = """\b
 Examples:
@@ -235,9 +235,6 @@ def dev(
     if context.invoked_subcommand is not None:
         return
     # Imported here, because `tidegate --help` must load neither a Kafka client nor the terminal libraries.
-    from tidegate_devtools.dev import environment  # noqa: PLC0415
-    from tidegate_devtools.dev.options import DevOptions, RequestedPorts  # noqa: PLC0415
-
     stop_when_reader_leaves()
     options = DevOptions(
         data_dir=_data_dir(context, data_dir),
@@ -278,15 +275,11 @@ def kill_leader(
     data_dir: DataDirOption = None,
 ) -> None:
     """Kill the leading node and show the failover."""
-    from tidegate_devtools.dev import faults  # noqa: PLC0415 # as above
-
     _end(run_until_stopped(faults.kill_leader(_data_dir(context, data_dir), stream)))
 
 
 def kill_broker(*, context: typer.Context, data_dir: DataDirOption = None) -> None:
     """Kill the broker in between and show the recovery."""
-    from tidegate_devtools.dev import faults  # noqa: PLC0415 # as above
-
     _end(run_until_stopped(faults.kill_broker(_data_dir(context, data_dir))))
 
 
@@ -306,8 +299,6 @@ def cut_uplink(
     data_dir: DataDirOption = None,
 ) -> None:
     """Simulate an uplink outage and show the recovery."""
-    from tidegate_devtools.dev import faults  # noqa: PLC0415 # as above
-
     try:
         program = shlex.split(during or "")
     except ValueError as error:
@@ -318,8 +309,6 @@ def cut_uplink(
 
 def status(*, context: typer.Context, data_dir: DataDirOption = None, as_json: JsonOption = False) -> None:
     """Show the addresses and the state of each process."""
-    from tidegate_devtools.dev import remote  # noqa: PLC0415 # as above
-
     fields = asyncio.run(remote.status(_data_dir(context, data_dir)))
     typer.echo(json.dumps(fields) if as_json else _status_text(fields))
 
@@ -345,9 +334,6 @@ def _status_text(fields: dict[str, Any]) -> str:
 
 def stop(*, context: typer.Context, data_dir: DataDirOption = None) -> None:
     """Stop all processes and keep the data."""
-    from tidegate_admin.trust.contexts.running_dev import running_data_dir  # noqa: PLC0415 # as above
-    from tidegate_devtools.dev import remote  # noqa: PLC0415 # as above
-
     path = _data_dir(context, data_dir)
     stopped = asyncio.run(remote.stop(path))
     say(f"stopped; the data stays in {path}" if stopped else f"tidegate dev is not running on {path}")
@@ -357,8 +343,6 @@ def stop(*, context: typer.Context, data_dir: DataDirOption = None) -> None:
 
 def _data_dir(context: typer.Context, given: Path | None) -> Path:
     """Return the data directory. `--data-dir` may come before or after the subcommand."""
-    from tidegate_admin.trust.contexts.running_dev import default_data_dir  # noqa: PLC0415 # as above
-
     before: Any = None if context.parent is None else context.parent.params.get("data_dir")
     return (given or before or default_data_dir()).absolute()
 
@@ -376,8 +360,6 @@ def _external_core(
     Neither the current context nor an environment variable chooses a cluster, so simulated events never reach one
     by accident.
     """
-    from tidegate_devtools.local.core_access import CoreAccess  # noqa: PLC0415 # as above
-
     is_typed = partial(_is_typed, context)
     if not any(map(is_typed, ("core", "context_name", *login.given))):
         for name in login.given:  # the child processes must not use that login for the new nodes
@@ -471,8 +453,6 @@ def demo(
 ) -> None:
     """Run the whole path with an outage, and prove it."""
     # Imported here, because `tidegate --help` must load neither the components nor a Kafka client.
-    from tidegate_devtools import demo as demonstration  # noqa: PLC0415
-
     stop_when_reader_leaves()
     options = demonstration.DemoOptions(
         seconds=math.ceil(seconds or 20 + (10 if via_broker else 0) + (20 if apache_kafka else 0)),  # for restarts

@@ -1,14 +1,13 @@
 """Implements `tidegate device`, which manages the device accounts and topic ACLs of all sites from one place."""
 
-# ruff: noqa: PLC0415 # `tidegate --help` loads this file, and must not load a Kafka client or the broker
-from __future__ import annotations
+# `tidegate --help` loads this file, and must not load a Kafka client or the broker
 
 import json
 import sys
 from collections.abc import Callable, Coroutine
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
 
 import typer
 
@@ -29,10 +28,9 @@ from tidegate_cli.commands.tls_options import Core, find_cluster, with_ca_dir, w
 from tidegate_runtime.csv_tables import csv_text
 from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
 from tidegate_wire.uplink.device_accounts import Account
-
-if TYPE_CHECKING:
-    from tidegate_admin.fleet.accounts.changes import AccountEditor, Changes, Target
-    from tidegate_admin.fleet.accounts.rollout import AccountRollout, AccountsResult
+lazy from tidegate_admin.fleet.accounts.changes import AccountEditor, Changes, Target
+lazy from tidegate_admin.fleet.accounts.rollout import AccountRollout, AccountsResult
+lazy from tidegate_edge.devices.central_access import CentralUser
 
 HELP = """\b
 Examples:
@@ -166,8 +164,6 @@ def make_app() -> typer.Typer:
 
 
 def _target(name: str, labels: list[str] | None, *, everywhere: bool) -> Target:
-    from tidegate_admin.fleet.accounts.changes import Target
-
     return Target(name, labels or (), everywhere)
 
 
@@ -193,8 +189,6 @@ class _Job:
     wait_s: float
 
     def rollout(self) -> AccountRollout:
-        from tidegate_admin.fleet.accounts.rollout import AccountRollout
-
         return AccountRollout(cluster_of(self.core, self.login, self.channel), self.directory, self.wait_s)
 
     def change(self, edit: Callable[[AccountEditor], None], *, is_one: bool = False) -> None:
@@ -235,8 +229,6 @@ def add_with_site(
     site: str, names: list[str], add_site: Callable[[], str], *, directory: Path, core: str | None, login: LoginOptions
 ) -> None:
     """Implement `site add --device`. `add_site` returns the join command, and is called once the names are checked."""
-    from tidegate_edge.devices.central_access import CentralUser
-
     names = [name.removeprefix(f"{site}/") for name in names]  # as `device add` has them
     for name in names:
         if "," in name:

@@ -1,7 +1,5 @@
 """Implements `tidegate device enrol` and `tidegate device issue`, which give devices certificates."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """Implements `tidegate doctor`, which runs the checks and prints each finding with its remedy."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections import Counter
@@ -9,7 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
 
 import typer
 
@@ -21,9 +19,8 @@ from tidegate_cli.commands.notices import show_notices
 from tidegate_cli.commands.terminal import is_live, printable, styled
 from tidegate_cli.commands.tls_options import find_cluster, with_login
 from tidegate_wire.errors import ConfigError, TidegateError
-
-if TYPE_CHECKING:
-    from tidegate_admin.observe.doctor.findings import Finding
+lazy from tidegate_admin.observe.doctor import examination
+lazy from tidegate_admin.observe.doctor.findings import CheckResult, Finding
 
 HELP = """\b
 Examples:
@@ -122,8 +119,6 @@ def doctor(
 
 
 def _settings_file(component: ComponentName, sink_name: str | None, options: dict[str, str]) -> Path | None:
-    from tidegate_admin.observe.doctor import examination  # noqa: PLC0415 # `--help` must not load the checks
-
     if sink_name is not None:
         return examination.settings_file_of_sink(component, sink_name)
     for name in examination.named_sinks(component):
@@ -157,9 +152,7 @@ def examine(
     Raises:
         ConfigError: the options do not fit together.
     """
-    from tidegate_admin.observe.doctor.examination import examination  # noqa: PLC0415 # as above
-
-    planned = examination(component, config, options, asks_running=asks_running)
+    planned = examination.examination(component, config, options, asks_running=asks_running)
     show_notices(planned.notices)
     findings = list(planned.about_settings)
     for finding in findings:
@@ -175,8 +168,6 @@ def examine(
 
 def sum_up(findings: Sequence[Finding], *, as_json: bool) -> int:
     """Print the totals, and with `as_json` all findings. Return the exit code."""
-    from tidegate_admin.observe.doctor.findings import CheckResult  # noqa: PLC0415 # as above
-
     counts = Counter(finding.verdict for finding in findings)
     exit_code = next((finding.exit_code for finding in findings if finding.verdict is CheckResult.FAILED), 0)
     if as_json:

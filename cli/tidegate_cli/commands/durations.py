@@ -1,7 +1,5 @@
 """Defines the options whose value is a duration, such as `--wait 10m` or `--expires 30d`. Commands receive seconds."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace

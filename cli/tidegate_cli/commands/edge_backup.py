@@ -1,7 +1,6 @@
 """Implements `tidegate edge backup` and `tidegate edge restore`."""
 
-# ruff: noqa: PLC0415 # `tidegate --help` loads this file, and must not load a component
-from __future__ import annotations
+# `tidegate --help` loads this file, and must not load a component
 
 from pathlib import Path
 from typing import Annotated, Final
@@ -9,6 +8,10 @@ from typing import Annotated, Final
 import typer
 
 from tidegate_cli.commands.failures import say
+lazy from tidegate_admin.install.edge import data_dir_of
+lazy from tidegate_edge.devices.broker_tables import held_events_in
+lazy from tidegate_edge.event_log.recovery.backup import back_up
+lazy from tidegate_edge.event_log.recovery.backup import restore as restore_log
 
 BACKUP_HELP = """\b
 Examples:
@@ -39,10 +42,6 @@ _CONFIG: Final = Path("/etc/tidegate/edge.toml")
 
 def backup(file: File, *, data_dir: DataDir = None, config: Config = _CONFIG) -> None:
     """Back up the event log."""
-    from tidegate_admin.install.edge import data_dir_of
-    from tidegate_edge.devices.broker_tables import held_events_in
-    from tidegate_edge.event_log.recovery.backup import back_up
-
     made = back_up(data_dir or data_dir_of(config), file)
     say(f"{file}: {made.events + held_events_in(file):,} events of {made.edge}, {made.size_bytes:,} bytes")
 
@@ -58,10 +57,6 @@ def restore(
     config: Config = _CONFIG,
 ) -> None:
     """Restore the event log from a backup."""
-    from tidegate_admin.install.edge import data_dir_of
-    from tidegate_edge.devices.broker_tables import held_events_in
-    from tidegate_edge.event_log.recovery.backup import restore
-
     directory = data_dir or data_dir_of(config)
-    made = restore(file, directory, replace=replace, resend=resend)
+    made = restore_log(file, directory, replace=replace, resend=resend)
     say(f"{directory}: {made.events + held_events_in(file):,} events of {made.edge} restored; start the edge")

@@ -1,7 +1,6 @@
 """Implements `tidegate edge import`, which converts a mosquitto configuration into an edge's settings."""
 
-# ruff: noqa: PLC0415 # `tidegate --help` loads this file, and must not load the edge
-from __future__ import annotations
+# `tidegate --help` loads this file, and must not load the edge
 
 from enum import StrEnum
 from pathlib import Path
@@ -11,6 +10,7 @@ import typer
 
 from tidegate_cli.commands.failures import say
 from tidegate_wire.errors import ConfigError
+lazy from tidegate_edge.mosquitto_import import converter
 
 HELP = """\b
 Examples:
@@ -43,9 +43,9 @@ def convert(
     ] = None,
 ) -> None:
     """Convert mosquitto's configuration into an edge's settings."""
-    from tidegate_edge.mosquitto_import.converter import convert
-
-    converted = convert(file, version=mosquitto_version.value if mosquitto_version else None, ignored=ignore or ())
+    converted = converter.convert(
+        file, version=mosquitto_version.value if mosquitto_version else None, ignored=ignore or ()
+    )
     typer.echo(converted.toml, nl=False)
     for finding in converted.findings:
         say(str(finding))

@@ -1,12 +1,11 @@
 """Implements `tidegate edge join`."""
 
-# ruff: noqa: PLC0415 # `tidegate --help` loads this file, and must not load a component
-from __future__ import annotations
+# `tidegate --help` loads this file, and must not load a component
 
 import sys
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import typer
 
@@ -18,10 +17,18 @@ from tidegate_runtime.address import AddressError
 from tidegate_runtime.container_volume import volume
 from tidegate_runtime.files import decode_text, read_text
 from tidegate_wire.errors import ConfigError
-
-if TYPE_CHECKING:
-    from tidegate_admin.install.installation import Installation
-    from tidegate_admin.notices import Notice
+lazy from tidegate_admin.install.device_addresses import where_devices_connect
+lazy from tidegate_admin.install.edge import join_site
+lazy from tidegate_admin.install.first_boot import is_reusable, join_at_boot, prepare_image
+lazy from tidegate_admin.install.first_event import store_first_event
+lazy from tidegate_admin.install.installation import Installation
+lazy from tidegate_admin.install.renaming import rename_site
+lazy from tidegate_admin.install.token_file import parse_token_file
+lazy from tidegate_admin.notices import Notice
+lazy from tidegate_admin.observe.doctor.running import send_first_event
+lazy from tidegate_cli.commands.doctor import examine
+lazy from tidegate_runtime.observability.logs import LogSettings, configure_logs
+lazy from tidegate_runtime.proxy import ProxyUrl
 
 JOIN_HELP = """\b
 Examples:
@@ -74,8 +81,6 @@ def join(
     root: Root = SYSTEM,
 ) -> None:
     """Enrol this machine as a site."""
-    from tidegate_admin.install.edge import join_site
-
     installation = installation_of(context, root)
     if first_boot:
         if installation.root == volume():
@@ -87,9 +92,6 @@ def join(
     token, given = _token_and_settings(token, token_file)
     given |= parse_settings(values) | _proxy_setting(proxy, proxy_file)
     if rename_from:
-        from tidegate_admin.install.renaming import rename_site
-        from tidegate_runtime.observability.logs import LogSettings, configure_logs
-
         configure_logs(LogSettings(log_level="warning", log_format="console"))
         site = rename_site(installation, rename_from, token, given, _show)
     elif installation.root != volume() and not installation.has_systemd and _prepare_image(installation, token, given):
@@ -101,11 +103,6 @@ def join(
 
 
 def _start_site(installation: Installation, token: str) -> None:
-    from tidegate_admin.install.device_addresses import where_devices_connect
-    from tidegate_admin.install.first_event import store_first_event
-    from tidegate_admin.observe.doctor.running import send_first_event
-    from tidegate_cli.commands.doctor import examine
-
     if exit_code := examine(ComponentName.EDGE, installation.config, {}, asks_running=False):
         say("hint: fix what failed, then run the same command again")
         raise typer.Exit(exit_code)
@@ -121,9 +118,6 @@ def _show(notice: Notice) -> None:
 
 
 def _join_at_boot(installation: Installation) -> None:
-    from tidegate_admin.install.device_addresses import where_devices_connect
-    from tidegate_admin.install.first_boot import join_at_boot
-
     site = join_at_boot(installation, _show)
     say(f"{site} has joined; its settings are in {installation.config}" if site else "there is no token file")
     if site:
@@ -132,9 +126,6 @@ def _join_at_boot(installation: Installation) -> None:
 
 def _prepare_image(installation: Installation, token: str, given: dict[str, str]) -> bool:
     """Prepare the disk of another machine. Return False if the root is only a prefix for this machine's files."""
-    from tidegate_admin.install.edge import join_site
-    from tidegate_admin.install.first_boot import is_reusable, prepare_image
-
     image = replace(installation, is_image=True)
     if is_reusable(token):
         say(f"each copy of this image joins at its first boot, with the token in {prepare_image(image, token, given)}")
@@ -166,8 +157,6 @@ def read_token(argument: str | None, file: Path | None) -> str:
 
 def _token_and_settings(argument: str | None, file: Path | None) -> tuple[str, dict[str, str]]:
     """A site's token file is read as at the first boot, so it may have settings too."""
-    from tidegate_admin.install.token_file import parse_token_file
-
     text, source = _token_text(argument, file)
     return parse_token_file(text, source) if source else (text, {})
 
@@ -185,8 +174,6 @@ def _token_text(argument: str | None, file: Path | None) -> tuple[str, str]:
 
 def _proxy_setting(url: str | None, file: Path | None) -> dict[str, str]:
     """Return the setting for --proxy or --proxy-file. Neither needs the password on the command line."""
-    from tidegate_runtime.proxy import ProxyUrl
-
     if url is None and file is None:
         return {}
     if url is not None and file is not None:

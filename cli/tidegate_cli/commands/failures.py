@@ -3,8 +3,6 @@
 The exit codes are 0 success, 1 bug, 2 usage, 3 unreachable, 4 refused, 5 integrity failure and 130 interrupted.
 """
 
-from __future__ import annotations
-
 import codecs
 import errno
 import io
@@ -14,16 +12,14 @@ import sys
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, ClassVar, Final
+from typing import Any, ClassVar, Final
+lazy from collections.abc import Buffer
 
 import typer
 
 from tidegate_runtime.hints import as_root, by_platform
 from tidegate_runtime.observability.journal import is_journal, with_priority
 from tidegate_wire.errors import TidegateError
-
-if TYPE_CHECKING:
-    from typing_extensions import Buffer
 
 EXIT_INTERRUPTED: Final = 130
 """The exit code that shells report for a program stopped by Ctrl-C."""

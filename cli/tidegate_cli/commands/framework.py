@@ -3,8 +3,6 @@
 Typer does not export the types of Click's contexts, formatters and parameters, so they are `Any` here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache

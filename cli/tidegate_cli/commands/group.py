@@ -1,13 +1,12 @@
 """Implements `tidegate group`, which shows the lag of consumer groups, resets their offsets, and deletes them."""
 
-# ruff: noqa: PLC0415  # `tidegate --help` must not load a client
-from __future__ import annotations
+# `tidegate --help` must not load a client
 
 import dataclasses
 import json
 from datetime import UTC, datetime
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
@@ -22,10 +21,9 @@ from tidegate_cli.commands.framework import command_group
 from tidegate_cli.commands.kept_changes import Keeping
 from tidegate_cli.commands.terminal import number, printable, table
 from tidegate_cli.commands.tls_options import Core, ask_core, with_login
-
-if TYPE_CHECKING:
-    from tidegate.kafka_admin import KafkaAdmin
-    from tidegate.kafka_admin.groups import GroupReport
+lazy from tidegate.kafka_admin import KafkaAdmin
+lazy from tidegate.kafka_admin.groups import GroupReport, describe_all_groups, find_group
+lazy from tidegate_admin.cluster import groups
 
 HELP = """\b
 Examples:
@@ -98,9 +96,7 @@ def make_app() -> typer.Typer:
 
 @with_login
 def _list(*, core: Core, as_json: Json = False, login: LoginOptions) -> None:
-    from tidegate.kafka_admin import groups
-
-    found = ask_core(core, login, groups.describe_all_groups, ANSWER_S)
+    found = ask_core(core, login, describe_all_groups, ANSWER_S)
     if as_json:
         typer.echo(json.dumps({"groups": [*map(_summary, found)]}))
     elif found:
@@ -111,10 +107,7 @@ def _list(*, core: Core, as_json: Json = False, login: LoginOptions) -> None:
 
 @with_login
 def _describe(name: Name, *, core: Core, as_json: Json = False, login: LoginOptions) -> None:
-    from tidegate.kafka_admin.groups import find_group
-    from tidegate_admin.cluster.groups import check_names
-
-    check_names(name)
+    groups.check_names(name)
     group = ask_core(core, login, partial(find_group, name=name), ANSWER_S)
     typer.echo(json.dumps(_details(group)) if as_json else _description(group))
     if expired := sum(one.expired for one in group.positions):
@@ -146,8 +139,6 @@ def _reset(
             say(f"note: the group {printable(name)} does not exist yet, so this creates it")
         chosen = await groups.partitions_of(admin, group, streams or (), partitions or ())
         return await groups.plan(admin, group, chosen, target, core=core, login=login.resolve())
-
-    from tidegate_admin.cluster import groups
 
     groups.check_names(name)
     for stream in streams or ():
@@ -182,8 +173,6 @@ def _delete(
     as_json: Json = False,
     login: LoginOptions,
 ) -> None:
-    from tidegate_admin.cluster import groups
-
     groups.check_names(*names)
     found = ask_core(core, login, partial(groups.find_deletable, names=names))
     facts = [ask_core(core, login, partial(groups.describe_deletion, group=one)) for one in found]

@@ -1,7 +1,5 @@
 """Prints the command with which another machine joins. That machine may have the packages, or run a container."""
 
-from __future__ import annotations
-
 from tidegate_cli.commands.failures import say
 from tidegate_runtime.container import is_container
 from tidegate_runtime.hints import as_root

@@ -4,8 +4,7 @@
 stated by the code that writes it, through `tidegate_runtime.writes`. So a new command needs no entry anywhere.
 """
 
-# ruff: noqa: PLC0415 # on any other machine, a command loads nothing for this
-from __future__ import annotations
+# on any other machine, a command loads nothing for this
 
 import os
 import sys
@@ -13,17 +12,19 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final
 
 from tidegate_runtime.container import is_container
 from tidegate_runtime.writes import Write, writes_noted
-
-if TYPE_CHECKING:
-    from tidegate_admin.notices import Notice
+lazy from tidegate_admin.install.server.layout import ServerLayout
+lazy from tidegate_admin.notices import Notice
+lazy from tidegate_admin.observe.doctor.service import running_service
+lazy from tidegate_admin.recovery.backup.changes import check_not_rolled_back, copy_core_metadata, keep_changes
+lazy from tidegate_admin.recovery.backup.not_repeated import note_command
+lazy from tidegate_admin.service_names import installed_services
+lazy from tidegate_cli.commands.notices import show_notices
 
 _ATTRIBUTE: Final = "keeping"
-
-Function = TypeVar("Function", bound=Callable[..., None])
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -37,7 +38,7 @@ class Keeping:
     noted_options: Collection[str] = ()
     """The options that a restore prints with the command, if it can't repeat it. Any other may hold a password."""
 
-    def __call__(self, function: Function) -> Function:
+    def __call__[Function: Callable[..., None]](self, function: Function) -> Function:
         """Attach this to a command's function."""
         setattr(function, _ATTRIBUTE, self)
         return function
@@ -55,8 +56,6 @@ def changes_kept(context: Any) -> Iterator[None]:
                 _note(context, keeping.noted_options, root)
         finally:
             if keeping.afterwards and (notices := _keep(root, written, catches_up=keeping.catches_up)):
-                from tidegate_cli.commands.notices import show_notices
-
                 show_notices(notices)
 
 
@@ -69,18 +68,12 @@ def probe_backups(*, with_records: bool) -> list[Notice]:
     """Give this server's backups the changes that they lack, if it has any. Return the warnings."""
     if not (_has_backup(root := _root()) and _can_keep(root)):
         return []
-    from tidegate_admin.install.server.layout import ServerLayout
-    from tidegate_admin.recovery.backup.changes import keep_changes
-
     return keep_changes(ServerLayout(root), probe=True, with_records=with_records)
 
 
 def refuse_if_rolled_back() -> None:
     """Raise `RefusedError` if this is a server whose backup has changes that it has forgotten."""
     if _has_backup(root := _root()):
-        from tidegate_admin.install.server.layout import ServerLayout
-        from tidegate_admin.recovery.backup.changes import check_not_rolled_back
-
         check_not_rolled_back(ServerLayout(root))
 
 
@@ -98,16 +91,11 @@ def _can_keep(root: Path) -> bool:
         return False
     if not is_container():
         return True
-    from tidegate_admin.observe.doctor.service import running_service
-    from tidegate_admin.service_names import installed_services
-
     services = installed_services(root)
     return not any(running_service(name.component, root / f"etc/tidegate/{name}.toml") for name in services)
 
 
 def _note(context: Any, noted_options: Collection[str], root: Path) -> None:
-    from tidegate_admin.recovery.backup.not_repeated import note_command
-
     typed = context.command_path.split()[1:]  # a command that is built when it is called has no parent contexts
     for parameter in context.command.params:
         given, option = context.params.get(parameter.name), parameter.opts[0]
@@ -127,9 +115,6 @@ def _keep(root: Path, written: set[Write], *, catches_up: bool) -> list[Notice]:
     )
     if not ((has_backup or changed_own_core) and _can_keep(root)):
         return []
-    from tidegate_admin.install.server.layout import ServerLayout
-    from tidegate_admin.recovery.backup.changes import copy_core_metadata, keep_changes
-
     if has_backup:
         return keep_changes(ServerLayout(root), with_records=has_records or catches_up)
     with suppress(OSError, ModuleNotFoundError):  # `cluster restore` and `site sync --recover` need the copy too

@@ -5,8 +5,6 @@ cache no bytecode for them. That takes a quarter of an edge's start-up time, alt
 called. Later versions compile a class's methods together and have no such function, so they are left alone.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

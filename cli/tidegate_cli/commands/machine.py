@@ -1,12 +1,11 @@
 """Implements `install` and `uninstall` for each component, and `tidegate monitoring`."""
 
-# ruff: noqa: PLC0415 # `tidegate --help` loads this file, and must not load a component
-from __future__ import annotations
+# `tidegate --help` loads this file, and must not load a component
 
 import os
 import shlex
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import typer
 
@@ -19,9 +18,15 @@ from tidegate_runtime.container_volume import volume
 from tidegate_runtime.files import STDIN, read_text
 from tidegate_runtime.hints import as_root, no_service_manager, service_started
 from tidegate_wire.errors import ConfigError
-
-if TYPE_CHECKING:
-    from tidegate_admin.install.installation import Installation
+lazy from tidegate_admin.install import alarms, forward_check, sink
+lazy from tidegate_admin.install.container_edge.volume import ContainerEdge
+lazy from tidegate_admin.install.edge import check_uplink
+lazy from tidegate_admin.install.installation import Installation, copy_monitoring, is_mounted_system
+lazy from tidegate_admin.install.server.context import provide_context
+lazy from tidegate_admin.install.server.migration import migrate_gateway
+lazy from tidegate_admin.install.sink_holds import release_uninstalled, releasing_replaced
+lazy from tidegate_admin.settings.models import settings_model
+lazy from tidegate_cli.commands.sink_retention import RetentionQuestion
 
 _INSTALL_EXAMPLES = """\b
 Examples:
@@ -115,13 +120,9 @@ def install(context: typer.Context, *, values: Values = None, root: Root = SYSTE
     installation = installation_of(context, root)
     installation.install(installation.settings_with(parse_settings(values), {}))
     if installation.component in ("core", "bridge"):
-        from tidegate_admin.install.server.context import provide_context
-
         provide_context(installation)
     is_running = start_service(installation)
     if is_running and installation.component == "bridge":
-        from tidegate_admin.install.server.migration import migrate_gateway
-
         show_notices(migrate_gateway(installation.root))
 
 
@@ -135,9 +136,6 @@ def install_edge(
     root: Root = SYSTEM,
 ) -> None:
     """Install the edge as a service."""
-    from tidegate_admin.install import forward_check
-    from tidegate_admin.install.edge import check_uplink
-
     installation = installation_of(context, root)
     text = installation.settings_with(parse_settings(values), {})
     forward_check.install_edge(installation, text, may_stop_readings=may_stop_readings)
@@ -148,9 +146,6 @@ def install_edge(
 def install_sink(context: typer.Context, *, name: SinkName = None, values: Values = None, root: Root = SYSTEM) -> None:
     """Install a sink as a service."""
     installation = installation_of(context, root, name)
-    from tidegate_admin.install import sink
-    from tidegate_admin.install.sink_holds import releasing_replaced
-
     with releasing_replaced(installation) as warnings:
         show_notices(sink.install_sink(installation, parse_settings(values)))
         start_service(installation)
@@ -170,10 +165,6 @@ def install_postgres(
 ) -> None:
     """Install the PostgreSQL sink as a service."""
     installation = installation_of(context, root, name)
-    from tidegate_admin.install import sink
-    from tidegate_admin.install.sink_holds import releasing_replaced
-    from tidegate_cli.commands.sink_retention import RetentionQuestion
-
     question = RetentionQuestion(installation, given := parse_settings(values), yes=yes)
     with releasing_replaced(installation) as warnings:
         show_notices(sink.install_sink(installation, given, create_database=create_database, check=question.ask))
@@ -201,8 +192,6 @@ def install_alarms(
 ) -> None:
     """Install the alarm service."""
     installation = installation_of(context, root)
-    from tidegate_admin.install import alarms
-
     file, notify_file = (STDIN if one == Path("-") else one for one in (file, notify_file))
     if file == notify_file == STDIN:
         raise USAGE_ERROR("stdin can hold either the rules or the URLs; give the other in a file")
@@ -226,8 +215,6 @@ def uninstall(context: typer.Context, *, root: Root = SYSTEM) -> None:
 
 def uninstall_sink(context: typer.Context, *, name: SinkName = None, root: Root = SYSTEM) -> None:
     """Remove a sink's service."""
-    from tidegate_admin.install.sink_holds import release_uninstalled
-
     _uninstall(installation := installation_of(context, root, name))
     show_notices(release_uninstalled(installation))
 
@@ -243,8 +230,6 @@ def monitoring(
     force: Annotated[bool, typer.Option("--force", help="Overwrite existing files.")] = False,
 ) -> None:
     """Write alert rules and the dashboards."""
-    from tidegate_admin.install.installation import copy_monitoring
-
     typer.echo("\n".join(map(str, copy_monitoring(directory, force=force))))
 
 
@@ -260,9 +245,6 @@ def prepare_root(context: typer.Context, root: Path) -> Path:
 
 def installation_of(context: typer.Context, root: Path, name: str | None = None) -> Installation:
     """Return the service of the component whose subcommand was called."""
-    from tidegate_admin.install.installation import Installation, is_mounted_system
-    from tidegate_admin.settings.models import settings_model
-
     assert context.parent is not None
     component = next(component for component in COMPONENTS if component.words[-1] == context.parent.info_name)
     root = prepare_root(context, root)
@@ -272,8 +254,6 @@ def installation_of(context: typer.Context, root: Path, name: str | None = None)
             hint=f"give the card's root partition, or just save the token as {root / 'tidegate-token'}",
         )
     if component.name == "edge" and root == volume():
-        from tidegate_admin.install.container_edge.volume import ContainerEdge
-
         return ContainerEdge(component.name, settings_model(component), root)
     is_image = component.name == "edge" and is_mounted_system(root)
     instance = ServiceName.from_option(component.name, name).instance

@@ -1,7 +1,5 @@
 """Implements `tidegate manual`."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 import typer
@@ -9,6 +7,7 @@ import typer
 from tidegate_admin.manual import CONTENTS, page_file, read_page, search_hint, sections
 from tidegate_cli.commands.failures import say
 from tidegate_wire.errors import ConfigError
+lazy from tidegate_admin.manual_search import search
 
 HELP = """\b
 Examples:
@@ -56,8 +55,6 @@ def manual(
 
 
 def _print_matches(text: str) -> None:
-    from tidegate_admin.manual_search import search  # noqa: PLC0415 # `tidegate --help` needs no SQLite
-
     found = search(sections(), text)
     if not found.matches:
         raise ConfigError(

@@ -1,7 +1,6 @@
 """Implements `tidegate mapping`, which says how the payloads of some topics are turned into values."""
 
-# ruff: noqa: PLC0415 # `tidegate --help` must not load a Kafka client
-from __future__ import annotations
+# `tidegate --help` must not load a Kafka client
 
 import json
 import os
@@ -10,7 +9,7 @@ import sys
 from collections.abc import Awaitable, Callable, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, TypeVar, get_args, get_origin
+from typing import Annotated, Any, Final, Literal, get_args, get_origin
 
 import typer
 
@@ -33,16 +32,19 @@ from tidegate_cli.mapping_options import (
 )
 from tidegate_runtime.hints import as_root, settings_folder
 from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
-
-if TYPE_CHECKING:
-    from tidegate.event import Event
-    from tidegate.kafka_admin import KafkaAdmin
-    from tidegate.mappings import NamedSensor, TopicMapping
-    from tidegate_admin.mappings.changes import MappingRegistry
-    from tidegate_admin.mappings.history import Rewrite
-    from tidegate_admin.mappings.plan import Change, Plan
-
-T = TypeVar("T")
+lazy from tidegate.event import Event
+lazy from tidegate.kafka_admin import KafkaAdmin
+lazy from tidegate.mapping_fields import start_ms
+lazy from tidegate.mappings import NamedSensor, TopicMapping, TopicMappings
+lazy from tidegate.values import PAYLOAD_BYTES_MAX
+lazy from tidegate_admin.mappings.changes import MappingRegistry
+lazy from tidegate_admin.mappings.history import Rewrite
+lazy from tidegate_admin.mappings.misfits import Evidence, misfits, shortened
+lazy from tidegate_admin.mappings.plan import Change, NameTakenError, Plan, applying_to
+lazy from tidegate_admin.mappings.preview import event_of, increases_of, latest_events, preview, warnings_about
+lazy from tidegate_admin.mappings.review import known_sites, review
+lazy from tidegate_admin.mappings.toml_file import read_toml, to_toml
+lazy from tidegate_cli.mapping_report import json_report, text_report
 
 HELP = """\b
 Examples:
@@ -206,8 +208,6 @@ def _built_on_use(command: Command) -> type[framework.Command]:
 
 def _with_settings(command: Command) -> Command:
     """Replace a command's keyword parameter `settings` with an option for each setting of a mapping."""
-    from tidegate.mappings import TopicMapping
-
     fields = {f"setting_{name}": (name, field) for name, field in TopicMapping.model_fields.items() if name != "topic"}
 
     def run(**arguments: Any) -> None:
@@ -245,9 +245,6 @@ def _edit(
     replace_undated: bool,
 ) -> tuple[Callable[[Plan], None], bool]:
     """Return what the options do, and whether they merge. Whatever needs no saved mapping is checked now."""
-    from tidegate.mappings import TopicMapping
-    from tidegate_admin.mappings.toml_file import read_toml
-
     others = {"merge": merge, "since": dates.since, "drop_field": dropped}
     if toml is not None and (flags := [*sorted(settings), *(name for name in others if others[name])]):
         raise USAGE_ERROR(f"give either --toml or {flag_of(flags[0])}")
@@ -283,8 +280,6 @@ def _list(
     core: Core,
     login: LoginOptions,
 ) -> None:
-    from tidegate_admin.mappings.toml_file import to_toml
-
     if as_toml and as_json:
         raise USAGE_ERROR("give either --toml or --json")
     mappings = _ask(core, login, lambda registry: registry.mappings())
@@ -350,9 +345,6 @@ def _name(
     core: Core,
     login: LoginOptions,
 ) -> None:
-    from tidegate.mappings import TopicMapping
-    from tidegate_admin.mappings.plan import NameTakenError
-
     dates, typed = Dates(since, datetime.now(UTC)), _typed_like(context)
     _check_replace_undated(dates, replace_undated=replace_undated)
     entry = dates.entry({"name": name, "site": site, "topic": topic, "device": device, "source": source})
@@ -401,7 +393,6 @@ def _save(
     core: str, login: LoginOptions, edit: Callable[[Plan], None], dates: Dates, named: NamedSensor | None = None
 ) -> tuple[Plan, Rewrite | None]:
     """Save a change, and check it. With --since, the operator has already said what becomes of the past."""
-    from tidegate_admin.mappings.review import review
 
     async def save(registry: MappingRegistry) -> tuple[Plan, Rewrite | None]:
         plan = await registry.change(edit)
@@ -491,13 +482,6 @@ def _try(
     core: OptionalCore = None,
     login: LoginOptions,
 ) -> None:
-    from tidegate.mapping_fields import start_ms
-    from tidegate.mappings import TopicMappings
-    from tidegate_admin.mappings.misfits import Evidence, misfits, shortened
-    from tidegate_admin.mappings.plan import Plan, applying_to
-    from tidegate_admin.mappings.preview import event_of, increases_of, preview, warnings_about
-    from tidegate_cli.mapping_report import json_report, text_report
-
     content, dates = _payload(payload, file, has_topic=topic is not None), Dates(since, datetime.now(UTC))
     edit, is_merged = None, False
     if settings or toml or since or dropped or replace_undated:
@@ -531,8 +515,6 @@ def _try(
 
 def _payload(argument: str | None, file: Path | None, *, has_topic: bool) -> bytes | None:
     """Return the payload, or None if the latest events are meant. A payload that is too large is reported later."""
-    from tidegate.values import PAYLOAD_BYTES_MAX
-
     if file is not None and argument is not None:
         raise USAGE_ERROR("give either a payload or --file")
     if file is not None:
@@ -556,8 +538,6 @@ _Saved = tuple[list["TopicMapping"], list[str] | None]
 
 
 async def _saved(registry: MappingRegistry) -> _Saved:
-    from tidegate_admin.mappings.review import known_sites
-
     return await registry.mappings(), await known_sites(registry)
 
 
@@ -575,8 +555,6 @@ def _saved_if_any(core: str | None, login: LoginOptions) -> _Saved:
 def _latest(
     core: str | None, login: LoginOptions, topic: str, streams: Sequence[str], count: int, *, site: str | None
 ) -> tuple[_Saved, list[Event]]:
-    from tidegate_admin.mappings.preview import latest_events
-
     found, login = find_cluster(core, login)
     if found is None:
         raise USAGE_ERROR("the latest events need '--core' or a current context; or give a payload, or - for stdin")
@@ -590,9 +568,7 @@ def _latest(
     return _ask(found, login, read)
 
 
-def _ask(core: str, login: LoginOptions, ask: Callable[[MappingRegistry], Awaitable[T]]) -> T:
-    from tidegate_admin.mappings.changes import MappingRegistry
-
+def _ask[T](core: str, login: LoginOptions, ask: Callable[[MappingRegistry], Awaitable[T]]) -> T:
     async def with_registry(admin: KafkaAdmin) -> T:
         registry = MappingRegistry(admin, core, login.resolve())
         try:

@@ -1,11 +1,10 @@
 """Implements `tidegate cluster move` and `tidegate cluster reopen`."""
 
-# ruff: noqa: PLC0415  # `tidegate --help` must not load a client
-from __future__ import annotations
+# `tidegate --help` must not load a client
 
 from contextlib import aclosing, closing
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -17,9 +16,11 @@ from tidegate_cli.commands.tls_options import Core, find_cluster, with_login
 from tidegate_runtime.address import Address, AddressError
 from tidegate_runtime.signals import run_until_stopped
 from tidegate_wire.errors import ConfigError
-
-if TYPE_CHECKING:
-    from tidegate_admin.recovery.move.cluster import Cluster
+lazy from tidegate_admin.recovery.move import procedure
+lazy from tidegate_admin.recovery.move.cluster import Cluster
+lazy from tidegate_admin.recovery.move.comparison import Comparison
+lazy from tidegate_admin.recovery.move.procedure import Move
+lazy from tidegate_runtime.kafka_client.login import bootstrap_servers
 
 MOVE_HELP = """\b
 Examples:
@@ -86,9 +87,6 @@ def move(
             typer.echo("next, point the bridges at that cluster: see `tidegate manual operate/move`")
         return True
 
-    from tidegate_admin.recovery.move.comparison import Comparison
-    from tidegate_admin.recovery.move.procedure import Move
-
     old = _cluster("the old cluster", "--core", core, login)
     new = _cluster("the new cluster", "--to-core", *_destination(to_core, to_client_properties, to_context))
     if not run_until_stopped(run(old, new)):
@@ -107,16 +105,12 @@ def reopen(*, core: Core, yes: Yes = False, login: LoginOptions) -> None:
         typer.echo(f"bridges may use {name} again" if was_closed else f"{name} is not closed; nothing was changed")
         return True
 
-    from tidegate_admin.recovery.move import procedure
-
     if not run_until_stopped(run(_cluster("the cluster", "--core", core, login))):
         raise KeyboardInterrupt
 
 
 def _destination(core: str | None, properties: Path | None, context: str | None) -> tuple[str, LoginOptions]:
     """Return the new cluster's address and login. The old cluster's login is never used for it."""
-    from tidegate_runtime.kafka_client.login import bootstrap_servers
-
     if properties is None:
         core, login = find_cluster(core, LoginOptions({}, context_name=context))
         assert core is not None, "either it was given, or the context was found"
@@ -127,8 +121,6 @@ def _destination(core: str | None, properties: Path | None, context: str | None)
 
 
 def _cluster(name: str, option: str, core: str, login: LoginOptions) -> Cluster:
-    from tidegate_admin.recovery.move.cluster import Cluster
-
     try:
         Address.parse_list(core)
     except AddressError as error:

@@ -1,7 +1,5 @@
 """Prints the notices of the management layer."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from tidegate_admin.notices import Notice

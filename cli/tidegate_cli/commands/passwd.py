@@ -1,7 +1,5 @@
 """Implements `tidegate device password-file`, which sets device passwords without needing mosquitto's tools."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Annotated
@@ -9,6 +7,8 @@ from typing import Annotated
 import typer
 
 from tidegate_cli.commands.failures import say
+lazy from tidegate_admin.fleet.accounts.password_file import set_password
+lazy from tidegate_broker.password_file import check_username
 
 HELP = """\b
 Examples:
@@ -37,9 +37,6 @@ def passwd(
     ] = False,
 ) -> None:
     """Set the password of a device's account."""
-    from tidegate_admin.fleet.accounts.password_file import set_password  # noqa: PLC0415 # `--help` needs no MQTT
-    from tidegate_broker.password_file import check_username  # noqa: PLC0415 # as above
-
     check_username(username, "USER")
     if password_stdin:
         password = sys.stdin.readline().rstrip("\r\n")

@@ -1,11 +1,9 @@
 """Implements `tidegate pki`, which creates a certificate authority (CA) and issues TLS certificates."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -21,9 +19,9 @@ from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.framework import command_group
 from tidegate_cli.commands.terminal import printable
 from tidegate_cli.commands.tls_options import with_ca_dir
-
-if TYPE_CHECKING:
-    from tidegate_admin.trust.ca.authority import CertificateFacts
+lazy from tidegate_admin.trust.ca.authority import CertificateFacts, has_node, make_authority, read_certificates
+lazy from tidegate_admin.trust.ca.authority import issue as issue_certificate
+lazy from tidegate_runtime.toml_text import settings_lines
 
 HELP = """\b
 Examples:
@@ -90,8 +88,6 @@ def init(
     directory: Annotated[Path, typer.Argument(metavar="DIR", help="The folder for the CA.", show_default=False)],
 ) -> None:
     """Create a certificate authority."""
-    from tidegate_admin.trust.ca.authority import make_authority  # noqa: PLC0415 # `tidegate --help` must not load cryptography
-
     certificate = make_authority(directory)
     say(f"copy {certificate} to every machine; keep {CaFolder(directory).ca.key} here and secret")
 
@@ -113,10 +109,7 @@ def issue(
     ] = False,
 ) -> None:
     """Issue a certificate."""
-    from tidegate_admin.trust.ca.authority import has_node, issue  # noqa: PLC0415 # as in `init`
-    from tidegate_runtime.toml_text import settings_lines  # noqa: PLC0415 # as in `init`
-
-    issued = issue(directory, name, hosts=host or (), days=expires_s / DAY_S, renew=renew, role=role)
+    issued = issue_certificate(directory, name, hosts=host or (), days=expires_s / DAY_S, renew=renew, role=role)
     typer.echo(settings_lines(issued.tls_settings(CaFolder(directory).ca.certificate)), nl=False)
     if role is None and not has_node(directory):
         say(
@@ -132,8 +125,6 @@ def show(
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object for each certificate.")] = False,
 ) -> None:
     """Print a certificate's details."""
-    from tidegate_admin.trust.ca.authority import read_certificates  # noqa: PLC0415 # as in `init`
-
     for facts in read_certificates(file):
         typer.echo(json.dumps(_as_dict(facts)) if as_json else _report(facts))
 

@@ -1,12 +1,10 @@
 """Implements `tidegate pki rotate`, which replaces a gateway's certificate authority (CA)."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from itertools import groupby
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import typer
 
@@ -18,9 +16,8 @@ from tidegate_cli.commands.notices import show_notices
 from tidegate_cli.commands.terminal import printable
 from tidegate_cli.commands.tls_options import with_ca_dir
 from tidegate_wire.errors import ConfigError
-
-if TYPE_CHECKING:
-    from tidegate_admin.trust.server.rotation import Report, Rotation
+lazy from tidegate_admin.install.server.layout import ServerLayout
+lazy from tidegate_admin.trust.server.rotation import Report, Rotation
 
 HELP = """\b
 Examples:
@@ -88,9 +85,6 @@ def rotate(
     root: Root = Path("/"),
 ) -> None:
     """Replace the CA."""
-    from tidegate_admin.install.server.layout import ServerLayout  # noqa: PLC0415 # `--help` must not load cryptography
-    from tidegate_admin.trust.server.rotation import Rotation  # noqa: PLC0415 # as above
-
     if status + retire + abandon + stolen + cross_sign > 1:
         raise ConfigError(
             "--cross-sign, --status, --retire, --abandon and --stolen exclude each other", hint="give one of them"

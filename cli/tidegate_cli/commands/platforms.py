@@ -1,7 +1,5 @@
 """Lists the commands that also run on Windows and macOS. Every other command reports there that it needs Linux."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from typing import Final

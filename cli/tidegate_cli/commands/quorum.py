@@ -1,11 +1,10 @@
 """Implements `tidegate server quorum`, which shows and changes the voters of the core's metadata quorum."""
 
-# ruff: noqa: PLC0415  # `tidegate --help` must not load a client
-from __future__ import annotations
+# `tidegate --help` must not load a client
 
 import dataclasses
 import json
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -16,9 +15,8 @@ from tidegate_cli.commands.durations import (
 from tidegate_cli.commands.framework import command_group
 from tidegate_cli.commands.terminal import table
 from tidegate_cli.commands.tls_options import DEFAULT_TIMEOUT_S, Core, ask_core, with_login
-
-if TYPE_CHECKING:
-    from tidegate.kafka_admin.voters import MetadataQuorum, MetadataReplica
+lazy from tidegate.kafka_admin.voters import MetadataQuorum, MetadataReplica
+lazy from tidegate_admin.cluster import nodes
 
 HELP = """\b
 Examples:
@@ -80,8 +78,6 @@ def describe(
     login: LoginOptions,
 ) -> None:
     """Show the metadata quorum."""
-    from tidegate_admin.cluster import nodes
-
     _show(ask_core(core, login, nodes.describe_quorum, timeout), as_json=as_json)
 
 
@@ -95,8 +91,6 @@ def add(
     login: LoginOptions,
 ) -> None:
     """Make a node a voter."""
-    from tidegate_admin.cluster import nodes
-
     _show(ask_core(core, login, lambda admin: nodes.set_voter(admin, node, votes=True), timeout), as_json=as_json)
 
 
@@ -110,8 +104,6 @@ def remove(
     login: LoginOptions,
 ) -> None:
     """Remove a node from the voters."""
-    from tidegate_admin.cluster import nodes
-
     _show(ask_core(core, login, lambda admin: nodes.set_voter(admin, node, votes=False), timeout), as_json=as_json)
 
 

@@ -1,14 +1,13 @@
 """Implements `tidegate reader`, which gives consumers their credentials and read access."""
 
-# ruff: noqa: PLC0415 # `tidegate --help` must not load a Kafka client
-from __future__ import annotations
+# `tidegate --help` must not load a Kafka client
 
 import json
 import shlex
 from collections.abc import Awaitable, Callable
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, TypeVar
+from typing import Annotated
 
 import typer
 
@@ -19,12 +18,10 @@ from tidegate_cli.commands.notices import show_notices
 from tidegate_cli.commands.terminal import printable, table
 from tidegate_cli.commands.tls_options import Core, ask_core, with_login
 from tidegate_wire.mappings import MAPPINGS_STREAM
-
-if TYPE_CHECKING:
-    from tidegate.kafka_admin import KafkaAdmin
-    from tidegate_admin.trust.readers.registry import ReaderRegistry
-
-T = TypeVar("T")
+lazy from tidegate.kafka_admin import KafkaAdmin
+lazy from tidegate_admin.trust.contexts.lookup import possible_ca_dirs
+lazy from tidegate_admin.trust.readers.registry import ReaderRegistry
+lazy from tidegate_admin.trust.readers.rights import reader_acls
 
 HELP = """\b
 Examples:
@@ -136,8 +133,6 @@ def _add(
     directory: Directory = None,
     login: LoginOptions,
 ) -> None:
-    from tidegate_admin.trust.readers.rights import reader_acls
-
     streams = [one.strip() for names in streams for one in names.split(",")]
     acls = reader_acls(name, streams, groups or (), completeness=completeness, all_sites=all_sites)
     file = output or Path(f"{name}.properties")
@@ -195,10 +190,7 @@ def _narrow(name: Name, *, core: Core, login: LoginOptions) -> None:
         say("warning: its SDK programs and sinks need this version; earlier ones log a warning and apply no mappings")
 
 
-def _ask(core: str, login: LoginOptions, directory: Path | None, ask: Callable[[ReaderRegistry], Awaitable[T]]) -> T:
-    from tidegate_admin.trust.contexts.lookup import possible_ca_dirs
-    from tidegate_admin.trust.readers.registry import ReaderRegistry
-
+def _ask[T](core: str, login: LoginOptions, directory: Path | None, ask: Callable[[ReaderRegistry], Awaitable[T]]) -> T:
     async def with_registry(admin: KafkaAdmin) -> T:
         registry = ReaderRegistry(admin, login.resolve(), core=core, ca_dirs=possible_ca_dirs(directory, login))
         try:

@@ -4,8 +4,6 @@
 from each component's metrics.
 """
 
-from __future__ import annotations
-
 import importlib
 import json
 import re

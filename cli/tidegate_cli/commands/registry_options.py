@@ -1,11 +1,9 @@
 """Defines what the commands share that make tokens or revoke names with the CA's folder."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -14,9 +12,7 @@ from tidegate_cli.commands.durations import (
     lifetime_option,
 )
 from tidegate_cli.commands.notices import show_notices
-
-if TYPE_CHECKING:
-    from tidegate_admin.fleet.sites.registry import SiteRegistry
+lazy from tidegate_admin.fleet.sites.registry import SiteRegistry
 
 
 def _device_name(name: str) -> str:
@@ -39,8 +35,6 @@ Bridges = Annotated[
 @contextmanager
 def site_registry(directory: Path, bridges: list[str] | None = None) -> Iterator[SiteRegistry]:
     """Open the CA's folder, and print the registry's notices at the end."""
-    from tidegate_admin.fleet.sites.registry import SiteRegistry  # noqa: PLC0415 # `tidegate --help` must not load cryptography
-
     registry = SiteRegistry(directory, bridges=bridges or ())
     try:
         yield registry

@@ -1,13 +1,13 @@
 """Implements `tidegate site resend`, and prints what the sites resend after `tidegate server restore`."""
 
-# ruff: noqa: PLC0415 # `tidegate --help` must not load a Kafka client
-from __future__ import annotations
+# `tidegate --help` must not load a Kafka client
 
 import json
 import time
 from dataclasses import asdict
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
+lazy from pathlib import Path
 
 import typer
 
@@ -26,12 +26,15 @@ from tidegate_cli.commands.tls_options import Core, with_login
 from tidegate_runtime.hints import as_root
 from tidegate_runtime.signals import run_until_stopped
 from tidegate_wire.errors import ConfigError, RefusedError, TidegateError, UnreachableError
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from tidegate_admin.fleet.sites.resend import SiteResend
-    from tidegate_admin.observe.state.model import RepairView
+lazy from tidegate_admin.fleet.rollout.engine import Pace
+lazy from tidegate_admin.fleet.sites.resend import SiteResend, resend_withheld
+lazy from tidegate_admin.observe.state.finding import some
+lazy from tidegate_admin.observe.state.model import RepairView
+lazy from tidegate_admin.observe.state.resend_causes import unknown_sites, withheld_events
+lazy from tidegate_admin.observe.state.resend_wait import wait_for_resends
+lazy from tidegate_admin.observe.state.resends import missing_text, progress_text
+lazy from tidegate_admin.trust.ca.revocations import memberships
+lazy from tidegate_admin.trust.contexts.store import ContextFile
 
 RESEND_HELP = """\b
 Examples:
@@ -78,9 +81,6 @@ def resend(
     login: LoginOptions,
 ) -> None:
     """Have sites resend the events that they withhold."""
-    from tidegate_admin.fleet.rollout.engine import Pace
-    from tidegate_admin.fleet.sites.resend import resend_withheld
-
     if not all(streams or ()):
         raise ConfigError("--stream: the name is empty", hint="leave the option out to resend all streams")
     cluster, selection = cluster_of(core, login, channel), selection_of(sites, labels, directory, everyone=everyone)
@@ -119,9 +119,6 @@ def _show_site(one: SiteResend, *, as_json: bool) -> None:
 
 def show_revoked_sites(ca_dir: Path, backup_ms: int) -> None:
     """Name the sites that were revoked after the backup. Whatever happens, the restore stands."""
-    from tidegate_admin.observe.state.finding import some
-    from tidegate_admin.trust.ca.revocations import memberships
-
     try:
         names = sorted(name for name, site in memberships(ca_dir).items() if site.revoked_after(backup_ms))
     except (TidegateError, OSError) as error:
@@ -133,10 +130,6 @@ def show_revoked_sites(ca_dir: Path, backup_ms: int) -> None:
 
 def follow_resends(root: Path, wait_s: float) -> None:
     """Wait for the sites of a restored server, and print what came back. Whatever happens, the restore stands."""
-    from tidegate_admin.observe.state.resend_wait import wait_for_resends
-    from tidegate_admin.observe.state.resends import progress_text
-    from tidegate_admin.trust.contexts.store import ContextFile
-
     shown, shown_s = "", 0.0
 
     def show_progress(repair: RepairView) -> None:
@@ -168,9 +161,6 @@ def follow_resends(root: Path, wait_s: float) -> None:
 
 
 def _show_result(repair: RepairView) -> None:
-    from tidegate_admin.observe.state.resend_causes import unknown_sites, withheld_events
-    from tidegate_admin.observe.state.resends import missing_text, progress_text
-
     say(progress_text(repair, _now_ms()))
     for loss in repair.missing[:_LINES_MAX]:
         say(printable(f"missing: {missing_text(loss)}"))

@@ -1,7 +1,5 @@
 """Implements `revoke` for sites, devices, servers and other certificates."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

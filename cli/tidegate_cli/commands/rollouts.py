@@ -1,10 +1,8 @@
 """Holds the options and the printing that the commands share which send a request to sites."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Coroutine, Iterable
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import typer
 
@@ -17,11 +15,7 @@ from tidegate_cli.commands.durations import (
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.framework import Command
 from tidegate_runtime.signals import run_until_stopped
-
-if TYPE_CHECKING:
-    from tidegate_admin.fleet.rollout.engine import Cluster
-
-T = TypeVar("T")
+lazy from tidegate_admin.fleet.rollout.engine import Cluster
 
 WAIT_HELP = "How long to wait for the answers of the sites that are online."
 Wait = Annotated[float, duration_option(WAIT_HELP, s_max=DAY_S)]
@@ -44,12 +38,10 @@ class WithWaitSwitch(Command):
 
 def cluster_of(core: str, login: LoginOptions, channel: str) -> Cluster:
     """Combine the options that lead to the sites."""
-    from tidegate_admin.fleet.rollout.engine import Cluster  # noqa: PLC0415 # `tidegate --help` must not load a Kafka client
-
     return Cluster(core, login, channel)
 
 
-def finished(job: Coroutine[Any, Any, T], *, if_interrupted: str = "") -> T:
+def finished[T](job: Coroutine[Any, Any, T], *, if_interrupted: str = "") -> T:
     """Return the result of a job, which is not None. Raises `KeyboardInterrupt` if a signal comes first."""
     if (result := run_until_stopped(job)) is None:
         if if_interrupted:

@@ -1,7 +1,5 @@
 """Defines the options with which commands select sites by their labels."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

@@ -1,11 +1,10 @@
 """Implements `tidegate server`, which sets up a secured gateway with one command."""
 
-# ruff: noqa: PLC0415 # `tidegate --help` loads this file, and must not load a component
-from __future__ import annotations
+# `tidegate --help` loads this file, and must not load a component
 
 import shlex
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -19,9 +18,9 @@ from tidegate_cli.commands.machine import SYSTEM, Root, parse_settings, prepare_
 from tidegate_cli.commands.notices import show_notices
 from tidegate_runtime.hints import as_root, backup_command, no_service_manager
 from tidegate_wire.errors import ConfigError
-
-if TYPE_CHECKING:
-    from tidegate_admin.install.server.install import Server
+lazy from tidegate_admin.install.server.install import Server, install_server
+lazy from tidegate_admin.install.server.layout import ServerLayout
+lazy from tidegate_admin.install.server.removal import uninstall_server
 
 HELP = """\b
 Examples:
@@ -147,9 +146,6 @@ def _install(
     ] = None,
     root: Root = SYSTEM,
 ) -> None:
-    from tidegate_admin.install.server.install import install_server
-    from tidegate_admin.install.server.layout import ServerLayout
-
     layout = ServerLayout(prepare_root(context, root))
     given = _by_component(values or [])
     server = install_server(
@@ -173,9 +169,6 @@ def _install(
 
 
 def _uninstall(context: typer.Context, *, root: Root = SYSTEM) -> None:
-    from tidegate_admin.install.server.layout import ServerLayout
-    from tidegate_admin.install.server.removal import uninstall_server
-
     layout = ServerLayout(prepare_root(context, root))
     for unit in uninstall_server(layout):
         say(f"{unit} is removed")

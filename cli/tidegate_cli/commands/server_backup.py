@@ -1,13 +1,12 @@
 """Implements `tidegate server backup` and `tidegate server restore`."""
 
-# ruff: noqa: PLC0415 # `tidegate --help` loads this file, and must not load a component
-from __future__ import annotations
+# `tidegate --help` loads this file, and must not load a component
 
 import shlex
 import signal
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
 
 import typer
 
@@ -19,11 +18,24 @@ from tidegate_cli.commands.resends import RESTORE_WAIT_S, RestoreWait, follow_re
 from tidegate_cli.commands.server_growth import show_progress
 from tidegate_runtime.hints import as_root, backup_command, no_service_manager
 from tidegate_wire.errors import ConfigError, UnreachableError
-
-if TYPE_CHECKING:
-    from tidegate_admin.install.server.layout import ServerLayout
-    from tidegate_admin.recovery.backup.folder import ServerBackup
-    from tidegate_admin.recovery.backup.restoring import Restored
+lazy from tidegate_admin.install import systemd
+lazy from tidegate_admin.install.containers.requests import Containers
+lazy from tidegate_admin.install.server.layout import ServerLayout
+lazy from tidegate_admin.install.service_manager import is_in_containers
+lazy from tidegate_admin.recovery.backup.changes import check_share_answers, keep_changes
+lazy from tidegate_admin.recovery.backup.database.dumps import dumps_for
+lazy from tidegate_admin.recovery.backup.database.restoring import restore_databases
+lazy from tidegate_admin.recovery.backup.drill.running import run_drill
+lazy from tidegate_admin.recovery.backup.folder import ServerBackup, find_backup
+lazy from tidegate_admin.recovery.backup.history import notices_about_choice
+lazy from tidegate_admin.recovery.backup.last import LastBackup
+lazy from tidegate_admin.recovery.backup.later import check_key_opens, own_key_files
+lazy from tidegate_admin.recovery.backup.making import back_up_server
+lazy from tidegate_admin.recovery.backup.restoring import Restored, restore_server
+lazy from tidegate_admin.recovery.backup.schedule import Schedule
+lazy from tidegate_admin.recovery.backup.takeover import settle
+lazy from tidegate_admin.recovery.lost_data import remembered_cluster_id
+lazy from tidegate_admin.units import size, span, utc
 
 _CHANGES_TIMEOUT_S: Final = 10.0
 
@@ -95,14 +107,6 @@ def back_up(
     root: Root = SYSTEM,
 ) -> None:
     """Back up this server."""
-    from tidegate_admin.install import systemd
-    from tidegate_admin.install.server.layout import ServerLayout
-    from tidegate_admin.install.service_manager import is_in_containers
-    from tidegate_admin.recovery.backup.changes import check_share_answers
-    from tidegate_admin.recovery.backup.making import back_up_server
-    from tidegate_admin.recovery.backup.schedule import Schedule
-    from tidegate_admin.units import size
-
     layout, folder = ServerLayout(prepare_root(context, root)), folder.absolute()
     check_share_answers(layout, folder)
     made = back_up_server(
@@ -136,10 +140,6 @@ def back_up(
 @Keeping(afterwards=False)
 def back_up_changes(context: typer.Context, *, root: Root = SYSTEM) -> None:
     """Keep this server's changes with its last backup."""
-    from tidegate_admin.install.server.layout import ServerLayout
-    from tidegate_admin.recovery.backup.changes import keep_changes
-    from tidegate_admin.recovery.backup.last import LastBackup
-
     layout = ServerLayout(prepare_root(context, root))
     if not LastBackup.read(layout.etc).path:
         raise ConfigError("this server has no backup yet", hint=f"run `{backup_command(daily=True)}`")
@@ -176,16 +176,6 @@ def restore(
     root: Root = SYSTEM,
 ) -> None:
     """Restore a server."""
-    from tidegate_admin.install.containers.requests import Containers
-    from tidegate_admin.install.server.layout import ServerLayout
-    from tidegate_admin.recovery.backup.changes import check_share_answers
-    from tidegate_admin.recovery.backup.database.restoring import restore_databases
-    from tidegate_admin.recovery.backup.folder import find_backup
-    from tidegate_admin.recovery.backup.history import notices_about_choice
-    from tidegate_admin.recovery.backup.restoring import restore_server
-    from tidegate_admin.recovery.backup.takeover import settle
-    from tidegate_admin.recovery.lost_data import remembered_cluster_id
-
     if only_database and (without_database or drill):
         raise ConfigError("--only-database can't be combined with --without-database or --drill")
     layout = None if check or drill else ServerLayout(prepare_root(context, root))
@@ -219,9 +209,6 @@ def restore(
 
 
 def _check(backup: ServerBackup, ca_key: Path | None, *, with_database: bool) -> None:
-    from tidegate_admin.recovery.backup.database.dumps import dumps_for
-    from tidegate_admin.recovery.backup.later import check_key_opens
-
     backup.check()
     if ca_key and backup.manifest.is_encrypted:
         check_key_opens(backup, ca_key)
@@ -233,10 +220,6 @@ def _check(backup: ServerBackup, ca_key: Path | None, *, with_database: bool) ->
 
 
 def _drill(backup: ServerBackup, machine: ServerLayout, ca_key: Path | None, *, with_database: bool) -> None:
-    from tidegate_admin.recovery.backup.drill.running import run_drill
-    from tidegate_admin.recovery.backup.later import own_key_files
-    from tidegate_admin.units import span
-
     keys = [] if ca_key else own_key_files(machine)
     if keys and backup.manifest.is_encrypted:
         say(f"note: the drill opens the backup with {keys[0]}; to test your copy of that key, add --ca-key FILE")
@@ -252,8 +235,6 @@ def _drill(backup: ServerBackup, machine: ServerLayout, ca_key: Path | None, *, 
 
 def show_restored(layout: ServerLayout, backup: ServerBackup, restored: Restored, wait: float) -> None:
     """Print what came back and what is missing. Raises the first of the failures."""
-    from tidegate_admin.units import utc
-
     manifest = backup.manifest
     show_notices(restored.notices)
     for line in restored.offset_lines:

@@ -1,7 +1,6 @@
 """Implements `tidegate server add` and `tidegate server join`, which add a core node or a bridge to a gateway."""
 
-# ruff: noqa: PLC0415 # `tidegate --help` loads this file, and must not load a component
-from __future__ import annotations
+# `tidegate --help` loads this file, and must not load a component
 
 import shlex
 import time
@@ -23,6 +22,11 @@ from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.machine import SYSTEM, Root, Values, parse_settings, prepare_root
 from tidegate_cli.commands.tls_options import with_ca_dir
 from tidegate_runtime.hints import as_root, no_service_manager, service_started
+lazy from tidegate_admin.install.server.invitation import invite
+lazy from tidegate_admin.install.server.join import Joining, describe_growth
+lazy from tidegate_admin.install.server.layout import ServerLayout
+lazy from tidegate_admin.trust.server.signer import ServerSigner, start_in_background
+lazy from tidegate_admin.trust.server.token import ServerToken
 
 ADD_HELP = """\b
 Examples:
@@ -83,9 +87,6 @@ def add(
     directory: Path,
 ) -> None:
     """Print the command with which a core node or a bridge joins."""
-    from tidegate_admin.install.server.invitation import invite
-    from tidegate_admin.trust.server.signer import ServerSigner, start_in_background
-
     token = invite(directory, "node" if role is Role.NODE else "bridge", hosts, hours=expires_s / HOUR_S)
     name, until = token.statement.name, time.strftime("%F %H:%M %Z", time.localtime(token.statement.expires_s))
     signer = ServerSigner(directory, token) if wait else None
@@ -111,10 +112,6 @@ def join(
     root: Root = SYSTEM,
 ) -> None:
     """Install this machine as a core node or a bridge."""
-    from tidegate_admin.install.server.join import Joining, describe_growth
-    from tidegate_admin.install.server.layout import ServerLayout
-    from tidegate_admin.trust.server.token import ServerToken
-
     parsed = ServerToken.parse(read_token(token, token_file))
     joining = Joining(ServerLayout(prepare_root(context, root)), parsed)
     service, is_node = joining.service, parsed.statement.kind == "node"

@@ -1,7 +1,6 @@
 """Implements `tidegate server rebalance` and `tidegate server remove`, and their forerunner `tidegate node`."""
 
-# ruff: noqa: PLC0415  # `tidegate --help` must not load a client
-from __future__ import annotations
+# `tidegate --help` must not load a client
 
 from pathlib import Path
 from typing import Annotated
@@ -15,6 +14,9 @@ from tidegate_cli.commands.framework import command_group
 from tidegate_cli.commands.notices import show_notices
 from tidegate_cli.commands.tls_options import Core, ask_core, with_login
 from tidegate_wire.errors import ConfigError
+lazy from tidegate_admin.cluster import nodes
+lazy from tidegate_admin.cluster.server_removal import ServerRemoval
+lazy from tidegate_admin.trust.contexts.lookup import check_same_gateway
 
 REBALANCE_HELP = """\b
 Examples:
@@ -79,8 +81,6 @@ def rebalance(
     login: LoginOptions,
 ) -> None:
     """Move a share of the partitions to a node."""
-    from tidegate_admin.cluster import nodes
-
     ask_core(core, login, lambda admin: print_progress(nodes.add_node(admin, node, replicas=replicas, only_plan=plan)))
 
 
@@ -98,9 +98,6 @@ def remove(
     login: LoginOptions,
 ) -> None:
     """Take a core node or a bridge out of the gateway."""
-    from tidegate_admin.cluster.server_removal import ServerRemoval
-    from tidegate_admin.trust.contexts.lookup import check_same_gateway
-
     if directory is not None:
         if not CaFolder(directory).has_ca:
             raise ConfigError(f"--dir: {directory} is not a CA's folder")
@@ -116,8 +113,6 @@ def remove(
 
 @with_login
 def _drain(node: Node, *, core: Core, plan: Plan = False, login: LoginOptions) -> None:
-    from tidegate_admin.cluster import nodes
-
     ask_core(core, login, lambda admin: print_progress(nodes.drain_node(admin, node, only_plan=plan)))
     if not plan:
         typer.echo(f"node {node} is out of the cluster: stop it permanently, or it will rejoin the next time it starts")

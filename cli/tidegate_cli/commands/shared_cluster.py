@@ -1,10 +1,9 @@
 """Implements the commands for a Kafka that others use too: `stream adopt`, `disown` and `plan`, and `acl plan`."""
 
-# ruff: noqa: PLC0415  # `tidegate --help` must not load a client
-from __future__ import annotations
+# `tidegate --help` must not load a client
 
 from functools import partial
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -14,9 +13,12 @@ from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.terminal import printable
 from tidegate_cli.commands.tls_options import Core, ask_core, find_cluster, with_login
 from tidegate_wire.errors import ConfigError, RefusedError
-
-if TYPE_CHECKING:
-    from tidegate.kafka_admin.streams import StreamReport
+lazy from tidegate.kafka_admin.stream_safety import gateway_streams
+lazy from tidegate.kafka_admin.streams import StreamReport
+lazy from tidegate.kafka_admin.user_streams import DEFAULT_STREAM
+lazy from tidegate_admin.cluster import least_rights, topic_plan
+lazy from tidegate_admin.cluster.stream_adoption import decide
+lazy from tidegate_wire.kafka.stream_owners import Ownership
 
 ADOPT_HELP = """\b
 Examples:
@@ -74,9 +76,6 @@ def _cluster_options(core: str | None, command_config: str | None) -> list[str]:
 def _decide(names: list[str], core: str, login: LoginOptions, *, adopts: bool) -> list[StreamReport] | None:
     for name in names:
         stream_changes.check_name(name)
-    from tidegate_admin.cluster.stream_adoption import decide
-    from tidegate_wire.kafka.stream_owners import Ownership
-
     decision = Ownership.ADOPTED if adopts else Ownership.DISOWNED
     return ask_core(core, login, partial(decide, names=names, decision=decision))
 
@@ -127,8 +126,6 @@ def plan_topics(
         stream_changes.check_name(name)
         if stream_changes.is_internal(name):
             raise ConfigError(f"{name} is internal", hint="leave it out; the internal streams are always included")
-    from tidegate_admin.cluster import topic_plan
-
     needed = topic_plan.needed_topics(stream or (), channel or (), partitions)
     planned = ask_core(core, login, partial(topic_plan.plan_topics, needed=needed))
     for line in topic_plan.kafka_topics_lines(planned, _cluster_options(core, command_config)):
@@ -165,10 +162,6 @@ def plan_acls(
     login: LoginOptions,
 ) -> None:
     """Print the least rights."""
-    from tidegate.kafka_admin.stream_safety import gateway_streams
-    from tidegate.kafka_admin.user_streams import DEFAULT_STREAM
-    from tidegate_admin.cluster import least_rights
-
     chosen = least_rights.parse_logins(logins or ())
     address, login = find_cluster(core or None, login)
     if not stream and address is not None:

@@ -1,7 +1,5 @@
 """Says what `tidegate sink postgres erase` deletes, asks the operator, and reports the result."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from datetime import UTC, datetime
@@ -58,7 +56,7 @@ def erase_readings(settings: PostgresSettings, scope: Scope, *, yes: bool, is_dr
     try:
         with progress_shown("rows") as show:
             erased = asyncio.run(erase(settings, scope, found, show))
-    except (TidegateError, KeyboardInterrupt):
+    except TidegateError, KeyboardInterrupt:
         note_write(Write.NOT_REPEATED)
         say("warning: some of the readings may be erased already. To erase the rest, run this command again.")
         raise

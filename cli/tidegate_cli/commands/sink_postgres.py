@@ -1,10 +1,8 @@
 """The commands of `tidegate sink postgres` that prepare and repair its tables."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
 
 import typer
 
@@ -16,10 +14,15 @@ from tidegate_cli.commands.kept_changes import Keeping
 from tidegate_cli.commands.notices import show_notices
 from tidegate_cli.commands.terminal import printable, progress_shown
 from tidegate_wire.errors import ConfigError, RefusedError
-
-if TYPE_CHECKING:
-    from tidegate_admin.settings.component_call import ComponentCall
-    from tidegate_sinks.postgres.settings import PostgresSettings
+lazy from tidegate_admin.settings.component_call import ComponentCall
+lazy from tidegate_cli.commands import component_command
+lazy from tidegate_cli.commands.sink_erase import erase_readings, scope_of
+lazy from tidegate_cli.commands.sink_retention import confirm_retention
+lazy from tidegate_runtime.observability.logs import LogSettings, configure_logs
+lazy from tidegate_sinks.postgres import service
+lazy from tidegate_sinks.postgres.remapping.remap_scans import Selection
+lazy from tidegate_sinks.postgres.settings import PostgresSettings, checked_table
+lazy from tidegate_sinks.postgres.tables.schema import Schema
 
 SCHEMA_HELP: Final = """\b
 Examples:
@@ -118,9 +121,6 @@ def schema(
     ] = False,
 ) -> None:
     """Print the SQL."""
-    from tidegate_sinks.postgres.settings import checked_table  # noqa: PLC0415
-    from tidegate_sinks.postgres.tables.schema import Schema  # noqa: PLC0415 # psycopg is optional
-
     try:
         named = Schema(checked_table(table), is_packed=compact_history)
     except ValueError as error:
@@ -129,8 +129,6 @@ def schema(
 
 
 def _make_erase(component: Component) -> Callable[..., None]:
-    from tidegate_cli.commands import component_command  # noqa: PLC0415 # as below
-
     time = "A time is ISO 8601, in UTC unless it has a zone; 2h means two hours ago."
     texts = {
         "--site": ("site", "ID", "The site whose readings are erased."),
@@ -154,8 +152,6 @@ def _make_erase(component: Component) -> Callable[..., None]:
 
 
 def _make_reload(component: Component) -> Callable[..., None]:
-    from tidegate_cli.commands import component_command  # noqa: PLC0415 # pydantic and the component: `--help` needs neither
-
     words = "Load nothing again. Record the events that an emptied table has lost as a gap, and continue after them."
     option = Annotated[bool, typer.Option("--accept-loss", help=words)]
     own = {"--accept-loss": component_command.keyword("accepts_loss", option, False)}
@@ -164,8 +160,6 @@ def _make_reload(component: Component) -> Callable[..., None]:
 
 
 def _make_remap(component: Component) -> Callable[..., None]:
-    from tidegate_cli.commands import component_command  # noqa: PLC0415 # as above
-
     repeat = "Repeat it for more. Unset: all stored events."
     topic = typer.Option("--topic", metavar="FILTER", help=f"Only the events that match this topic filter. {repeat}")
     site = typer.Option("--site", metavar="ID", help=f"Only the events of this site. {repeat}")
@@ -180,24 +174,17 @@ def _make_remap(component: Component) -> Callable[..., None]:
 
 
 def _make_retention(component: Component) -> Callable[..., None]:
-    from tidegate_cli.commands import component_command  # noqa: PLC0415 # as above
-
     own = {"--yes": component_command.keyword("yes", Yes, False)}
     keeping = Keeping(noted_options=_WHICH_SINK)
     return keeping(component_command.make_function(component, _retention, help_text=RETENTION_HELP, own=own))
 
 
 def _make_retry(component: Component) -> Callable[..., None]:
-    from tidegate_cli.commands import component_command  # noqa: PLC0415 # as above
-
     keeping = Keeping(noted_options=_WHICH_SINK)
     return keeping(component_command.make_function(component, _retry, help_text=RETRY_HELP))
 
 
 def _settings(call: ComponentCall) -> PostgresSettings:
-    from tidegate_runtime.observability.logs import LogSettings, configure_logs  # noqa: PLC0415 # as above
-    from tidegate_sinks.postgres.settings import PostgresSettings  # noqa: PLC0415
-
     gathered = call.gather()
     show_notices(gathered.notices)
     # The service's file and port belong to the service, which may be running.
@@ -209,8 +196,6 @@ def _settings(call: ComponentCall) -> PostgresSettings:
 
 
 def _erase(call: ComponentCall, *, yes: bool, is_dry_run: bool, **selection: Any) -> None:
-    from tidegate_cli.commands.sink_erase import erase_readings, scope_of  # noqa: PLC0415 # as above
-
     if filters := [f"--{name}" for name in ("topic", "stream") if call.flags.get(name) is not None]:
         raise ConfigError(
             f"erase can't select by {' or '.join(filters)}, so nothing was changed",
@@ -221,8 +206,6 @@ def _erase(call: ComponentCall, *, yes: bool, is_dry_run: bool, **selection: Any
 
 
 def _reload(call: ComponentCall, *, accepts_loss: bool) -> None:
-    from tidegate_sinks.postgres import service  # noqa: PLC0415 # as above
-
     counts = asyncio.run(service.reload(_settings(call), accepts_loss=accepts_loss))
     if counts is None:
         typer.echo("The reload is complete. The running sink did part of it, so the counts are not known.")
@@ -233,9 +216,6 @@ def _reload(call: ComponentCall, *, accepts_loss: bool) -> None:
 
 
 def _remap(call: ComponentCall, *, topics: list[str] | None, sites: list[str] | None, is_dry_run: bool) -> None:
-    from tidegate_sinks.postgres import service  # noqa: PLC0415 # as above
-    from tidegate_sinks.postgres.remapping.remap_scans import Selection  # noqa: PLC0415
-
     selection, settings = Selection(topics or (), sites or ()), _settings(call)
     with progress_shown("rows") as show:
         counts = asyncio.run(service.remap(settings, selection, is_dry_run=is_dry_run, show=show))
@@ -270,14 +250,10 @@ def _remap(call: ComponentCall, *, topics: list[str] | None, sites: list[str] | 
 
 
 def _retention(call: ComponentCall, *, yes: bool) -> None:
-    from tidegate_cli.commands.sink_retention import confirm_retention  # noqa: PLC0415 # as above
-
     confirm_retention(_settings(call), yes=yes)
 
 
 def _retry(call: ComponentCall) -> None:
-    from tidegate_sinks.postgres import service  # noqa: PLC0415 # as above
-
     settings = _settings(call)
     counts = asyncio.run(service.retry(settings))
     typer.echo(f"Events stored: {counts.written + counts.duplicates:,}. Still set aside: {counts.rejected:,}.")

@@ -4,8 +4,6 @@ The guard itself is in the sink, which keeps the retention in force until it fin
 if a command can't ask, or can't reach the database.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Collection, Mapping

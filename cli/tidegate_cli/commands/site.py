@@ -1,7 +1,5 @@
 """Implements `tidegate site`, which adds and revokes sites. It is run where the CA's folder is."""
 
-from __future__ import annotations
-
 import functools
 import json
 import sys
@@ -47,6 +45,9 @@ from tidegate_cli.commands.terminal import table
 from tidegate_cli.commands.tls_options import ask_core, find_cluster, with_ca_dir, with_login
 from tidegate_runtime.csv_tables import csv_text
 from tidegate_wire.errors import ConfigError
+lazy from tidegate_admin.install.server.layout import ServerLayout
+lazy from tidegate_admin.recovery.backup.recovery import recover
+lazy from tidegate_admin.trust.contexts.store import ContextFile
 
 HELP = """\b
 Examples:
@@ -331,14 +332,9 @@ def _sync(
 
 def _recover(directory: Path) -> None:
     """A gateway that was set up by hand has no server's backup, so it needs only the sync."""
-    from tidegate_admin.trust.contexts.store import ContextFile  # noqa: PLC0415 # `tidegate --help` must not load these
-
     etc = ContextFile.of_machine().path.parent.absolute()
     if directory.resolve() != (etc / "pki").resolve() and not (etc / "server.json").exists():
         return
-    from tidegate_admin.install.server.layout import ServerLayout  # noqa: PLC0415 # as above
-    from tidegate_admin.recovery.backup.recovery import recover  # noqa: PLC0415 # as above
-
     notices: list[Notice] = []
     try:
         recover(ServerLayout(etc.parents[1]), notices)

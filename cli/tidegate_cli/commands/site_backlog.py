@@ -1,20 +1,17 @@
 """Asks the operator before a command revokes an edge that has events to send."""
 
 # ruff: noqa: PLC0415 # `tidegate --help` must not load a Kafka client
-from __future__ import annotations
 
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from tidegate_admin.extras import extra_required
 from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_cli.commands.confirmation import confirm
 from tidegate_cli.commands.tls_options import ask_core, find_cluster
 from tidegate_wire.errors import TidegateError
-
-if TYPE_CHECKING:
-    from tidegate_admin.fleet.sites.registry import SiteRegistry
+lazy from tidegate_admin.fleet.sites.backlog import ask_backlog
+lazy from tidegate_admin.fleet.sites.registry import SiteRegistry
 
 
 def confirm_removal(
@@ -39,8 +36,6 @@ def confirm_removal(
 
 def confirm_replacement(name: str, core: str, login: LoginOptions) -> None:
     """Ask if the old edge is online and has a backlog. Raises `TidegateError`, also if the operator does not agree."""
-    from tidegate_admin.fleet.sites.backlog import ask_backlog
-
     ask = partial(ask_backlog, name=name, core=core, login=login.resolve(), has_edge=True, may_be_dead=True)
     if risk := ask_core(core, login, ask):
         confirm([f"{name}: {risk}", "a replaced edge can no longer send its backlog"], "Replace it?", yes=False)

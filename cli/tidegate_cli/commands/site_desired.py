@@ -1,7 +1,6 @@
 """Implements `tidegate site desired`, which shows what is declared for sites, and which sites differ from it."""
 
-# ruff: noqa: PLC0415 # `tidegate --help` must not load a Kafka client
-from __future__ import annotations
+# `tidegate --help` must not load a Kafka client
 
 import json
 from datetime import UTC, datetime
@@ -15,6 +14,9 @@ from tidegate_cli.commands.selection import LabelsDir, Sites
 from tidegate_cli.commands.terminal import printable, table
 from tidegate_cli.commands.tls_options import Core, ask_core, with_login
 from tidegate_wire.errors import RefusedError
+lazy from tidegate_admin.fleet.desired.overview import read_overview
+lazy from tidegate_admin.fleet.desired.publishing import publish_folder
+lazy from tidegate_admin.fleet.sites.selection import labels_dir
 
 HELP = """\b
 Examples:
@@ -40,10 +42,6 @@ def desired(
     login: LoginOptions,
 ) -> None:
     """Show the desired state."""
-    from tidegate_admin.fleet.desired.overview import read_overview
-    from tidegate_admin.fleet.desired.publishing import publish_folder
-    from tidegate_admin.fleet.sites.selection import labels_dir
-
     if publish and (notices := publish_folder(labels_dir(directory, login), core, login, everything=True)):
         raise RefusedError(notices[0].text)
     declared, standings = ask_core(core, login, lambda admin: read_overview(admin, sites or ()))

@@ -1,10 +1,8 @@
 """Implements `tidegate site doctor` and `tidegate site logs`, which ask an edge over its uplink."""
 
-from __future__ import annotations
-
 import json
 from enum import StrEnum
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import typer
 
@@ -28,10 +26,11 @@ from tidegate_wire.uplink.diagnostics import (
     Diagnostics,
     LogsRequest,
 )
-
-if TYPE_CHECKING:
-    from tidegate_admin.fleet.rollout.engine import Cluster
-    from tidegate_admin.fleet.rollout.outcomes import SiteOutcome
+lazy from tidegate_admin.fleet.rollout.engine import Cluster
+lazy from tidegate_admin.fleet.rollout.outcomes import SiteOutcome
+lazy from tidegate_admin.fleet.sites.diagnostics import answer_in, ask_site, examine_sites, log_line
+lazy from tidegate_admin.observe.doctor.findings import CheckResult, Finding, failed
+lazy from tidegate_cli.commands.doctor import show_finding, sum_up
 
 DOCTOR_HELP = """\b
 Examples:
@@ -90,10 +89,6 @@ def doctor(
     login: LoginOptions,
 ) -> None:
     """Check sites from the gateway."""
-    from tidegate_admin.fleet.sites.diagnostics import examine_sites  # noqa: PLC0415 # as above
-    from tidegate_admin.observe.doctor.findings import Finding  # noqa: PLC0415 # as above
-    from tidegate_cli.commands.doctor import show_finding, sum_up  # noqa: PLC0415 # `site add` needs no checks
-
     cluster, selection = cluster_of(core, login, channel), selection_of(sites, labels, directory, everyone=everyone)
     if labels or len(selection.names) != 1:
         exit_codes = [_show_site(one, as_json=as_json) for one in finished(examine_sites(cluster, selection, wait))]
@@ -108,10 +103,6 @@ def doctor(
 
 def _show_site(outcome: SiteOutcome, *, as_json: bool) -> int:
     """Print what needs attention at one of several sites, and return its exit code."""
-    from tidegate_admin.fleet.sites.diagnostics import answer_in  # noqa: PLC0415 # as above
-    from tidegate_admin.observe.doctor.findings import CheckResult, Finding, failed  # noqa: PLC0415 # as in `doctor`
-    from tidegate_cli.commands.doctor import show_finding  # noqa: PLC0415 # as above
-
     try:
         findings = [Finding.from_dict(entry) for entry in answer_in(outcome).entries]
     except TidegateError as error:
@@ -141,16 +132,12 @@ def logs(
     login: LoginOptions,
 ) -> None:
     """Print a site's latest log lines."""
-    from tidegate_admin.fleet.sites.diagnostics import log_line  # noqa: PLC0415 # `tidegate --help` must not load a Kafka client
-
     request = LogsRequest(lines=lines, level=level.value).encode()
     for entry in _ask(cluster_of(core, login, channel), site, LOGS_HANDLER, request, wait).entries:
         typer.echo(json.dumps(entry) if as_json else printable(log_line(entry)))
 
 
 def _ask(cluster: Cluster, site: str, handler: str, payload: bytes, wait_s: float) -> Diagnostics:
-    from tidegate_admin.fleet.sites.diagnostics import ask_site  # noqa: PLC0415 # `tidegate --help` must not load a Kafka client
-
     answer = finished(ask_site(cluster, site, handler, payload, wait_s))
     if answer.omitted:
         say(f"warning: the first {answer.omitted} entries are left out, because an answer is limited in size")

@@ -1,7 +1,5 @@
 """Implements `tidegate site label`, which shows and changes the labels of sites."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Annotated

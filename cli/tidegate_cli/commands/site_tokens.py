@@ -1,7 +1,6 @@
 """Implements `tidegate site token`, `approve` and `replace`, with which many machines join from one image."""
 
-# ruff: noqa: PLC0415 # `tidegate --help` must not load cryptography
-from __future__ import annotations
+# `tidegate --help` must not load cryptography
 
 import json
 from collections.abc import Iterator
@@ -9,7 +8,7 @@ from contextlib import contextmanager
 from datetime import UTC, datetime
 from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -31,9 +30,11 @@ from tidegate_cli.commands.site_backlog import confirm_replacement
 from tidegate_cli.commands.terminal import table
 from tidegate_cli.commands.tls_options import Core, with_ca_dir, with_login
 from tidegate_wire.fleet_size import SITES_MAX
-
-if TYPE_CHECKING:
-    from tidegate_admin.fleet.sites.tokens import ReusableTokens, TokenEntry
+lazy from tidegate_admin.fleet.sites.registry import SiteRegistry
+lazy from tidegate_admin.fleet.sites.renaming import prepare_name
+lazy from tidegate_admin.fleet.sites.replacement import replace_site
+lazy from tidegate_admin.fleet.sites.tokens import ReusableTokens, TokenEntry
+lazy from tidegate_runtime.enrolment.tokens import SiteToken, token_id
 
 _TOKEN_S = 30 * DAY_S
 _REPLACEMENT_S = 14 * DAY_S
@@ -128,8 +129,6 @@ def token(  # one parameter per option
     directory: Path,
 ) -> None:
     """Make, list or revoke reusable tokens."""
-    from tidegate_runtime.enrolment.tokens import SiteToken, token_id
-
     if (given is None) == (action is Action.REVOKE):
         raise USAGE_ERROR("`revoke` needs a token's id, and nothing else takes one")
     with _tokens(directory) as tokens:
@@ -185,9 +184,6 @@ def replace(  # one parameter per option
     login: LoginOptions,
 ) -> None:
     """Prepare a site for a new edge."""
-    from tidegate_admin.fleet.sites.registry import SiteRegistry
-    from tidegate_admin.fleet.sites.replacement import replace_site
-
     if not yes:
         confirm_replacement(name, core, login)
     hours, registry = valid_s / HOUR_S, SiteRegistry(directory)
@@ -230,9 +226,6 @@ def rename(
     login: LoginOptions,
 ) -> None:
     """Prepare a new name for a site."""
-    from tidegate_admin.fleet.sites.registry import SiteRegistry
-    from tidegate_admin.fleet.sites.renaming import prepare_name
-
     registry = SiteRegistry(directory)
     try:
         job = prepare_name(registry, cluster_of(core, login, channel), directory, old, new)
@@ -245,9 +238,6 @@ def rename(
 
 @contextmanager
 def _tokens(directory: Path) -> Iterator[ReusableTokens]:
-    from tidegate_admin.fleet.sites.registry import SiteRegistry
-    from tidegate_admin.fleet.sites.tokens import ReusableTokens
-
     registry = SiteRegistry(directory)
     try:
         yield ReusableTokens(registry, directory)

@@ -1,12 +1,11 @@
 """Implements `tidegate site upgrade` and `tidegate site restart`, which work over the sites' uplinks."""
 
-# ruff: noqa: PLC0415 # `tidegate --help` must not load a Kafka client
-from __future__ import annotations
+# `tidegate --help` must not load a Kafka client
 
 import json
 from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import typer
 
@@ -22,9 +21,11 @@ from tidegate_cli.commands.selection import AllSites, LabelsDir, SelectLabels, S
 from tidegate_cli.commands.terminal import printable
 from tidegate_cli.commands.tls_options import Core, with_login
 from tidegate_wire.errors import RefusedError, UnreachableError
-
-if TYPE_CHECKING:
-    from tidegate_admin.fleet.desired.following import FollowingEvent
+lazy from tidegate_admin.fleet.desired.following import FollowingEvent
+lazy from tidegate_admin.fleet.rollout.engine import Pace
+lazy from tidegate_admin.fleet.sites.diagnostics import restart_sites
+lazy from tidegate_admin.fleet.sites.upgrades import cancel_upgrades, parse_version, upgrade_sites
+lazy from tidegate_runtime.desired.declarations import Waves
 
 UPGRADE_HELP = """\b
 Examples:
@@ -83,9 +84,6 @@ def upgrade(
     login: LoginOptions,
 ) -> None:
     """Upgrade sites, or cancel their upgrades."""
-    from tidegate_admin.fleet.sites.upgrades import cancel_upgrades, parse_version, upgrade_sites
-    from tidegate_runtime.desired.declarations import Waves
-
     cluster, show = cluster_of(core, login, channel), partial(_show, as_json=as_json)
     if cancel:
         names = [*filter(None, [version]), *(sites or ())]
@@ -123,9 +121,6 @@ def restart(
     login: LoginOptions,
 ) -> None:
     """Restart the edges of sites."""
-    from tidegate_admin.fleet.rollout.engine import Pace
-    from tidegate_admin.fleet.sites.diagnostics import restart_sites
-
     selection, pace = selection_of(sites, labels, directory, everyone=everyone), Pace(wait, at_once, failures_max)
     outcomes = finished(
         restart_sites(cluster_of(core, login, channel), selection, pace, partial(_show, as_json=as_json))

@@ -1,11 +1,10 @@
 """Implements `tidegate status`, which prints the state of the whole gateway on one screen."""
 
-# ruff: noqa: PLC0415  # `tidegate --help` must not load a client
-from __future__ import annotations
+# `tidegate --help` must not load a client
 
 import json
 from dataclasses import replace
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import typer
 
@@ -14,12 +13,18 @@ from tidegate_cli.commands.confirmation import cluster_name
 from tidegate_cli.commands.kept_changes import Keeping, probe_backups
 from tidegate_cli.commands.tls_options import Core, ask_core, with_login
 from tidegate_wire.errors import TidegateError, UnreachableError
-
-if TYPE_CHECKING:
-    from tidegate.kafka_admin import KafkaAdmin
-    from tidegate_admin.cluster.stream_catalog import ReturnedStreams
-    from tidegate_admin.cluster.weakened_promises import Tenancy
-    from tidegate_admin.observe.state.model import Snapshot
+lazy from tidegate.kafka_admin import KafkaAdmin
+lazy from tidegate_admin.cluster.stream_catalog import ReturnedStreams, read_returned
+lazy from tidegate_admin.cluster.weakened_promises import Tenancy, read_tenancy
+lazy from tidegate_admin.install.containers.failure import setup_alerts
+lazy from tidegate_admin.observe.state.alarm_notes import alarm_notes
+lazy from tidegate_admin.observe.state.model import Snapshot
+lazy from tidegate_admin.observe.state.once import take_snapshot
+lazy from tidegate_admin.recovery.backup.report import backup_report
+lazy from tidegate_admin.recovery.lost_data import cluster_alerts, diagnose
+lazy from tidegate_cli import status_report
+lazy from tidegate_runtime.gc_pacing import paced_collections
+lazy from tidegate_wire.fleet_size import SITES_MAX
 
 HELP = """\b
 Examples:
@@ -53,17 +58,6 @@ def status(
     login: LoginOptions,
 ) -> None:
     """Print the state of the gateway."""
-    from tidegate_admin.cluster.stream_catalog import read_returned
-    from tidegate_admin.cluster.weakened_promises import read_tenancy
-    from tidegate_admin.install.containers.failure import setup_alerts
-    from tidegate_admin.observe.state.alarm_notes import alarm_notes
-    from tidegate_admin.observe.state.once import take_snapshot
-    from tidegate_admin.recovery.backup.report import backup_report
-    from tidegate_admin.recovery.lost_data import cluster_alerts, diagnose
-    from tidegate_cli import status_report
-    from tidegate_runtime.gc_pacing import paced_collections
-    from tidegate_wire.fleet_size import SITES_MAX
-
     probe_backups(with_records=True)  # `backup_report` lists its warnings with all that needs attention
     ca_dir = login.context.ca_dir if login.context else None
 

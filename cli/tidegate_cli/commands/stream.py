@@ -1,12 +1,11 @@
 """Implements `tidegate stream`, which lists, describes, creates, changes, fixes, moves and deletes streams."""
 
-# ruff: noqa: PLC0415  # `tidegate --help` must not load a client
-from __future__ import annotations
+# `tidegate --help` must not load a client
 
 import dataclasses
 import json
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
@@ -22,10 +21,12 @@ from tidegate_cli.commands.framework import command_group
 from tidegate_cli.commands.terminal import number, printable, table
 from tidegate_cli.commands.tls_options import Core, ask_core, with_login
 from tidegate_wire.errors import ConfigError, RefusedError
-
-if TYPE_CHECKING:
-    from tidegate.kafka_admin import KafkaAdmin
-    from tidegate.kafka_admin.streams import StreamReport
+lazy from tidegate.kafka_admin import KafkaAdmin
+lazy from tidegate.kafka_admin.streams import StreamReport, delete_stream
+lazy from tidegate_admin.cluster import streams
+lazy from tidegate_admin.cluster.stream_fix import FixReport, fix_streams
+lazy from tidegate_admin.cluster.unread_events import describe_unread
+lazy from tidegate_runtime.kafka_client.topic_settings import NO_TOPIC_IDS, TOPIC_IDS_REMEDY
 
 HELP = """\b
 Examples:
@@ -164,8 +165,6 @@ def _list(
     as_json: Json = False,
     login: LoginOptions,
 ) -> None:
-    from tidegate_admin.cluster import streams
-
     found = ask_core(core, login, partial(streams.list_streams, with_internal=everything), ANSWER_S)
     if as_json:
         typer.echo(json.dumps({"streams": [_summary(one) for one in found]}))
@@ -187,8 +186,6 @@ def _describe(name: Name, *, core: Core, as_json: Json = False, login: LoginOpti
             return report, notes, {}
 
     _check_names(name)
-    from tidegate_admin.cluster import streams
-
     report, notes, lags = ask_core(core, login, read, ANSWER_S)
     if as_json:
         groups = [{"name": key, "lag": lags[key]} for key in lags]
@@ -237,8 +234,6 @@ def _create(
         return await streams.describe(admin, name)
 
     _check_names(name)
-    from tidegate_admin.cluster import streams
-
     settings = stream_changes.settings_from(retention, retention_size, assignments or ())
     _show(ask_core(core, login, create), as_json=as_json)
 
@@ -267,9 +262,6 @@ def _alter(
         return await streams.describe(admin, name)
 
     _check_names(name)
-    from tidegate_admin.cluster import streams
-    from tidegate_admin.cluster.unread_events import describe_unread
-
     changes = stream_changes.settings_from(retention, retention_size, assignments or (), unset or ())
     if not changes and partitions is None:
         raise ConfigError("nothing is to be changed", hint="give --retention, --partitions, --set or --unset")
@@ -304,8 +296,6 @@ def _fix(
             say(f"adding replicas: {line}")
 
     _check_names(*(names or ()))
-    from tidegate_admin.cluster.stream_fix import FixReport, fix_streams
-
     shown: set[str] = set()
     report = ask_core(
         core, login, partial(fix_streams, names=names or (), core=core, dry_run=dry_run, progress=progress)
@@ -346,8 +336,6 @@ def _move(
         return await streams.describe(admin, name)
 
     _check_names(name)
-    from tidegate_admin.cluster import streams
-
     if cancel == bool(moves):
         raise ConfigError("give either moves, such as 0=4,2,3, or --cancel")
     targets = dict(map(stream_changes.parse_move, moves or ()))
@@ -368,9 +356,6 @@ def _delete(
     login: LoginOptions,
 ) -> None:
     _check_names(*names)
-    from tidegate.kafka_admin.streams import delete_stream
-    from tidegate_admin.cluster import streams
-
     for name in names:
         stream_changes.check_not_internal(name, force=force)
     found = ask_core(core, login, partial(streams.plan_deletion, names=names))
@@ -418,8 +403,6 @@ def _show(report: StreamReport, *, as_json: bool) -> None:
 
 
 def _warn(report: StreamReport) -> None:
-    from tidegate_runtime.kafka_client.topic_settings import NO_TOPIC_IDS, TOPIC_IDS_REMEDY
-
     for problem in report.problems:
         if problem == NO_TOPIC_IDS:
             say(f"warning: {problem.text}; {TOPIC_IDS_REMEDY}")

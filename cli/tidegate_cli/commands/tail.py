@@ -1,7 +1,5 @@
 """Implements `tidegate tail`, which prints the events of a stream as they arrive."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json
@@ -11,7 +9,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Annotated, Any, Literal, cast
+from typing import Annotated, Any, Literal, cast
 
 import typer
 
@@ -25,11 +23,10 @@ from tidegate_cli.commands.terminal import iso_time, printable
 from tidegate_cli.commands.tls_options import with_login
 from tidegate_runtime.signals import run_until_stopped
 from tidegate_wire.errors import ConfigError, TidegateError
-
-if TYPE_CHECKING:
-    from tidegate.event import Event
-    from tidegate.kafka_settings import Start
-    from tidegate_runtime.kafka_client.login import Login
+lazy from tidegate import Consumer, ConsumerLimits
+lazy from tidegate.event import Event, has_protobuf
+lazy from tidegate.kafka_settings import Start
+lazy from tidegate_runtime.kafka_client.login import Login
 
 HELP = """\b
 Examples:
@@ -97,9 +94,6 @@ async def _tail(
     as_json: bool,
     skip_unreadable: bool,
 ) -> None:
-    from tidegate import Consumer, ConsumerLimits  # noqa: PLC0415 # `tidegate --help` must not load a Kafka client
-    from tidegate.event import has_protobuf  # noqa: PLC0415 # as above
-
     to_line = _json_line if as_json else _text_line
     left = count
     with _ended_with_stdout():

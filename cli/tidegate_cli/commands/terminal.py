@@ -1,7 +1,5 @@
 """Formats output for terminals: colour, escaping of untrusted text, and progress bars."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time
@@ -11,6 +9,8 @@ from datetime import UTC, datetime
 from typing import Final, TextIO
 
 import typer
+lazy from rich.console import Console
+lazy from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn, TimeRemainingColumn
 
 from tidegate_cli.commands.failures import say
 
@@ -52,7 +52,7 @@ def iso_time(time_ms: int) -> str | None:
     """Format a time as ISO 8601 in UTC. Return None if it is outside the years that can be represented."""
     try:
         return datetime.fromtimestamp(time_ms / 1000, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
-    except (OverflowError, ValueError, OSError):
+    except OverflowError, ValueError, OSError:
         return None
 
 
@@ -81,9 +81,6 @@ def progress_shown(unit: str) -> Iterator[Show]:
         yield _plain(unit)
         return
     # Imported here because only terminals need it, and it takes a tenth of a second to load.
-    from rich.console import Console  # noqa: PLC0415
-    from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn, TimeRemainingColumn  # noqa: PLC0415
-
     columns = (
         TextColumn("{task.description}", markup=False),
         BarColumn(),

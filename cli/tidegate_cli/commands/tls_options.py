@@ -1,13 +1,11 @@
 """Defines the options for connecting to the core (address, TLS, login and context), and opens a client from them."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
+from typing import Annotated, Any, Final
 
 import typer
 
@@ -18,13 +16,15 @@ from tidegate_runtime.address import Address, AddressError
 from tidegate_runtime.container import is_container
 from tidegate_runtime.signals import run_until_stopped
 from tidegate_wire.errors import ConfigError
-
-if TYPE_CHECKING:
-    from tidegate.kafka_admin import KafkaAdmin
+lazy from tidegate.kafka_admin import KafkaAdmin
+lazy from tidegate_admin.fleet.sites.discovery import labels_published, names_exchanged
+lazy from tidegate_admin.install.containers.failure import setup_alerts
+lazy from tidegate_admin.trust.contexts import lookup
+lazy from tidegate_admin.trust.contexts.lookup import find_ca_dir
+lazy from tidegate_runtime.kafka_client.login import bootstrap_servers
 
 DEFAULT_TIMEOUT_S: Final = 30.0
 
-T = TypeVar("T")
 Command = Callable[..., None]
 
 Core = Annotated[
@@ -77,11 +77,8 @@ _CaDir = Annotated[
 
 def _core_from_properties(context: typer.Context, path: str | None) -> str | None:
     """Use the properties file's `bootstrap.servers` as the default for --core."""
-    if path is not None and not context.resilient_parsing:
-        from tidegate_runtime.kafka_client.login import bootstrap_servers  # noqa: PLC0415 # as above
-
-        if servers := bootstrap_servers(Path(path)):
-            context.default_map = {"core": list(servers)}
+    if path is not None and not context.resilient_parsing and (servers := bootstrap_servers(Path(path))):
+        context.default_map = {"core": list(servers)}
     return path
 
 
@@ -124,8 +121,6 @@ def find_cluster(core: str | None, login: LoginOptions) -> tuple[str | None, Log
         ConfigError: the context or one of its files can't be used.
         UnreachableError: the context is a `tidegate dev` that is not running.
     """
-    from tidegate_admin.trust.contexts import lookup  # noqa: PLC0415 # `tidegate --help` needs no context
-
     found = lookup.find_cluster(core, login)
     show_notices(found.notices)
     return found.core, found.login
@@ -133,11 +128,8 @@ def find_cluster(core: str | None, login: LoginOptions) -> tuple[str | None, Log
 
 def _explain_failed_setup() -> None:
     """A gateway in containers has no context until its first setup has succeeded."""
-    if is_container():
-        from tidegate_admin.install.containers.failure import setup_alerts  # noqa: PLC0415 # only containers need it
-
-        if alerts := setup_alerts(0):
-            raise ConfigError(alerts[0].text, hint=alerts[0].hint)
+    if is_container() and (alerts := setup_alerts(0)):
+        raise ConfigError(alerts[0].text, hint=alerts[0].hint)
 
 
 def with_login(command: Command) -> Command:
@@ -193,9 +185,6 @@ def with_ca_dir(command: Command) -> Command:
     """Replace a command's keyword parameter `directory: Path` with the options --dir and --context."""
 
     def run(*, directory: Path | None, context_name: str | None, **arguments: Any) -> None:
-        from tidegate_admin.fleet.sites.discovery import labels_published, names_exchanged  # noqa: PLC0415 # as above
-        from tidegate_admin.trust.contexts.lookup import find_ca_dir  # noqa: PLC0415 # as above
-
         directory = directory or find_ca_dir(context_name)
         with names_exchanged(directory, show_notices), labels_published(directory, context_name, show_notices):
             command(**arguments, directory=directory)
@@ -218,7 +207,7 @@ def declared(run: Command, command: Command, parameters: Iterable[inspect.Parame
     return run
 
 
-def ask_core(
+def ask_core[T](
     core: str, login: LoginOptions, ask: Callable[[KafkaAdmin], Awaitable[T]], timeout_s: float = DEFAULT_TIMEOUT_S
 ) -> T:
     """Connect to the core, call `ask` with the client, and return its result. This needs the extra `admin`.
@@ -227,8 +216,6 @@ def ask_core(
         ConfigError: the options are wrong.
         KeyboardInterrupt: a signal came first.
     """
-    from tidegate.kafka_admin import KafkaAdmin  # noqa: PLC0415 # as above
-
     try:
         Address.parse_list(core)
     except AddressError as error:

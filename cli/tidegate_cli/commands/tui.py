@@ -1,7 +1,5 @@
 """Defines `tidegate tui`, which runs the monitor in a terminal or a browser, or writes a screenshot."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shlex
@@ -10,9 +8,10 @@ import sys
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import typer
+lazy import structlog
 
 from tidegate_admin.extras import extra_required
 from tidegate_admin.trust.contexts.login import LoginOptions
@@ -24,9 +23,14 @@ from tidegate_cli.commands.tls_options import ask_core, with_login
 from tidegate_runtime.address import Address, AddressError
 from tidegate_runtime.signals import run_until_stopped
 from tidegate_wire.errors import ConfigError
-
-if TYPE_CHECKING:
-    from tidegate_tui.app import MonitorApp
+lazy from tidegate.kafka_admin.errors import ApiMissing, CoreUnreachable
+lazy from tidegate_admin.observe.state.feed import TailFrom
+lazy from tidegate_admin.observe.state.kafka_feed import KafkaFeed
+lazy from tidegate_cli.commands.tui_operations import CommandOperations
+lazy from tidegate_runtime.kafka_client.rights import grant_hint, principal
+lazy from tidegate_tui.app import MonitorApp, write_screenshot
+lazy from tidegate_tui.navigation import SCREENS
+lazy from tidegate_wire.kafka.acls import Operation
 
 HELP = """\b
 Examples:
@@ -148,12 +152,6 @@ def _check_core(core: str) -> None:
 
 
 def _make_app(requested: _Options) -> MonitorApp:
-    from tidegate_admin.observe.state.feed import TailFrom  # noqa: PLC0415 # as above
-    from tidegate_admin.observe.state.kafka_feed import KafkaFeed  # noqa: PLC0415 # as above
-    from tidegate_cli.commands.tui_operations import CommandOperations  # noqa: PLC0415 # as above
-    from tidegate_tui.app import MonitorApp  # noqa: PLC0415 # `tidegate --help` must not load Textual
-    from tidegate_tui.navigation import SCREENS  # noqa: PLC0415 # as above
-
     _silence_logs()
     first = next((one.name for one in SCREENS if requested.screen in (one.name, one.title.lower())), None)
     if first is None:
@@ -182,8 +180,6 @@ def _make_app(requested: _Options) -> MonitorApp:
 
 def _silence_logs() -> None:
     """Turn logging off, because the monitor owns the screen and shows the feed's errors there."""
-    import structlog  # noqa: PLC0415 # it costs a tenth of a second
-
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
 
 
@@ -198,10 +194,6 @@ def _check_screen() -> None:
 
 def _check_access(core: str, login: LoginOptions) -> None:
     """Report a wrong login or a missing right before the screen opens. A core that is down is shown on the screen."""
-    from tidegate.kafka_admin.errors import ApiMissing, CoreUnreachable  # noqa: PLC0415 # as above
-    from tidegate_runtime.kafka_client.rights import grant_hint, principal  # noqa: PLC0415 # as above
-    from tidegate_wire.kafka.acls import Operation  # noqa: PLC0415 # as above
-
     try:
         allowed = ask_core(core, login, lambda admin: admin.allowed(()), _CHECK_TIMEOUT_S)
     except (CoreUnreachable, ApiMissing) as error:
@@ -231,8 +223,6 @@ def _check_picture(file: Path) -> None:
 
 
 async def _picture(app: MonitorApp, file: Path, seconds: float) -> None:
-    from tidegate_tui.app import write_screenshot  # noqa: PLC0415 # as above
-
     await write_screenshot(app, file, seconds=seconds)
     say(f"{file} written")
 

@@ -1,12 +1,10 @@
 """Lets the monitor run `alarms mute`, `alarms unmute`, `site restart` and `site logs`, with those commands' code."""
 
-# ruff: noqa: PLC0415 # the monitor starts without what only a change needs
-from __future__ import annotations
+# the monitor starts without what only a change needs
 
 import asyncio
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_cli.commands.kept_changes import keep_now
@@ -15,11 +13,15 @@ from tidegate_cli.commands.site_diagnostics import WAIT_S
 from tidegate_runtime.writes import Write
 from tidegate_wire.errors import RefusedError, UnreachableError
 from tidegate_wire.uplink.diagnostics import LOGS_HANDLER, LogsRequest
-
-if TYPE_CHECKING:
-    from tidegate.alarms import Alarm
-    from tidegate_admin.notices import Notice
-    from tidegate_alarms.control import Control
+lazy from tidegate.alarms import Alarm
+lazy from tidegate_admin.fleet.rollout.engine import Pace
+lazy from tidegate_admin.fleet.rollout.outcomes import Status
+lazy from tidegate_admin.fleet.sites.diagnostics import ask_site, log_line, restart_sites
+lazy from tidegate_admin.fleet.sites.selection import SiteSelection
+lazy from tidegate_admin.notices import Notice
+lazy from tidegate_alarms.cluster import wall_ms
+lazy from tidegate_alarms.control import NOT_RUNNING, Control, open_control
+lazy from tidegate_alarms.settings import AlarmSettings
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,8 +43,6 @@ class CommandOperations:
 
     async def muted_sensors(self, alarm: Alarm) -> list[str | None]:
         """Return the sensor of each mute that covers an alarm."""
-        from tidegate_alarms.cluster import wall_ms
-
         async with self._control() as control:
             return [one.sensor or None for one in control.table.lasting(wall_ms()).values() if one.covers(alarm)]
 
@@ -54,11 +54,6 @@ class CommandOperations:
 
     async def restart(self, site: str) -> str:
         """Restart a site's edge, and wait until it is back."""
-        from tidegate_admin.fleet.rollout.engine import Pace
-        from tidegate_admin.fleet.rollout.outcomes import Status
-        from tidegate_admin.fleet.sites.diagnostics import restart_sites
-        from tidegate_admin.fleet.sites.selection import SiteSelection
-
         cluster = cluster_of(self.core, self.login, "")
         (outcome,) = await restart_sites(cluster, SiteSelection([site]), Pace(WAIT_S), lambda _outcome: None)
         if outcome.status is Status.RESTARTED:
@@ -67,8 +62,6 @@ class CommandOperations:
 
     async def log(self, site: str) -> list[str]:
         """Return the latest log lines of a site's edge."""
-        from tidegate_admin.fleet.sites.diagnostics import ask_site, log_line
-
         cluster = cluster_of(self.core, self.login, "")
         answer = await ask_site(cluster, site, LOGS_HANDLER, LogsRequest().encode(), WAIT_S)
         return list(map(log_line, answer.entries))
@@ -78,14 +71,9 @@ class CommandOperations:
         return await asyncio.to_thread(keep_now, written)
 
     def _control(self) -> AbstractAsyncContextManager[Control]:
-        from tidegate_alarms.control import open_control
-        from tidegate_alarms.settings import AlarmSettings
-
         addresses = [address.strip() for address in self.core.split(",")]
         return open_control(AlarmSettings.model_validate({"core": addresses, **self.login.given}))
 
 
 def _told(control: Control, done: str) -> str:
-    from tidegate_alarms.control import NOT_RUNNING
-
     return done if control.is_running else f"{done} Warning: {NOT_RUNNING}."

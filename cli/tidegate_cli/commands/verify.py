@@ -1,9 +1,7 @@
 """Implements `tidegate verify`, which compares the ledgers of simulated devices with the events in the core."""
 
-from __future__ import annotations
-
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import typer
 
@@ -16,9 +14,8 @@ from tidegate_cli.commands.terminal import printable, progress_shown
 from tidegate_cli.commands.tls_options import with_login
 from tidegate_runtime.signals import run_until_stopped
 from tidegate_wire.errors import ConfigError, IntegrityError
-
-if TYPE_CHECKING:
-    from tidegate_devtools.verify.verification import Verdict
+lazy from tidegate_devtools.verify import reading
+lazy from tidegate_devtools.verify.verification import Verdict, Verification
 
 HELP = """\b
 Examples:
@@ -64,9 +61,6 @@ def verify(
     login: LoginOptions,
 ) -> None:
     """Compare what was acknowledged to devices with what the core has."""
-    from tidegate_devtools.verify import reading  # noqa: PLC0415 # `tidegate --help` must not load a Kafka client
-    from tidegate_devtools.verify.verification import Verification  # noqa: PLC0415 # as above
-
     resolved = login.resolve()
     verification = Verification()
     with progress_shown("entries") as show:

@@ -1,13 +1,13 @@
 """Implements `tidegate version`."""
 
-# ruff: noqa: PLC0415  # `tidegate --help` must not load a client
-from __future__ import annotations
+# `tidegate --help` must not load a client
 
 import json
 from collections import Counter
 from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
+lazy from importlib import metadata
 
 import typer
 
@@ -15,9 +15,7 @@ from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_cli.commands.terminal import printable, table
 from tidegate_cli.commands.tls_options import ask_core, find_cluster, with_login
 from tidegate_wire.errors import ConfigError
-
-if TYPE_CHECKING:
-    from tidegate_admin.observe.state.versions import Running
+lazy from tidegate_admin.observe.state.versions import UNKNOWN, Running, find_versions
 
 HELP = """\b
 Examples:
@@ -39,23 +37,17 @@ def version(
 ) -> None:
     """Print this version, or that of every component."""
     if not everywhere:
-        from importlib import metadata
-
         own = metadata.version("tidegate")
         typer.echo(json.dumps({"version": own}) if as_json else f"tidegate {own}")
         return
     core, login = find_cluster(core, login)
     if not core:
         raise ConfigError("--all needs the core's address", hint="give --core HOST:PORT, or save a context")
-    from tidegate_admin.observe.state.versions import find_versions
-
     found = ask_core(core, login, partial(find_versions, core=core, login=login.resolve()))
     typer.echo("\n".join(json.dumps(one._asdict()) for one in found) if as_json else _table(found))
 
 
 def _table(found: Sequence[Running]) -> str:
-    from tidegate_admin.observe.state.versions import UNKNOWN, Running
-
     parts, versions = Counter(one.part for one in found), Counter(printable(one.version) for one in found)
     who = ", ".join(
         f"1 {part}" if parts[part] == 1 else f"{parts[part]} {part}s" for part in ("node", "bridge", "edge")

@@ -12,8 +12,6 @@ elections (ADR 0023), so the replica with the longest log leads each partition. 
 partition's offsets then jump ahead (ADR 0055).
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os
@@ -291,7 +289,7 @@ def _read_manifest(path: Path) -> NodeCopy:
     try:
         fields = json.loads(path.read_bytes())
         is_whole, version = fields.pop("crc32c") == _crc(fields), fields.pop("format_version")
-    except (ValueError, KeyError, TypeError, AttributeError):
+    except ValueError, KeyError, TypeError, AttributeError:
         is_whole = False
     if not is_whole:
         raise IntegrityError(f"{path} is damaged", hint=f"move {path.parent} away to check the other nodes' copies")

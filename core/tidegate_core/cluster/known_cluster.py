@@ -1,7 +1,5 @@
 """Keeps a node that has lost its data, or has another cluster's, from starting as if it were new (ADR 0057)."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection
 from pathlib import Path

@@ -4,8 +4,6 @@ The first node of a cluster that has grown has no `voters` setting. With a new d
 at the address of the first. With `voters_file`, it asks the other voters instead, and copies its replicas from them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress

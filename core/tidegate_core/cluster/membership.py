@@ -4,8 +4,6 @@ It applies the metadata to the node's replicas and peer addresses, registers the
 and answers such requests while this node is the controller.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Collection, Mapping

@@ -1,7 +1,5 @@
 """Reads and writes the evidence from which a restore chooses the next offset (ADR 0055)."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Final

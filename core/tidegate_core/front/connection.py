@@ -6,14 +6,12 @@ One task per connection handles all other requests in order, as Kafka does, and 
 reading pauses while too much is in flight on this connection or on the node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import struct
 from collections import deque
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Final, NamedTuple, cast
+from typing import Final, NamedTuple, cast
 
 import structlog
 
@@ -26,12 +24,10 @@ from tidegate_core.protocol.versions import Api
 from tidegate_runtime.tasks import spawn_for_client
 from tidegate_runtime.tls.identity import peer_name, peer_role
 from tidegate_wire.kafka.messages import MessageError, decode_request_header
-
-if TYPE_CHECKING:
-    from tidegate_core.front.access.rights import Rights
-    from tidegate_core.front.context import ConnectionContext
-    from tidegate_core.front.node import Node
-    from tidegate_core.settings import Listener
+lazy from tidegate_core.front.access.rights import Rights
+lazy from tidegate_core.front.context import ConnectionContext
+lazy from tidegate_core.front.node import Node
+lazy from tidegate_core.settings import Listener
 
 _LENGTH: Final = struct.Struct(">i")
 _API_KEY: Final = struct.Struct(">h")
@@ -317,7 +313,7 @@ class Connection(asyncio.BufferedProtocol):
                 await self._answer_next()
         except MessageError as error:
             self._refuse(error)
-        except (NodeIsolated, _ConnectionRejected):  # the cause has already been logged
+        except NodeIsolated, _ConnectionRejected:  # the cause has already been logged
             self._transport.abort()
         except Exception:
             _log.exception("connection_failed", host=self._host)

@@ -1,10 +1,8 @@
 """Holds what all connections of a node share: the memory budgets, the connection limits and the request handlers."""
 
-from __future__ import annotations
-
 import asyncio
 import os
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Protocol
 
 import structlog
 
@@ -40,10 +38,7 @@ class _Closable(Protocol):
     def close(self) -> None: ...
 
 
-C = TypeVar("C", bound=_Closable)
-
-
-class ConnectionContext(Generic[C]):
+class ConnectionContext[C: _Closable]:
     """Counts the connections of a node, and gives each one what it needs to answer requests."""
 
     def __init__(self, settings: CoreSettings, peers: PeerServer) -> None:

@@ -1,7 +1,5 @@
 """Checks a request's version and routes it to its handler, or forwards it to the controller."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from dataclasses import replace

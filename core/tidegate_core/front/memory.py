@@ -6,8 +6,6 @@ partly received request frees nothing until the rest arrives. When that budget i
 its end may exceed it, so clients that send half a request and stop do not block the others.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import heapq

@@ -1,7 +1,5 @@
 """Defines what request handlers see: the node's components, its request statistics, and the requesting client."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field

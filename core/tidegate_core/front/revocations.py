@@ -4,8 +4,6 @@ The node reads `tidegate.sites` as a Kafka client, because it may not host a rep
 in its data directory, so that revocations apply from the first connection after a restart.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 from collections.abc import Callable, Iterator

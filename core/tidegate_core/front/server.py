@@ -1,7 +1,5 @@
 """Listens for Kafka clients and other nodes, and closes connections that have stalled."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import Final

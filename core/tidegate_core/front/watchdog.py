@@ -5,8 +5,6 @@ although other nodes already lead. A second process (`watchdog_process`) holds a
 connections down when the node's heartbeats stop. The node is not killed, and continues as a follower if it recovers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -4,8 +4,6 @@ It imports only the standard library, so that it starts quickly and stays small.
 the node sends heartbeats and copies of its sockets. It exits when that socket closes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select

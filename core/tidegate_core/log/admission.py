@@ -1,7 +1,5 @@
 """Validates batches before they are appended: a producer's by Kafka's rules (Produce v3 and later), and a leader's."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from tidegate_core.errors import (

@@ -17,8 +17,6 @@ An unreplicated log also has the file `synced`, with the offset up to which reco
 distinguishes damage at the end of the log from a write that a crash interrupted.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import threading
@@ -193,7 +191,7 @@ class SyncedEnd:
         """Return the stored offset, or None if the file is missing or damaged."""
         try:
             return Offset(int(unseal(_SYNCED_KIND, self._path.read_bytes())))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
 
     def note(self, offset: Offset) -> None:

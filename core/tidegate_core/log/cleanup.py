@@ -12,8 +12,6 @@ the records 0: a=1, 1: b=1, 2: a=null and 3: b=2, a round at noon removes 0 and 
 Nothing that is uncommitted causes a deletion, because a new leader may truncate it.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass

@@ -12,8 +12,6 @@ After a loss, a control record makes that number negative, so that client offset
 stays where it was until a record follows.
 """
 
-from __future__ import annotations
-
 import struct
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence

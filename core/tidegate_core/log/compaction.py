@@ -9,8 +9,6 @@ compacted), and the header of each producer's last batch.
 and last offset delta.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

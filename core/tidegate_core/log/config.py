@@ -1,7 +1,5 @@
 """Defines a topic's log configuration, with Kafka's names and, unless noted otherwise, Kafka's defaults."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from functools import cached_property

@@ -7,8 +7,6 @@ which the core keeps in its metadata.
 The records may be deleted, so their content is also kept in two tables: `VoterSets` and `LeaderEpochs` (KIP-101).
 """
 
-from __future__ import annotations
-
 import json
 import struct
 from bisect import bisect_right

@@ -6,8 +6,6 @@ moved to `<first offset>-<records lost>.damaged`. An empty batch takes their off
 offset is reused.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

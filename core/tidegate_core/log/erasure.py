@@ -4,8 +4,6 @@ Each replica does this independently, one segment at a time. Every batch keeps i
 producer sequences do not change. The file `erased` lists the completed erasures. If it is lost, they are just repeated.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Provides the file operations that a log needs: complete writes, atomic replacement, syncs and a descriptor cache."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

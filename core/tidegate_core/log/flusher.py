@@ -5,8 +5,6 @@ keeps appending, and those appends form the next group. A partition is synced by
 partition delays only its own group.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import queue

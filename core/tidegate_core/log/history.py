@@ -1,7 +1,5 @@
 """Derives facts from a log's content: producer state, offsets by timestamp, and what retention deletes soon."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -4,8 +4,6 @@ The file is written before the first record. A topic that is deleted and recreat
 continue with the old topic's records.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from pathlib import Path

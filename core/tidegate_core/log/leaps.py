@@ -5,8 +5,6 @@ continue from the current time. If marks show how high the offsets were at some 
 by the time since then. The functions do no I/O and read no clock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 

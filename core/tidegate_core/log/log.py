@@ -4,8 +4,6 @@ Invariants: segments are ordered and never overlap. A closed segment ends where 
 while the end of the log is unknown (`failure`).
 """
 
-from __future__ import annotations
-
 import os
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Sequence

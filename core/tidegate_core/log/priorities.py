@@ -1,7 +1,5 @@
 """Decides which streams are still written while the disk is full, and from which pool of the reserve."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -15,8 +15,6 @@ takes a new epoch and resends them all, which duplicates what the old leader had
 in 2.16). On a retriable error it resends them in order, in the same epoch.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from collections.abc import Set as AbstractSet

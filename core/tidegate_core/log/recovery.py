@@ -10,8 +10,6 @@ recovery point fails the reads that reach it. Damage after it leaves the log's e
 Both last until the log is repaired (`damage`) or fetched again from the leader.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 from bisect import bisect_left

@@ -5,8 +5,6 @@ there. Its blocks are never free in between, so no other program can take them. 
 rename is atomic, so any thread may take a spare.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 from collections.abc import Iterator

@@ -11,8 +11,6 @@ The file `<base offset>.index` is written whole, with a CRC, when the segment is
 damaged index is rebuilt from the segment.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 import sys
@@ -514,7 +512,7 @@ class Segment:
             try:
                 summary, index = SparseIndex.decode(self.index_path.read_bytes())
                 usable = summary.size_bytes == self.size_bytes
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 usable = False
             if not usable:
                 index = SparseIndex()

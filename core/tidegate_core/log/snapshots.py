@@ -12,8 +12,6 @@ A follower whose log ends before the leader's starts installs a `PartitionSnapsh
 3. The file `reset` is removed. A start that finds this file resumes at step 2.
 """
 
-from __future__ import annotations
-
 import json
 import struct
 from dataclasses import dataclass

@@ -11,8 +11,6 @@ The file `compaction` records how far the log was compacted, and when. A log wit
 file holds its content twice, because nothing else records which tombstones were removed.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import dataclass, field

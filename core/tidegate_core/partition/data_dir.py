@@ -11,8 +11,6 @@ Each directory gets a random id when it is created, so that a node with a wiped 
 - `TOPIC-INDEX/`: one partition.
 """
 
-from __future__ import annotations
-
 import base64
 import errno
 import fcntl
@@ -165,7 +163,7 @@ class RunningClock:
         self._monotonic_s = monotonic_s
         try:
             start_ms = int(unseal_either(_CLOCK_KIND, self._path.read_bytes()))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             start_ms = max(_times_in_logs(directory, wall_clock_ms), default=wall_clock_ms)
         self._origin_ms = start_ms - int(monotonic_s() * 1000)
 

@@ -1,7 +1,5 @@
 """Measures how fast a node's streams and its disk grow, for the forecast in `tidegate status`."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Opens, creates and deletes the partitions in a data directory, and runs their background maintenance."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import itertools
@@ -438,7 +436,7 @@ class LogManager:
         for damaged in sorted(path.glob(f"*{DAMAGED_SUFFIX}")):
             try:
                 directory = path / load_directory_name(damaged)
-            except (OSError, DamagedFile):
+            except OSError, DamagedFile:
                 continue
             if not directory.exists():
                 damaged.rename(directory)  # the crash came while it was being set aside
@@ -447,7 +445,7 @@ class LogManager:
         for _, _, directory in found:
             try:
                 stands_in = load_identity(directory).stands_in
-            except (OSError, DamagedFile):
+            except OSError, DamagedFile:
                 continue  # the error is reported when it is opened
             if not stands_in:
                 self._discard_set_aside(directory.name)

@@ -1,7 +1,5 @@
 """Opens and creates partitions on disk. `log.recovery` opens their logs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -5,8 +5,6 @@ It makes no replication decisions. `raft.replica` decides who leads, what is com
 never calls back. It posts its events to `news`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Reads a partition's committed records: by client offset, by timestamp, or from start to end."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

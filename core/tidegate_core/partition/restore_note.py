@@ -4,8 +4,6 @@ It holds the backup's time and the end of each log, as JSON. A log that has grow
 has caught up with other nodes, so the file never needs to change. Up to version 0.3.0 the file was empty.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass

@@ -5,8 +5,6 @@ would push the ids of its offline edges out of a partition's table. A node that 
 the table's limit and on expiry.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from typing import Final

@@ -1,7 +1,5 @@
 """Decides when a node's disk is too full for events, and keeps its reserve filled."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Collection
 from pathlib import Path

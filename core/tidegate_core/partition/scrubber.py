@@ -4,8 +4,6 @@ Logs are otherwise verified only when they are read. Unread data could be damage
 intact copy is left for a repair.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import errno

@@ -1,13 +1,11 @@
 """Defines what partitions share with their owner: common resources, result types and the event mailbox."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from tidegate_core.log.files import OpenFiles
 from tidegate_core.log.flusher import Flusher
@@ -54,11 +52,10 @@ def duplicate_of(written: WrittenBatch, leader_epoch: LeaderEpoch, log: Log) -> 
     )
 
 
-P = TypeVar("P")
 """The partition type, which this module treats as opaque."""
 
 
-class PartitionEvents(NamedTuple, Generic[P]):
+class PartitionEvents[P](NamedTuple):
     """The partitions that have had each kind of event, in order and without duplicates."""
 
     appended: dict[P, None]
@@ -69,7 +66,7 @@ class PartitionEvents(NamedTuple, Generic[P]):
     """`failure` is set, or a log that other nodes have can't be read."""
 
 
-class Mailbox(Generic[P]):
+class Mailbox[P]:
     """Collects the events of partitions for a single reader."""
 
     def __init__(self) -> None:
@@ -103,7 +100,7 @@ class Mailbox(Generic[P]):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Storage(Generic[P]):
+class Storage[P]:
     """The resources that all partitions of a node share."""
 
     node_id: NodeId

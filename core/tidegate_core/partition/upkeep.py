@@ -1,7 +1,5 @@
 """Runs a partition's periodic maintenance: rolling, retention, producer expiry, compaction, erasure and repair."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import replace

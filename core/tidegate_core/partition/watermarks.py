@@ -1,7 +1,5 @@
 """Tracks how far a partition's log is synced and committed, and wakes the requests that wait for either."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections import deque

@@ -1,7 +1,5 @@
 """Maps exceptions to the Kafka errors that clients receive. No other module does this."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 import structlog

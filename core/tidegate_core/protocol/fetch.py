@@ -7,8 +7,6 @@ From version 12 the message is flexible (KIP-482). Requests are decoded by kio, 
 id 0 declines incremental fetch sessions (KIP-227), so the client lists all its partitions in every request.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final, NamedTuple
 

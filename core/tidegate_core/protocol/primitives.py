@@ -1,7 +1,5 @@
 """Encodes and decodes the Kafka primitive types that the hand-written codecs and internal topics need."""
 
-from __future__ import annotations
-
 import struct
 from typing import Final
 

@@ -10,8 +10,6 @@ From version 9 the message is flexible (KIP-482): lengths are unsigned varints p
 fields, which are skipped. Versions 0 to 2 are decoded only to be refused.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final, NamedTuple
 

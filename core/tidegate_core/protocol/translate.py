@@ -6,8 +6,6 @@ with lists of mappings for arrays. That is lowered to the requested version, dro
 `_LIFTED` and `_LOWERED` hold the few conversions for versions that also differ in structure.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import datetime
 import types

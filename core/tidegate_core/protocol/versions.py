@@ -1,7 +1,5 @@
 """Lists the APIs and versions that the core supports, as advertised in ApiVersions (KIP-35, KIP-511)."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Final, NamedTuple
 

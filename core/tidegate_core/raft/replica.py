@@ -9,8 +9,6 @@ Sources: KIP-595 (pull-based Raft), KIP-996 (pre-vote), KIP-853 (changing voters
 changes, leader stickiness).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final
 

@@ -5,8 +5,6 @@ failures. `counts` collects and shows the figures, and `lossy_broker` counts wha
 `core_loss` backs up and restores the core.
 """
 
-from __future__ import annotations
-
 import tempfile
 import time
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Backs up and restores the demo's core with the operator's commands, and follows what the restored stream has."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Counts the events while the demo runs, verifies them at its end, and displays both."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -4,8 +4,6 @@
 for each event. LOGIN is a JSON object with the settings for `Login.from_settings`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

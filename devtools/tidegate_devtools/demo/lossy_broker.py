@@ -1,7 +1,5 @@
 """Counts the batches that a broker loses and that the edges send again, by reading the MQTT traffic. It does no I/O."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple
 

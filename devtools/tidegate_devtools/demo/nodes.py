@@ -1,7 +1,5 @@
 """Starts the demo's three nodes, of the built-in core or of Apache Kafka."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Shows an alarm and fresh values that arrive ahead of the backlog, on a link that is slow after the outage."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

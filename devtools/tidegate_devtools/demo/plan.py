@@ -1,7 +1,5 @@
 """Defines the options of `tidegate demo`, and the names that one run uses in the core."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Self

@@ -1,7 +1,5 @@
 """Runs the demo's scenario: it kills a leader and an edge, cuts the uplink, destroys the core, and verifies events."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

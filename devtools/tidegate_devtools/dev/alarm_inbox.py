@@ -1,7 +1,5 @@
 """Receives the alarm service's messages as a webhook on 127.0.0.1, and shows them in the output of `tidegate dev`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import secrets

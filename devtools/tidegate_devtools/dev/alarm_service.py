@@ -1,7 +1,5 @@
 """Sets up the alarm service of `tidegate dev`, with the user's rules or one for the simulated plant."""
 
-from __future__ import annotations
-
 import os
 import tomllib
 from importlib.util import find_spec

@@ -1,7 +1,5 @@
 """Checks a user's settings file as the component that gets it will, so that a mistake shows before anything starts."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

@@ -10,8 +10,6 @@
 `at_s` is by CLOCK_MONOTONIC, which all processes of a machine share.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass

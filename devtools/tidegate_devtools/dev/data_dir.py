@@ -1,7 +1,5 @@
 """Manages the data directory of `tidegate dev`, and reads the counters of the edges' event logs in it."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shlex

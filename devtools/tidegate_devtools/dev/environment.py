@@ -1,7 +1,5 @@
 """Runs `tidegate dev` from start to stop: chooses ports, starts the supervisor, and shows the status or the monitor."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shlex
@@ -14,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from rich.text import Text
 
@@ -39,9 +37,8 @@ from tidegate_devtools.local.processes import die_with, end_all, own_age_s, own_
 from tidegate_devtools.local.topology import STREAM
 from tidegate_runtime.tasks import closing_timeout, first_of
 from tidegate_wire.errors import ConfigError
-
-if TYPE_CHECKING:
-    from tidegate.mappings import TopicMapping
+lazy from tidegate.mappings import TopicMapping
+lazy from tidegate_admin.mappings.toml_file import read_toml
 
 RATE_WINDOW_S: Final = 5.0
 """The period over which rates are averaged."""
@@ -186,8 +183,6 @@ def _require_kept_files(options: DevOptions) -> None:
 
 
 def _read_mappings(file: Path) -> Sequence[TopicMapping]:
-    from tidegate_admin.mappings.toml_file import read_toml  # noqa: PLC0415 # their model is slow to load
-
     return read_toml(file)
 
 

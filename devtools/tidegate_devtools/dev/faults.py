@@ -1,7 +1,5 @@
 """Implements `tidegate dev kill-leader`, `kill-broker` and `cut-uplink`, which inject a failure and check it."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Sequence

@@ -1,7 +1,5 @@
 """Saves the user's mappings in the core of `tidegate dev`, as `tidegate mapping set --toml` does."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Sequence

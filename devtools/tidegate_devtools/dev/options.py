@@ -1,7 +1,5 @@
 """Defines the options of `tidegate dev`, and chooses its ports: the requested, the previous, or free ones."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

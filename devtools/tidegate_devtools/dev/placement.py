@@ -4,8 +4,6 @@ The edges' logs continue the streams of one cluster. With another cluster, the b
 of the two would no longer add up. So a data directory is never used with a second core.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 from dataclasses import dataclass, replace
 from typing import Final

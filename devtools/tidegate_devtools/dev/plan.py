@@ -1,19 +1,15 @@
 """Holds what one start of `tidegate dev` runs, after its files have been checked and its ports chosen."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from tidegate_devtools.dev.data_dir import DataDir, EdgeLog
 from tidegate_devtools.dev.placement import Placement
 from tidegate_devtools.dev.postgres import Postgres
 from tidegate_devtools.dev.sites import Site
 from tidegate_devtools.dev.state import Ports
-
-if TYPE_CHECKING:
-    from tidegate.mappings import TopicMapping
+lazy from tidegate.mappings import TopicMapping
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

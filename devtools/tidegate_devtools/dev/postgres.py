@@ -7,8 +7,6 @@ the limit of about 100 bytes. It also works for root, whose server has to run as
 above.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import pwd
@@ -21,6 +19,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
+
+lazy from psycopg.conninfo import make_conninfo
 
 from tidegate_admin.extras import extra_required
 from tidegate_devtools.dev.data_dir import DataDir
@@ -85,8 +85,6 @@ class Postgres:
     @property
     def dsn(self) -> str:
         """The connection string for any client that uses libpq."""
-        from psycopg.conninfo import make_conninfo  # noqa: PLC0415 # as above
-
         return make_conninfo(host=self._host, port=_PORT, user=self._role, dbname=DATABASE)
 
     @property

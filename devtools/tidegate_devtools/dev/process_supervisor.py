@@ -1,7 +1,5 @@
 """Keeps one process running: starts it, restarts it with backoff when it exits, and kills it on request."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -4,8 +4,6 @@ A socket path is limited to about 100 bytes. So the socket is addressed through 
 which works for any data directory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shlex
@@ -47,7 +45,7 @@ async def serve(path: Path, handle: Handler) -> AsyncIterator[None]:
         try:
             if len(connections) <= CONNECTIONS_MAX:
                 await _answer(reader, writer, handle)
-        except (TimeoutError, OSError, ValueError):
+        except TimeoutError, OSError, ValueError:
             pass  # the client sent nothing, sent too much, or has disconnected
         finally:
             connections.discard(task)

@@ -1,7 +1,5 @@
 """Defines the sites of `tidegate dev`: its own two, or those that the user's settings files describe."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Reads and writes the files in which `tidegate dev` records its ports, its processes and its external core."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field

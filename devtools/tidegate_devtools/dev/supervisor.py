@@ -1,7 +1,5 @@
 """Starts and stops all processes of `tidegate dev`, and executes the commands from other terminals."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shlex
@@ -30,6 +28,7 @@ from tidegate_devtools.local.processes import ComponentProcess, Process, Process
 from tidegate_devtools.local.relay import Relay
 from tidegate_runtime.address import Address
 from tidegate_runtime.tasks import cancel_and_wait
+lazy from tidegate_devtools.dev.mappings import save_mappings
 
 _ALL_PARTITIONS: Final = ("--default-partition-by", "device")
 """With only two edges, partitioning by edge would leave most partitions empty."""
@@ -270,8 +269,6 @@ class Supervisor:
         await self._first(asyncio.gather(*(sink.up.wait() for sink in parts.sinks)))
 
     async def _save_mappings(self) -> None:
-        from tidegate_devtools.dev.mappings import save_mappings  # noqa: PLC0415 # their model is slow to load
-
         core, postgres = self.placement.core, self._plan.postgres
         if await save_mappings(core, self._plan.mappings, self._tell) and postgres and not postgres.is_new:
             remap = typed(shlex.join(["sink", "postgres", "remap", *core.words(), "--dsn", postgres.dsn]))

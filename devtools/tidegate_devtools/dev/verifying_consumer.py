@@ -1,7 +1,5 @@
 """Checks that a consumer reads every event that the first site's edge acknowledges, once and in order."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

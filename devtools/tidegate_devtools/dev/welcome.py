@@ -1,7 +1,5 @@
 """Prints the welcome of `tidegate dev`: the addresses, and commands to try."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import shutil

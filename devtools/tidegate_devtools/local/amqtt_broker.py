@@ -4,8 +4,6 @@ It keeps messages only in memory, so it loses them when it is killed. `broker_pr
 `python -m tidegate_devtools.local.amqtt_broker PORT --ready-file PATH`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import importlib.util
@@ -15,6 +13,8 @@ import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Final
+
+lazy from amqtt.broker import Broker
 
 from tidegate_devtools.local.processes import ComponentProcess, free_ports
 from tidegate_runtime.address import Address
@@ -50,8 +50,6 @@ async def amqtt_broker(port: int = 0, *, rejects_mqtt_5: bool = True) -> AsyncIt
     amqtt supports only MQTT 3.1.1. It never answers an MQTT 5 CONNECT that has a will, so edges and bridges fall back
     only after a timeout of up to ten seconds. With `rejects_mqtt_5`, such a CONNECT is rejected at once.
     """
-    from amqtt.broker import Broker  # noqa: PLC0415 # it is an extra, which only this function needs
-
     logging.getLogger("transitions").setLevel(logging.WARNING)
     anonymous = {"amqtt.plugins.authentication.AnonymousAuthPlugin": {"allow_anonymous": True}}
     broker = Broker({"listeners": {"default": {"type": "external"}}, "plugins": anonymous})

@@ -4,8 +4,6 @@ Nothing here starts a process. For each node, call `write_properties`, run `form
 `start_command`. Start all nodes before you wait for one, because no node gets ready without a majority.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path

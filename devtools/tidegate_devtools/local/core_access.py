@@ -1,7 +1,5 @@
 """Holds the addresses of a core and the login to it, in the forms that each of the local processes needs."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path

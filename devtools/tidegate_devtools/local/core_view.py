@@ -1,7 +1,5 @@
 """Queries the core about streams. A core that does not answer in time counts as having none."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Mapping, Sequence

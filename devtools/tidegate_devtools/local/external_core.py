@@ -1,7 +1,5 @@
 """Checks a cluster that `dev` or `demo` did not start, and afterwards removes what they created in it."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Awaitable, Callable, Sequence

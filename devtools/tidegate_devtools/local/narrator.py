@@ -1,7 +1,5 @@
 """Prints timestamped progress: with an animated picture on a terminal, and as plain lines elsewhere."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

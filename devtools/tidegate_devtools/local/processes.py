@@ -6,8 +6,6 @@ Pids are reused, so a process is identified by its pid, start time and boot id t
 that the pid is not reused between checking it and sending a signal (pidfd_open(2)).
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import json

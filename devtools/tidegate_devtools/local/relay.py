@@ -1,7 +1,5 @@
 """Simulates the uplink's network link with a TCP relay that can be disconnected."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Builds the command-line arguments of the components that run on this machine."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path

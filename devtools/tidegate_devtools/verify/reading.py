@@ -1,7 +1,5 @@
 """Reads ledgers and streams into a `Verification`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path

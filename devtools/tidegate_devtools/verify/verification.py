@@ -4,8 +4,6 @@ It does no I/O. An event is identified by its edge, device and sequence. Memory 
 in their sequences, not with the events.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter, defaultdict
 from dataclasses import asdict, dataclass, field
@@ -288,7 +286,7 @@ def _event_name(payload: bytes) -> tuple[str, int]:
     try:
         fields: Any = json.loads(payload)
         device, sequence = fields["device"], fields["sequence"]
-    except (ValueError, KeyError, TypeError, IndexError, RecursionError):
+    except ValueError, KeyError, TypeError, IndexError, RecursionError:
         return "", -1
     if type(device) is not str or type(sequence) is not int or sequence < 0:
         return "", -1

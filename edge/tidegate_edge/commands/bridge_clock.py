@@ -1,7 +1,5 @@
 """Keeps the time by which commands expire: the bridge's clock, advanced by the boot clock. No I/O."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tidegate_runtime.boot_clock import BootClock

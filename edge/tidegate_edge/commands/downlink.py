@@ -1,7 +1,5 @@
 """Runs the edge's side of the downlink: connects the `Mailbox` to the uplink, the disk and the devices."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import secrets

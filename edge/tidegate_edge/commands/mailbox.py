@@ -8,8 +8,6 @@ commands. A command with `once` is attempted only by the process whose claim rea
 was restored, that proves nothing about older commands, except those that were sent while this process ran.
 """
 
-from __future__ import annotations
-
 import heapq
 import json
 import sys
@@ -171,7 +169,7 @@ class Mailbox:
             self._last_number = number
             try:
                 entry = _decode_entry(number, row)
-            except (ValueError, KeyError, TypeError):
+            except ValueError, KeyError, TypeError:
                 self._changes[number] = None
                 continue
             self.now_ms = self.latest_ms = max(self.latest_ms, entry.last.time_ms)

@@ -4,8 +4,6 @@ A change takes effect in the running agent, and disconnects only the devices who
 exception is the change that first closes an open site. The agent is then replaced, so that every client logs in again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os
@@ -18,7 +16,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import structlog
 
@@ -37,9 +35,7 @@ from tidegate_wire.uplink.device_accounts import (
     digest_of_json,
 )
 from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get
-
-if TYPE_CHECKING:
-    from tidegate_edge.agent import Agent
+lazy from tidegate_edge.agent import Agent
 
 FILE_NAMES: Final = ("device-accounts.json", "device-accounts.copy.json")
 """There are two copies, because one damaged file would otherwise lock out every device."""
@@ -101,7 +97,7 @@ class StoredAccounts:
             try:
                 with path.open("rb") as file:
                     return cls._decode(*file.read(3 * SITE_BYTES_MAX).split(_SEPARATOR))
-            except (FileNotFoundError, NotADirectoryError):
+            except FileNotFoundError, NotADirectoryError:
                 continue
             except (OSError, UplinkMessageError, ConfigError) as error:
                 damage = damage or f"{path} can't be used: {error}"

@@ -1,7 +1,5 @@
 """Works out what the trial of new settings demands, and runs that trial."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Mapping

@@ -13,8 +13,6 @@ Kept settings can stop working later, for example when another program takes the
 them, so that it stays reachable for the document that corrects them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import difflib
 import math
@@ -25,7 +23,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, get_args
+from typing import Any, Final, get_args
 
 import structlog
 from pydantic import AliasChoices, TypeAdapter, ValidationError
@@ -54,10 +52,8 @@ from tidegate_wire.uplink.desired_config import (
     overrides_in_words,
 )
 from tidegate_wire.uplink.json_fields import UplinkMessageError
-
-if TYPE_CHECKING:
-    from tidegate_edge.agent import Agent, Running
-    from tidegate_edge.trial.vitals import Vitals
+lazy from tidegate_edge.agent import Agent, Running
+lazy from tidegate_edge.trial.vitals import Vitals
 
 FILE_NAME: Final = "wanted-settings.json"
 

@@ -1,7 +1,5 @@
 """Defines the file in which an edge keeps its desired configuration."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, fields, replace

@@ -4,8 +4,6 @@ The password file and the ACL file have mosquitto's formats. They are reloaded w
 Accounts that are managed centrally are used together with those files, and the files win.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import hmac
@@ -16,7 +14,7 @@ from collections.abc import Callable, Iterable, Set
 from functools import partial
 from itertools import filterfalse
 from pathlib import Path
-from typing import Final, Generic, NoReturn, TypeVar
+from typing import Final, NoReturn
 
 import structlog
 
@@ -37,7 +35,6 @@ FILE_BYTES_MAX: Final = 16_777_216
 _NO_USER_NAME: Final = "no user name; give the device an account, or set allow_anonymous = true at the edge"
 
 log = structlog.get_logger()
-T = TypeVar("T")
 Accounts = dict[str, PasswordHash]
 
 
@@ -302,7 +299,7 @@ class DeviceAccess:
         return True
 
 
-class _File(Generic[T]):
+class _File[T]:
     """A watched file. Its content stays in use until a newer version is valid."""
 
     def __init__(self, setting: str, path: Path, parse: Callable[[str, str], T]) -> None:

@@ -9,8 +9,6 @@ Whatever no rule allows is forbidden. A deny overrides other matches, and a user
 mosquitto 2.0 and 2.1 expand %u and %c differently: see `Dialect`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field

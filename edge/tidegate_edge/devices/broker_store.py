@@ -1,7 +1,5 @@
 """Implements the broker's `Host` at an edge: stores events in the event log, and the broker's state beside them."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time
@@ -206,7 +204,7 @@ class BrokerStore:
         """See `Host`. If the disk has failed, this waits as on a full disk, so that the clients stay connected."""
         try:
             await self._append(messages, receipts)
-        except (EventLogFailed, EventLogClosed):
+        except EventLogFailed, EventLogClosed:
             if self._log.failure is None:
                 raise
             await self._loop.create_future()
@@ -290,7 +288,7 @@ class BrokerStore:
         changes, self._unkept = [*page.changes.items(), *self._unkept.items()], {}
         try:
             await self._log.change(self._keeping(changes, page.losses))
-        except (EventLogFailed, EventLogClosed):
+        except EventLogFailed, EventLogClosed:
             # Retransmission windows must describe only what is stored, and changes fit only the state that was read.
             usable = {key: row for key, row in changes if key[0] != "repeats" and self._is_state_read}
             self.failed_pages.append(page._replace(changes=usable))
@@ -311,7 +309,7 @@ class BrokerStore:
                 await self._log.change(_KeepPage([], [self._keeping(one.changes.items(), one.losses) for one in pages]))
                 pages = ()
             return await self._log.change(_Fold(self._log))
-        except (EventLogFailed, EventLogClosed):
+        except EventLogFailed, EventLogClosed:
             self.failed_pages += pages
             return False
 

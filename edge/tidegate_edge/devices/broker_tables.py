@@ -5,8 +5,6 @@ share the events' page. The notes are folded into the tables from time to time a
 such as a message that its subscriber has acknowledged, never reaches the tables.
 """
 
-from __future__ import annotations
-
 import io
 import pickle
 import sqlite3

@@ -1,7 +1,5 @@
 """Turns centrally managed device accounts into password hashes and topic rules. No I/O."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Takes a device's name from the topic or the payload, for clients that publish for many sensors. It does no I/O."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,11 +1,10 @@
 """Reads the time that a device gives an event, from a user property or from a field of the payload. It does no I/O."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from datetime import UTC, datetime, tzinfo
 from typing import Final
+lazy from zoneinfo import ZoneInfo
 
 TIME_PROPERTY: Final = "time"
 """The MQTT 5 user property in which a device says when an event happened."""
@@ -57,11 +56,9 @@ def zone_named(name: str) -> tzinfo:
     Raises:
         ValueError: the name is unknown.
     """
-    from zoneinfo import ZoneInfo  # noqa: PLC0415 - most edges never need it
-
     try:
         return ZoneInfo(name)
-    except (KeyError, ValueError, OSError):
+    except KeyError, ValueError, OSError:
         raise ValueError(
             f"{name!r} is not a known time zone: use a name such as Europe/Berlin, and check that tzdata is installed"
         ) from None
@@ -77,6 +74,6 @@ def _iso_time_ms(text: str, now_ms: int, zone: tzinfo) -> int | None:
         if moment.tzinfo:
             return round(moment.timestamp() * 1000)
         earlier, later = sorted(round(moment.replace(tzinfo=zone, fold=fold).timestamp() * 1000) for fold in (0, 1))
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
     return later if later <= now_ms + (later - earlier) // 4 else earlier

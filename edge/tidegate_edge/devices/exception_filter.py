@@ -9,8 +9,6 @@ counts as filtered at once. The last one is still kept in two cases, and leaves 
 Events keep their order within a device and topic. Those of other topics may overtake a held event or a spare.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections import OrderedDict

@@ -1,7 +1,5 @@
 """Defines what counts as a change in report by exception. It does no I/O."""
 
-from __future__ import annotations
-
 import json
 import math
 import re
@@ -76,7 +74,7 @@ class ExceptionRule(NamedTuple):
             else:
                 rest = _digest_of(marks) if marks else None
             shape = hash(tuple([value is None for value in values])) if self.compares_fields else _shape_of(document)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return None
         always_passes = any(value is not None and value != "" for value in marks)
         return Sample(values if self.compares_fields else (digest(payload),), rest, always_passes, shape)
@@ -85,7 +83,7 @@ class ExceptionRule(NamedTuple):
         """Whether the values have changed enough to be sent."""
         if not self.deadband:
             return sample.values != last.values
-        return any(map(Threshold.is_reached, self.deadband.values(), last.values, sample.values))
+        return any(map(Threshold.is_reached, self.deadband.values(), last.values, sample.values, strict=False))
 
 
 def digest(data: bytes) -> bytes:

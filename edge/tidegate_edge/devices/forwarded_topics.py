@@ -8,8 +8,6 @@ settings file, because an edge must always start. The edge then reports the topi
 previous `forward` matches, so that a new sensor loses nothing either. A line of the file holds those filters as a list.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Decides which topics are events, and what a change of the settings does to a site's topics. It does no I/O."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable
 from typing import Final

@@ -1,7 +1,5 @@
 """Reads fields from the JSON payloads of devices. It does no I/O."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from typing import Any, Final
@@ -17,7 +15,7 @@ def parse(payload: bytes) -> object:
     """The payload's JSON value, or `MISSING`. Firmware written in C often sends the NUL that ends its string."""
     try:
         return json.loads(payload.rstrip(b"\0").decode("utf-8-sig"))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return MISSING
 
 

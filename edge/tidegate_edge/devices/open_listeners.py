@@ -9,8 +9,6 @@ The record is a file beside the event log, so a salvage does not lose it. An ear
 written, with other listeners. The event log shows that, and the record is then made anew (ADR 0098).
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Set
 from contextlib import suppress
@@ -88,7 +86,7 @@ class OpenListeners:
         try:
             with self._path.open("rb") as file:
                 content = file.read(_FILE_BYTES_MAX)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
         except OSError:
             return set()

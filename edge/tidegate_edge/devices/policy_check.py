@@ -3,8 +3,6 @@
 A misspelt field or pattern is valid configuration, and so is a wrong time zone. Only the events can show them.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Limits how fast one device can add events to a stream, with token buckets. It does no I/O."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import Final, NamedTuple
 

@@ -5,8 +5,6 @@ name of an account belongs only to the clients that log in with that name. Any o
 because the edge has nothing to check it against.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Turns received messages into events, and finds the stream of each. It does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final

@@ -4,8 +4,6 @@ They find the event's device and time, filter it by exception, and hold the devi
 happens before the event gets its sequence number, so it leaves no gaps, and after local subscribers got the message.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence

@@ -4,8 +4,6 @@ A host application that connects late learns the metrics of every node from them
 publishes its births again whenever it reconnects.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, Protocol
 

@@ -1,7 +1,5 @@
 """Provides the broker's statistics under `$SYS/broker/`, with the topic names that mosquitto's dashboards read."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import re

@@ -1,7 +1,5 @@
 """Tracks how many events each device has sent, and when it sent the last one."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Mapping, Sequence
 from itertools import islice
 from operator import itemgetter

@@ -3,8 +3,6 @@
 The broker keeps its host's retained messages in memory only, so these cause no writes to the SD card.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from typing import Final, NoReturn

@@ -7,8 +7,6 @@ A held event with QoS 1 or 2 is saved in that transaction too. One with QoS 0 is
 then, the disk has a count of its device's unsaved events, which becomes a loss record after a crash.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable

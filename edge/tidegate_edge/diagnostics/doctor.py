@@ -3,8 +3,6 @@
 The checks belong to the `tidegate` command, which passes them in. They run on a thread, because they time the disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Logging writes nothing to the SD card here. Only when the process exits are its 
 process can report why it exited.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

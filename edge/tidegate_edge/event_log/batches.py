@@ -12,8 +12,6 @@ builds exactly that set, nothing more is written. After a restart the edge assum
 harmless if it was not (ADR 0019).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
 from typing import Any, Final, NamedTuple

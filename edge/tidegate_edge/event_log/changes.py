@@ -1,11 +1,9 @@
 """Defines the changes to the event log other than appends. They are applied in the order of their submission."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from tidegate_edge.errors import BatchSetConflict
 from tidegate_edge.event_log.batches import (
@@ -25,17 +23,15 @@ from tidegate_edge.event_log.transaction import Transaction
 from tidegate_wire.identifiers import BatchSequence, EventSequence, ProducerEpoch, ProducerId
 from tidegate_wire.records import HEADER_BYTES, SEQUENCE_MAX
 
-T_co = TypeVar("T_co", covariant=True)
-
 REASON_LENGTH_MAX: Final = 500
 """The most characters that are kept of a refusal's reason, which comes from another process."""
 
 
-class Change(ABC, Generic[T_co]):
+class Change[T](ABC):
     """A change to the log. `apply` may raise `BatchSetConflict` before it writes. Other errors are SQLite's."""
 
     @abstractmethod
-    def apply(self, transaction: Transaction) -> T_co:
+    def apply(self, transaction: Transaction) -> T:
         """Apply the change within `transaction`."""
 
     def can_wait(self, _state: LogState, /) -> bool:

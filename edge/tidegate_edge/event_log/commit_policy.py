@@ -1,7 +1,5 @@
 """Chooses the limits of the broker's commit rule from the disk and the operator's settings (ADR 0051). No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 

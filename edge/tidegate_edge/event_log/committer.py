@@ -5,8 +5,6 @@ lock (`Locked`) are temporary. Any other failure stops the log (`EventLogFailed`
 kernel may report success for pages that it has dropped.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from collections.abc import Iterator, Sequence

@@ -9,11 +9,9 @@ for each loss record, so the log drops 5 + 32 events. With more loss records, th
 Facts that take a query are passed as functions or iterators, so that only those are fetched that a decision needs.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Sequence
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from tidegate_edge.event_log.event import INDEX_BYTES
 from tidegate_edge.event_log.state import LogLimits, LogStats
@@ -39,8 +37,6 @@ _OVERDUE_MS: Final = 1_000
 """A full log drops expired events once the oldest is overdue by this much, so that it writes at most one loss record a
 second.
 """
-
-_Event = TypeVar("_Event")
 
 
 class Limit(NamedTuple):
@@ -122,11 +118,11 @@ def is_overdue(age_ms: int, age_ms_max: int) -> bool:
     return age_ms > age_ms_max + _OVERDUE_MS
 
 
-def take_expired(
-    oldest: Iterable[_Event],
-    age_ms: Callable[[_Event], int],
+def take_expired[Event](
+    oldest: Iterable[Event],
+    age_ms: Callable[[Event], int],
     age_ms_max: int,
-    take: Callable[[_Event], Sequence[bytes]],
+    take: Callable[[Event], Sequence[bytes]],
 ) -> bool:
     """Take one step of the events that are older than `age_ms_max`, and return whether that was all of them.
 

@@ -1,7 +1,5 @@
 """Defines events as they enter the log, and as they leave it: encoded as the bodies of Kafka records."""
 
-from __future__ import annotations
-
 import sqlite3
 from array import array
 from bisect import bisect_left, bisect_right

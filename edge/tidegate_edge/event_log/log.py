@@ -1,7 +1,5 @@
 """Provides the event log's interface: the agent appends to it, and the uplink reads from it."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import time
@@ -9,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from itertools import pairwise
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import structlog
 
@@ -42,7 +40,6 @@ _STREAM_FULL_HINT: Final = (
     "its events are not acknowledged until the uplink makes room; see the stream's backlog_bytes_max and when_full"
 )
 
-T = TypeVar("T")
 
 log = structlog.get_logger()
 
@@ -294,7 +291,7 @@ class EventLog:
             last, _ = self._corrected[stream] = await self.change(change)
         return last
 
-    async def query(self, read: Callable[[sqlite3.Connection], T]) -> T:
+    async def query[T](self, read: Callable[[sqlite3.Connection], T]) -> T:
         """Read tables that changes have made, as of the last commit.
 
         Raises:
@@ -325,7 +322,7 @@ class EventLog:
         self._writer.count_wear(now_s)
         return self._writer.budget.wear(now_s)
 
-    async def change(self, change: Change[T]) -> T:
+    async def change[T](self, change: Change[T]) -> T:
         """Apply a change (see `changes`); it is on disk when this returns, unless it `can_wait`.
 
         Raises:
@@ -343,7 +340,7 @@ class EventLog:
         """
         return self._writer.turn if self.stats.streams[stream].is_batch_set_implied else nullcontext()
 
-    async def read(
+    async def read[T](
         self, stream: str, first: int, last: int, convert: Callable[[Rows], T], *, rows_max: int, bytes_max: int
     ) -> T | None:
         """Read a stream's oldest rows from `first` to `last` and convert them; None if there is none.
@@ -367,7 +364,7 @@ class EventLog:
 
         return await self._read(work)
 
-    async def read_kept(
+    async def read_kept[T](
         self, stream: str, first: int, last: int, convert: Callable[[Rows], T], *, rows_max: int, bytes_max: int
     ) -> T | None:
         """Like `read`, for the delivered events that are kept. The oldest of them may be deleted at any time.
@@ -541,7 +538,7 @@ class EventLog:
         for listener in self._listeners:
             listener(stats)
 
-    async def _read(self, work: Callable[[sqlite3.Connection], T]) -> T:
+    async def _read[T](self, work: Callable[[sqlite3.Connection], T]) -> T:
         try:
             return await self._reader.run(work)
         except sqlite3.Error as error:

@@ -1,7 +1,5 @@
 """Provides the metrics of an edge's event log and disk."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import time
@@ -131,7 +129,7 @@ async def _oldest_age_s(log: EventLog) -> float | None:
     try:
         async with asyncio.timeout(OLDEST_TIMEOUT_S):
             age_ms = await log.backlog_age_ms()
-    except (TimeoutError, EventLogFailed, EventLogClosed):
+    except TimeoutError, EventLogFailed, EventLogClosed:
         return None
     return (age_ms or 0) / 1000
 

@@ -3,8 +3,6 @@
 Unreadable data is never deleted or overwritten.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import re
@@ -13,7 +11,7 @@ from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import structlog
 from crc32c import crc32c
@@ -47,7 +45,6 @@ SMALL_BYTES_MAX: Final = 16 * 1024 * 1024
 A larger one is checked only after a failure.
 """
 
-T = TypeVar("T")
 
 log = structlog.get_logger()
 
@@ -225,7 +222,7 @@ def _version(connection: sqlite3.Connection) -> int:
     return int(connection.execute("PRAGMA user_version").fetchone()[0])
 
 
-def _with_reserve(work: Callable[[], T], path: Path, limits: LogLimits) -> T:
+def _with_reserve[T](work: Callable[[], T], path: Path, limits: LogLimits) -> T:
     """Run the work, and release the reserve for it if the disk is full. SQLite needs a few pages even to read."""
     try:
         return work()

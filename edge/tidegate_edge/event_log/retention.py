@@ -5,8 +5,6 @@ sake of a stream with a lower priority (see `room`). Only events that are in no 
 may have the others. Every dropped range gets a loss record in the same transaction.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass

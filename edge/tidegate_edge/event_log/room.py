@@ -8,8 +8,6 @@ If all streams have one priority and refuse, a full log makes the whole group wa
 group would hold up the other streams, so the log takes every group, and its caller holds back the refused streams.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import groupby
 from operator import itemgetter

@@ -1,7 +1,5 @@
 """Defines the edge's settings for its event log."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

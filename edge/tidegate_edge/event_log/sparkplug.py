@@ -4,8 +4,6 @@ Sparkplug's data messages carry aliases that only the birth explains, so the new
 outlive the events around it.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

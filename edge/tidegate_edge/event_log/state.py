@@ -1,7 +1,5 @@
 """Defines the event log's in-memory state, statistics and limits."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from collections.abc import Mapping

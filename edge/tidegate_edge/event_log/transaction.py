@@ -1,7 +1,5 @@
 """Implements one event log transaction: its changes to the tables and to the state in memory."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from collections.abc import Sequence

@@ -4,15 +4,13 @@ The writer is a generator and not a task, because each wake-up of a task costs a
 wait.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque
 from collections.abc import Callable, Generator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import structlog
 
@@ -54,9 +52,8 @@ after a day.
 HUNG_S: Final = 30.0
 """A disk that has not finished a write after this long counts as failed until it does. Cheap SD cards take seconds."""
 
-T = TypeVar("T")
 
-Steps = Generator[Callable[[], object] | None, Any, None]
+Steps = Generator[Callable[[], object] | None, Any]
 """A generator that yields a function for the connection's thread and receives its result, or yields None to wait until
 it is woken.
 """
@@ -153,7 +150,7 @@ class Writer:
         self._wake()
         await stored
 
-    async def change(self, change: Change[T]) -> T:
+    async def change[T](self, change: Change[T]) -> T:
         """Apply a change, in the next transaction unless it `can_wait`, and return what it gives.
 
         Raises:

@@ -1,7 +1,5 @@
 """Finds the addresses on this machine that a listener of mosquitto binds."""
 
-from __future__ import annotations
-
 import fcntl
 import ipaddress
 import os

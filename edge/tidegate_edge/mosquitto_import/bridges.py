@@ -1,7 +1,5 @@
 """Converts the `topic` lines of mosquitto's bridges into the edge's `forward` setting."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Any

@@ -5,8 +5,6 @@ It reads a path or another string to the end of the line. This module also accep
 unambiguous: tabs, indented comments, a byte-order mark, and quotes or a comment around the path of a file.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import stat

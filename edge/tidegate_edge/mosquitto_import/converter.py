@@ -1,7 +1,5 @@
 """Converts a mosquitto.conf into the settings of an edge, and reports every difference."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The directives of mosquitto 2.0 and 2.1 by scope, and what is reported about those that are not carried over."""
 
-from __future__ import annotations
-
 import difflib
 import re
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Converts mosquitto's limits, its defaults included, and reports the limits that only an edge has."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Any, Final

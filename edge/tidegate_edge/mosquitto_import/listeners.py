@@ -3,8 +3,6 @@
 A listener that relies on something an edge lacks is left out with an error. It is never opened with fewer checks.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """What an import tells its user: errors, warnings and notes."""
 
-from __future__ import annotations
-
 from typing import Literal, NamedTuple
 
 Severity = Literal["note", "warning", "error"]

@@ -4,8 +4,6 @@ An option belongs to the last `listener` above it in the same file. Without one 
 listener, which `port` and `bind_address` describe.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path

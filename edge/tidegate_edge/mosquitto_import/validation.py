@@ -1,7 +1,5 @@
 """Checks imported settings as the start of an edge would, and checks that some client can use the edge."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import combinations
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Reads the setting `quiet_days`: dates, days of every year, and ranges of either."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from contextlib import suppress

@@ -4,8 +4,6 @@ Silence alone may be a closed shop, so it must last longer than the site's pause
 during a silence are evidence of a fault, unless they were also turned away while the readings came.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final, Literal

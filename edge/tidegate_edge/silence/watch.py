@@ -1,7 +1,5 @@
 """Feeds the broker's counters to the `SilenceRule`, words its result, and keeps it in a file beside the event log."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

@@ -4,8 +4,6 @@ Only a regular flow sets an expectation: readings must have come in each of thre
 burst, a sensor that is slower than the trial, and a site without sensors expect nothing of the change.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Mapping
 from itertools import pairwise
@@ -57,7 +55,7 @@ class Flow:
             if self._samples[-1][0] - self._samples[0][0] < _REPEATS * period_s:
                 break
             periods = [self._within(period_s, ago_s=number * period_s) for number in range(_REPEATS)]
-            fewest = Readings(*map(min, *periods))
+            fewest = Readings(*map(min, *periods, strict=True))
             fewest = fewest._replace(delivered=min(fewest.delivered, fewest.stored))  # a backlog drains only once
             for stage, count in fewest._asdict().items():
                 if count > 0:

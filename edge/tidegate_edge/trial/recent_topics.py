@@ -1,7 +1,5 @@
 """Finds the topics of the newest events in the event log. Unlike the edge's memory, those survive a restart."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable
 from contextlib import suppress

@@ -3,8 +3,6 @@
 A version and a desired configuration have this same trial. They differ in what is `Expected`, and in who rolls back.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Container, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,19 +1,15 @@
 """Reads what a trial needs to know from a running agent."""
 
-from __future__ import annotations
-
 import asyncio
 import time
-from typing import TYPE_CHECKING, Final, NoReturn
+from typing import Final, NoReturn
 
 from tidegate_edge.settings import EdgeSettings
 from tidegate_edge.stream_policy import DEFAULT_POLICY
 from tidegate_edge.trial.flow import Readings
 from tidegate_edge.trial.rules import EdgeHealth, Trial
 from tidegate_wire.uplink.event import LOSS_STREAM
-
-if TYPE_CHECKING:
-    from tidegate_edge.agent import Running
+lazy from tidegate_edge.agent import Running
 
 SAMPLE_INTERVAL_S: Final = 10.0
 """How often the readings are counted between trials, so that a trial knows how they flowed before."""

@@ -7,8 +7,6 @@ So a new format reaches sites in one of two ways. Either one release learns to r
 Or the migration waits while `installer.State.read().may_roll_back`, and `WRITES_ON_TRIAL` keeps the old number.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Final

@@ -3,8 +3,6 @@
 The edge knows what the operator wants and whether the uplink works. The installer, which is root, does the work.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace

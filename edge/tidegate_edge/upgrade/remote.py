@@ -1,7 +1,5 @@
 """Handles `tidegate site upgrade` in the edge: connects `UpgradeProgress` to commands, disk and installer."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os
@@ -63,7 +61,7 @@ class RemoteUpgrades:
         self._installer = State.read() if self._is_the_service else State()
         try:
             self._saved = Record(**known_fields(Record(), json.loads(self._path.read_bytes())))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             self._saved = Record()
         if self._installer.may_roll_back:
             check_rollback_is_safe(self._saved.formats)

@@ -3,8 +3,6 @@
 That works without a supervisor. The command stays open, and the new edge answers it, which shows that it is back.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from typing import Final, NoReturn

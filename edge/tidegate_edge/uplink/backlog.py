@@ -1,7 +1,5 @@
 """Performs the uplink's work on the event log: catches up with the core, and builds and settles batches."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Set
 from dataclasses import replace

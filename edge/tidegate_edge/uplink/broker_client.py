@@ -4,8 +4,6 @@ It is not a library's client because the uplink needs what libraries hide: why a
 is still moving, and how many bytes crossed the link.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

@@ -6,8 +6,6 @@ host in the setting `join` or as a bridge. Another broker gets none. A bridge on
 the edge confirms its answers at the join port at least once a week.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

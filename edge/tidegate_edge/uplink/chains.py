@@ -10,8 +10,6 @@ has settled the set. The final answers are:
 Stored batch sets are settled in their order, so that a stream's receipts never cover a batch that is still in flight.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable, Mapping
 from itertools import takewhile

@@ -9,8 +9,6 @@ A stream is paused in these stages, so that no new event overtakes a missing one
 again in each later handshake, and goes on meanwhile (ADR 0054).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final, Literal

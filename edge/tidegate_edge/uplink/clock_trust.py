@@ -4,8 +4,6 @@ A disagreement does not show which clock is wrong. Neither does a time service t
 clock with a battery is right without one. So the edge needs evidence, either for the bridge's clock or against its own.
 """
 
-from __future__ import annotations
-
 import platform
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Opens the uplink's connections, and defines its options."""
 
-from __future__ import annotations
-
 import math
 import random
 import time

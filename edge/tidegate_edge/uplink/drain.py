@@ -1,7 +1,5 @@
 """Estimates how long the backlog will take to drain, from how fast it has been shrinking. No I/O."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Final

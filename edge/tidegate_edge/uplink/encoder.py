@@ -1,7 +1,5 @@
 """Encodes rows of the event log as record batches. The same rows always give the same bytes."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Chooses the bridge to which the uplink connects next. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final

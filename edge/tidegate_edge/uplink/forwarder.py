@@ -1,7 +1,5 @@
 """Builds, publishes and settles the uplink's batches, and estimates when the backlog will have drained."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Sends the edge's `Hello`, and acts on what the bridge's `Welcome` reports about the core."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import socket

@@ -1,7 +1,5 @@
 """Tracks the uplink's health for metrics, `/readyz`, the log and status reports."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -1,7 +1,5 @@
 """Tracks the batches that have no final answer yet, and the order in which the core expects them."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from dataclasses import dataclass, field

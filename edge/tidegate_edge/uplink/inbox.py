@@ -1,7 +1,5 @@
 """Collects what callbacks, timers and tasks have for the uplink's loop, and wakes that loop."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque

@@ -1,7 +1,5 @@
 """Keeps the bridges that an edge has learned of in its data directory, so that it can fail over after a restart."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final

@@ -4,8 +4,6 @@ One batch of copies is in flight at a time, and copies take about a quarter of a
 the exactly-once protocol: a copy may arrive twice, or not at all if the event itself has arrived.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ The backlog is searched from its newest event backwards, so the freshest values 
 disk: after a restart, the search starts again.
 """
 
-from __future__ import annotations
-
 from array import array
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Measures the uplink's throughput, round-trip time, liveness and traffic. No I/O: callers pass in the time."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Iterable

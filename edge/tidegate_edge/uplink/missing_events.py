@@ -10,8 +10,6 @@ trail up to event 26. If the events before 28 are no longer kept, the edge only 
 20 and event 29. It then reports the wider range as missing, so that no lost event is left out of the loss record.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 from typing import Protocol

@@ -1,7 +1,5 @@
 """Defines the actions that the sans-IO window asks the uplink to perform."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

@@ -7,8 +7,6 @@ the core is past this sequence and has the batch. That holds only if all earlier
 sets are settled newest first, and a restart never finds a batch after a gap.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 

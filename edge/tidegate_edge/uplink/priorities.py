@@ -4,8 +4,6 @@ A higher priority goes first. So that no stream starves, those that wait meanwhi
 A stream that has earned a batch is promoted above all others for that one batch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

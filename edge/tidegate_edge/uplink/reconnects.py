@@ -1,7 +1,5 @@
 """Decides how long the uplink waits between two connections, and when it changes the bridge. No I/O."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Final

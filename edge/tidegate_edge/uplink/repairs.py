@@ -1,7 +1,5 @@
 """Has the event log resend what the core has lost (`missing_events`), as far as `resend_budget` allows."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ only while a monitor is open, and otherwise when something has changed. A consum
 between, which does not postpone the full ones.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Decides whether an edge resends lost events by itself, or withholds them until an operator's command. No I/O."""
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final
 

@@ -6,8 +6,6 @@ the producer id, each remaining batch is still sent until it is answered, becaus
 stored. Only then does that stream get a new producer id (ADR 0003). Other streams go on meanwhile.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from operator import itemgetter

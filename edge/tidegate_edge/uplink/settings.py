@@ -1,7 +1,5 @@
 """Defines the edge's settings for its uplink."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final, Self

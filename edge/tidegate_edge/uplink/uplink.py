@@ -1,7 +1,5 @@
 """Runs the uplink's connections, and the loop that routes the window's inputs and actions."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import secrets

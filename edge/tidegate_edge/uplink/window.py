@@ -9,8 +9,6 @@ A stream gets a new producer id only once its batches of earlier ids are settled
 they request an id without it, and all streams move to one id afterwards (ADR 0003).
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial

@@ -5,8 +5,6 @@ a removed device, and lock out a new one. So the folder remembers the digests th
 only a site that shows one of those is overwritten unasked.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, Self

@@ -4,8 +4,6 @@ Sending all accounts removes every other one. So the gateway first asks the site
 has is known to be older. A site whose accounts may be newer still gets the operator's latest change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final

@@ -1,7 +1,5 @@
 """Follows a request to a site from its sending to its end, and decides when it may be repeated."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Defines the records of `tidegate.desired`: what operators have declared, and what the CA's folder has for a site."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace

@@ -1,10 +1,8 @@
 """Defines what the judges of settings, accounts and versions are given, and what they return."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Final, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol
 
 from tidegate_runtime.desired.declarations import Declaration, SiteAccounts
 from tidegate_runtime.desired.progress import State, Track
@@ -13,8 +11,6 @@ from tidegate_runtime.desired.state import DesiredState
 from tidegate_runtime.desired.waves import Rollout
 from tidegate_wire.uplink.status_report import StatusReport
 from tidegate_wire.uplink.upgrade import UpgradeReport
-
-T = TypeVar("T", bound=Track)
 
 REPORT_LAG_MS: Final = 15_000
 """An edge reports a change within this time. Until then, its answer counts for more than its report."""
@@ -119,7 +115,7 @@ class Judgement:
     request: Correction | None = None
 
 
-class Judge(Protocol[T]):
+class Judge[T: Track](Protocol):
     """Compares one subject of a site with its desired state. It has no state of its own."""
 
     handler: str

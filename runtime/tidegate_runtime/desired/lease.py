@@ -4,8 +4,6 @@ A claim has the term after the last one that its writer has read, and the first 
 the lease with the next term. Durations are measured by each bridge's own monotonic clock.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """Defines the records of `tidegate.convergence`: where each site stands, and what the gateway has tried there."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum

@@ -5,8 +5,6 @@ passwords and password hashes. ACLs apply to whole streams. So the monitor and t
 streams, and the bridges write what these two need into streams of their own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Final, NamedTuple, Self

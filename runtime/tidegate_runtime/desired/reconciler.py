@@ -3,8 +3,6 @@
 Only a site whose report, desired state or timer has changed is judged again, so an idle fleet costs nothing.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections import deque

@@ -1,17 +1,13 @@
 """Names the streams of the desired state, and encodes their records."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import StrEnum
 from functools import cache
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from pydantic import TypeAdapter, ValidationError
 
 from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, to_json
-
-T = TypeVar("T")
 
 DESIRED_STREAM: Final = "tidegate.desired"
 ACCOUNT_PAGES_STREAM: Final = "tidegate.desired.accounts"
@@ -38,7 +34,7 @@ def encode(value: object) -> bytes:
     return to_json(_adapter(cast("type", type(value))).dump_python(value, mode="json", exclude_defaults=True))
 
 
-def decode(kind: type[T], payload: bytes) -> T:
+def decode[T](kind: type[T], payload: bytes) -> T:
     """The reverse of `encode`. Unknown fields are ignored. Raises `UplinkMessageError`."""
     try:
         value: T = _adapter(cast("type", kind)).validate_python(from_json(payload, "record"))

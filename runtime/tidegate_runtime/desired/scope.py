@@ -1,7 +1,5 @@
 """Says which sites a declaration is for, including those that join or get their labels later."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase

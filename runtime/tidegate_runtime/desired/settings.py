@@ -5,8 +5,6 @@ asks for it. A document that is at least as new as the declaration, and that the
 program or from before a restore of the server. It is left alone.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Sequence
 from contextlib import suppress

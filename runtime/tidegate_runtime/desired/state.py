@@ -1,9 +1,7 @@
 """Builds the desired state from the records of `tidegate.desired`, and finds the declaration that counts for a site."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
-from typing import Final, TypeVar
+from typing import Final
 
 from tidegate_runtime.desired.declarations import (
     ID,
@@ -18,9 +16,6 @@ from tidegate_runtime.desired.declarations import (
 from tidegate_runtime.desired.records import PARTS_MAX, Subject, decode
 from tidegate_runtime.desired.scope import Labels, Match, Scope
 from tidegate_wire.uplink.json_fields import UplinkMessageError
-
-D = TypeVar("D", bound=Declaration)
-T = TypeVar("T")
 
 LABELS_KEY: Final = "site-labels"
 ACCOUNTS_KEY: Final = "site-accounts"
@@ -92,7 +87,7 @@ class DesiredState:
             if isinstance(declaration, DeclaredSettings):
                 self.revision = max(self.revision, declaration.revision)
 
-    def of_kind(self, kind: type[D]) -> list[D]:
+    def of_kind[D: Declaration](self, kind: type[D]) -> list[D]:
         """Return the declarations of one kind, the earliest first."""
         return [one for _, one in sorted(self.declarations.items()) if isinstance(one, kind)]
 
@@ -101,7 +96,7 @@ class DesiredState:
         """The rules for shared accounts, the earliest first."""
         return [one for one in reversed(self._indexed(AccountRule)[1]) if isinstance(one, AccountRule)]
 
-    def latest(self, kind: type[D], site: str, labels: Labels) -> D | None:
+    def latest[D: Declaration](self, kind: type[D], site: str, labels: Labels) -> D | None:
         """Return the declaration that counts for a site."""
         by_name, by_match = self._indexed(kind)
         named = by_name.get(site)
@@ -144,7 +139,7 @@ class DesiredState:
         return self._index[kind]
 
 
-def _put(table: dict[str, T], site: str, value: T | None) -> None:
+def _put[T](table: dict[str, T], site: str, value: T | None) -> None:
     if value is None:
         table.pop(site, None)
     else:

@@ -4,8 +4,6 @@ The site reports the rollout of its last upgrade, which is the id of the declara
 even a restored gateway can tell that a site has had a later one.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Decides which sites of a rollout get their change next, and when the rollout stops."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable
 from dataclasses import dataclass, field

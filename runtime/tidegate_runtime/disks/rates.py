@@ -3,8 +3,6 @@
 Only the time that is passed to `add` counts, so neither downtime nor a step of the clock changes a rate.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Identifies a local disk, and defines how much of it sinks and backups leave free."""
 
-from __future__ import annotations
-
 import platform
 import shutil
 from contextlib import suppress

@@ -4,17 +4,13 @@ Each record is a JSON array, because a sink repeats its report with every commit
 Those need a default, because an earlier version leaves them out.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import cache
-from typing import Any, Final, NamedTuple, TypeVar, cast, get_args, get_origin, get_type_hints
+from typing import Any, Final, NamedTuple, cast, get_args, get_origin, get_type_hints
 
 USAGE_SETTING: Final = "tidegate.disk.usage"
 """The read-only setting in which a node reports its `NodeUsage`."""
 UNLIMITED: Final = -1
-
-T = TypeVar("T")
 
 
 class Disk(NamedTuple):
@@ -106,7 +102,7 @@ class BackupUsage(NamedTuple):
     """Of the backups that count towards `keep`, oldest first."""
 
 
-def usage_in(kind: type[T], value: object) -> T | None:
+def usage_in[T](kind: type[T], value: object) -> T | None:
     """Read one of these records from parsed JSON. Return None if it is missing or malformed."""
     with suppress(ValueError):
         return cast("T", _read(kind, value))
@@ -123,5 +119,5 @@ def _read(kind: Any, value: object) -> object:
         if get_origin(kind) is tuple:
             return tuple(_read(get_args(kind)[0], one) for one in value)
         if hasattr(kind, "_fields") and len(value) >= len(kind._fields) - len(kind._field_defaults):
-            return kind(*map(_read, _field_types(kind).values(), value))
+            return kind(*map(_read, _field_types(kind).values(), value, strict=False))
     raise ValueError(f"not a {kind}")

@@ -36,8 +36,6 @@ A connection uses TLS, and carries one line of JSON each way. A refusal has `err
 Statements are signed by the gateway's CA. That is done in `signing`, which needs `cryptography`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -11,17 +11,15 @@ only under its own name, which is why the old name is used. OpenSSL allows that,
 A chain is what an edge presents after its own certificate. The first certificate of a chain is the edge's issuer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
-from typing import Final, TypeAlias
+from typing import Final
 
 from cryptography import x509
 
 from tidegate_runtime.enrolment.signing import Signer, to_der
 from tidegate_runtime.tls.certificates import pem_block, pem_blocks
 
-Chain: TypeAlias = Sequence[x509.Certificate]
+type Chain = Sequence[x509.Certificate]
 
 PROGRESS_SUFFIX: Final = "/#cross-signed"
 """After a site's name in the progress of a rotation, this means that the site has been sent the chain."""

@@ -1,7 +1,5 @@
 """Defines the topic setting that tells the core to erase a removed site's events from a stream."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Final, NamedTuple

@@ -9,8 +9,6 @@ UnreachableError
 +-- StrangePeerError       the peer has a certificate of an unknown CA, or does not speak the protocol
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any, Final

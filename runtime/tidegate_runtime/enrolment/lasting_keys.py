@@ -5,8 +5,6 @@ one. Before compaction can reach such records, they are appended again under las
 ignore the keys, and take a record that they already have as no change.
 """
 
-from __future__ import annotations
-
 import hashlib
 from contextlib import suppress
 

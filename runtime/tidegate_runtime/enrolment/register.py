@@ -4,8 +4,6 @@ Every bridge and core node reads the whole stream. The stream gives all readers 
 at two bridges at once, all agree which was first. A record is valid because the CA has signed it, whoever wrote it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from pathlib import Path
 

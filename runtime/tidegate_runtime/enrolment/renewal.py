@@ -12,8 +12,6 @@ After a CA rotation, a component and the bridge may no longer trust each other. 
 TLS verification, and a certificate from the new CA is fetched without presenting the old one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import random
@@ -21,7 +19,7 @@ import ssl
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 import structlog
@@ -47,7 +45,7 @@ SERVER_INTERVAL_S: Final = 5.0
 
 _VERSION_BYTES_MAX: Final = 512
 
-Ask: TypeAlias = Callable[[Mapping[str, Any]], Awaitable[Mapping[str, Any]]]
+type Ask = Callable[[Mapping[str, Any]], Awaitable[Mapping[str, Any]]]
 
 _log = structlog.get_logger()
 
@@ -180,7 +178,7 @@ async def follow_rotations(identity: TlsIdentity, ask: Ask) -> bool:
     known = steps = identity.steps()
     try:
         offered = (await ask({"ask": "rotations"})).get("steps")
-    except (UnreachableError, RefusedError):  # the bridge of an earlier version refuses
+    except UnreachableError, RefusedError:  # the bridge of an earlier version refuses
         return False
     offered = offered if isinstance(offered, list) else []
     if missed := [step for step in known if step.number > len(offered)]:  # the gateway was restored from a backup
@@ -205,7 +203,7 @@ async def follow_rotations(identity: TlsIdentity, ask: Ask) -> bool:
 def _read_version(file: Path) -> str:
     try:
         return file.read_bytes()[:_VERSION_BYTES_MAX].decode("ascii")
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""
 
 

@@ -5,8 +5,6 @@ the old CA may sign a step that abandons the successor. So a retired CA's key ca
 over any connection.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 

@@ -4,8 +4,6 @@ A statement is `BODY.SIGNATURE` in URL-safe base64, with a JSON body. Because it
 untrusted hands and streams.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import ipaddress
@@ -18,7 +16,7 @@ from dataclasses import asdict, dataclass, replace
 from datetime import datetime
 from functools import lru_cache
 from pathlib import Path
-from typing import Final, Literal, Self, TypeAlias, cast
+from typing import Final, Literal, Self, cast
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, InvalidTag, UnsupportedAlgorithm
@@ -32,8 +30,8 @@ from tidegate_runtime.tls.certificates import DEVICE_OF, ROLE, pem_blocks
 from tidegate_runtime.tls.rotations import Step, trusted_after
 from tidegate_wire.errors import ConfigError, RefusedError
 
-PublicKey: TypeAlias = ec.EllipticCurvePublicKey | rsa.RSAPublicKey
-Kind: TypeAlias = (
+PublicKey = ec.EllipticCurvePublicKey | rsa.RSAPublicKey
+type Kind = (
     Literal["join", "enrol", "revoke", "remove", "list", "sync", "version", "node", "bridge", "rotate"]
     | Literal["reusable", "approve", "reserve", "replace"]  # `site_list` explains these
 )
@@ -171,7 +169,7 @@ class Signer:
             keys = [cast("ec.EllipticCurvePrivateKey", serialization.load_der_private_key(one, None)) for one in blocks]
         except ValueError as error:
             raise ConfigError(f"{file} holds a damaged key") from error
-        return [first, *map(cls, read_pem(file)[1:], keys)]
+        return [first, *map(cls, read_pem(file)[1:], keys, strict=False)]
 
     def for_devices(self) -> Signer:
         """Derive a site CA's device CA. It has the same key, but trusting one does not imply trusting the other."""
@@ -254,7 +252,7 @@ def has_issued(authority: x509.Certificate, certificate: x509.Certificate) -> bo
     """Whether the CA signed the certificate."""
     try:
         certificate.verify_directly_issued_by(authority)
-    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+    except ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm:
         return False
     return True
 

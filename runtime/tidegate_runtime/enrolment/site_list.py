@@ -19,8 +19,6 @@ A replacement whose token requires approval first applies, with a `reusable` rec
 `replaces_s`. That record gives the machine nothing. Once its key is approved, a bridge writes the machine's join.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import os

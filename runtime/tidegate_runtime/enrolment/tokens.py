@@ -4,8 +4,6 @@ A one-time token is a signed statement. A reusable token is `STATEMENT.SECRET`, 
 the secret. So the site list can hold the statement, and reading that list does not reveal the token.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

@@ -4,8 +4,6 @@ The formats follow `java.util.Properties.load`, Kafka's client configuration, an
 messages never show a value, because any value may be a secret.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import io
@@ -16,6 +14,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
+
+lazy from cryptography.hazmat.primitives import serialization as forms
+lazy from cryptography.hazmat.primitives.serialization import pkcs12
 
 from tidegate_runtime.files import decode_text
 from tidegate_wire.errors import ConfigError
@@ -228,9 +229,6 @@ def _pem(label: str, body: str | bytes) -> str:
 
 
 def _from_pkcs12(content: bytes, password: str) -> str:
-    from cryptography.hazmat.primitives import serialization as forms  # noqa: PLC0415 # an extra that few need
-    from cryptography.hazmat.primitives.serialization import pkcs12  # noqa: PLC0415 # as above
-
     with warnings.catch_warnings(action="ignore"):  # warnings about old CAs' encodings
         key, own, others = pkcs12.load_key_and_certificates(content, password.encode() or None)
     blocks = [one.public_bytes(forms.Encoding.PEM) for one in (own, *others) if one is not None]

@@ -1,10 +1,8 @@
 """Connects to the nodes of a Kafka cluster, finds one that answers, and tracks which node leads each partition."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from tidegate_runtime.address import Address
 from tidegate_runtime.failures import detached
@@ -18,10 +16,8 @@ from tidegate_wire.errors import TidegateError
 OVERDUE_S: Final = 1.0
 """After this long without a response, a node is asked last, because it may be frozen."""
 
-C = TypeVar("C", bound=KafkaConnection)
 
-
-class ClusterClient(Generic[C]):
+class ClusterClient[C: KafkaConnection]:
     """A client that bootstraps from any node. All methods must run in one event loop.
 
     It can have several connections to a node, which are numbered channels. What it knows of the cluster may be

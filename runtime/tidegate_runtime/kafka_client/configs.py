@@ -1,7 +1,5 @@
 """Builds DescribeConfigs and IncrementalAlterConfigs requests, without I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from enum import IntEnum
 from typing import Any, Final

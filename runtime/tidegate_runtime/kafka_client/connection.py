@@ -4,8 +4,6 @@ A Kafka node answers the requests on one connection in order, so only the oldest
 connection and fails every pending request, because it is then unknown what the node did with them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -13,7 +11,7 @@ import socket
 import ssl
 from collections.abc import Awaitable, Callable, Hashable, Iterable
 from dataclasses import dataclass, field
-from typing import Any, Final, Generic, NamedTuple, Self, TypeVar, cast
+from typing import Any, Final, NamedTuple, Self, cast
 
 import structlog
 from kio.schema.api_versions.v0.request import ApiVersionsRequest
@@ -382,10 +380,6 @@ def _unreachable(what: str, error: Exception) -> CoreUnreachable:
     return CoreUnreachable(f"{what}: {reason}", is_down=isinstance(error, ConnectionError))
 
 
-K = TypeVar("K", bound=Hashable)
-C = TypeVar("C", bound=KafkaConnection)
-
-
 class Failure(NamedTuple):
     """Why a connection could not be opened."""
 
@@ -395,7 +389,7 @@ class Failure(NamedTuple):
     """When the next attempt is allowed, by the event loop's clock."""
 
 
-class ConnectionPool(Generic[K, C]):
+class ConnectionPool[K: Hashable, C: KafkaConnection]:
     """A connection for each key, opened when it is first needed and again after it broke; for one event loop.
 
     Args:

@@ -10,11 +10,9 @@ TidegateError
 +-- ApiMissing (RefusedError)            the cluster does not have an API in the version that is needed
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Generator
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from kio.schema.sasl_authenticate.v0.request import SaslAuthenticateRequest as SaslAuthenticateRequestV0
 from kio.schema.sasl_authenticate.v1.request import SaslAuthenticateRequest
@@ -37,8 +35,6 @@ _CORRELATION_ID_MAX: Final = 2**31 - 1
 _TLS_ALERT: Final = 0x1503
 _OTHER_LISTENER: Final = "see the cluster's listeners (`tidegate manual install/by-hand-logins`)"
 _NO_LOGIN: Final = "it accepts no login at this address: leave out sasl_username, or use the port of a SASL listener"
-
-T = TypeVar("T")
 
 
 class CoreUnreachable(UnreachableError):  # noqa: N818  # says what happened
@@ -96,7 +92,7 @@ class VersionRange(NamedTuple):
     highest: int
 
 
-class Conversation(Generic[T]):
+class Conversation[T]:
     """Matches response frames to pending requests, each of which carries a `T` from its sender.
 
     With `in_order`, responses must arrive in the order of their requests, as Kafka guarantees. Without it, they are

@@ -5,8 +5,6 @@ something else just closes the socket. `diagnose` therefore makes a connection o
 no password and no token, and it needs only the standard library, because the SDK's extra has no Kafka codec.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 import socket
@@ -66,7 +64,7 @@ def diagnose(addresses: Iterable[Address], login: Login, *, at_all_nodes: bool =
         except _Finding as finding:
             cause, hint = finding.args
             found = found or Diagnosis(f"can't connect to the core at {address}: {cause}", hint)
-        except (OSError, UnicodeError, ConfigError):
+        except OSError, UnicodeError, ConfigError:
             if at_all_nodes:
                 return None
         else:

@@ -1,7 +1,5 @@
 """Builds the Fetch request for one partition, and reads its response, without I/O."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, Final
 

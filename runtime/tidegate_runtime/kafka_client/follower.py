@@ -1,7 +1,5 @@
 """Follows an internal stream, and reads it from its beginning again when `position.py` finds a rollback."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Protocol

@@ -1,7 +1,5 @@
 """Builds the requests about consumer groups that both the bridge and the admin client send, without I/O."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from kio.schema.find_coordinator.v2.request import FindCoordinatorRequest

@@ -4,8 +4,6 @@ A login says whether to use TLS and which CAs to trust. It also says how the cli
 password, or an OAuth token that is fetched with a client id and secret.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

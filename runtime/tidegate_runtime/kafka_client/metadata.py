@@ -1,7 +1,5 @@
 """Builds Metadata requests, and turns their responses into plain values, without I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Fetches and caches OAUTHBEARER tokens with a client id and secret (RFC 6749, 4.4; KIP-768)."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re
@@ -9,6 +7,9 @@ import ssl
 from base64 import b64encode
 from typing import Any, Final
 from urllib.parse import urlencode
+lazy from http.client import HTTPException
+lazy from urllib import request as http
+lazy from urllib.error import URLError
 
 import structlog
 
@@ -135,10 +136,6 @@ def _request_token(login: Login) -> tuple[int, dict[str, Any]]:
 
 
 def _post(login: Login, client_id: str, secret: str) -> tuple[int, dict[str, Any]]:
-    from http.client import HTTPException  # noqa: PLC0415 # slow to load, and few clients need it
-    from urllib import request as http  # noqa: PLC0415 # as above
-    from urllib.error import URLError  # noqa: PLC0415 # as above
-
     form = {"grant_type": "client_credentials"} | ({"scope": login.scope} if login.scope else {})
     basic = b64encode(f"{client_id}:{secret}".encode()).decode()
     headers = {"Authorization": f"Basic {basic}", "Accept": "application/json"}
@@ -160,6 +157,6 @@ def _post(login: Login, client_id: str, secret: str) -> tuple[int, dict[str, Any
         raise CoreUnreachable(f"the token server {login.token_url} can't be reached: {reason}") from error
     try:
         fields = json.loads(body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         fields = None
     return status, fields if isinstance(fields, dict) else {}

@@ -1,7 +1,5 @@
 """Builds ListOffsets requests, and reads the response for one partition, without I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

@@ -5,8 +5,6 @@ So after a new connection or leader, the next Fetch starts at the last record th
 A record that compaction has removed looks the same as a lost one. That only costs reading the stream again.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from tidegate_runtime.kafka_client.fetch import Fetched

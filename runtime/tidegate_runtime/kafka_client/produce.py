@@ -4,8 +4,6 @@ Source: Kafka protocol guide, Produce version 8 (KIP-467). It is written by hand
 that it arrived in, without a copy.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final, NamedTuple
 

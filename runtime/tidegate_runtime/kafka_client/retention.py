@@ -1,7 +1,5 @@
 """Decides from the records of `tidegate.retention` which retention by arrival applies to a stream. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

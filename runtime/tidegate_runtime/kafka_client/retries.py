@@ -1,12 +1,10 @@
 """Repeats a call to a cluster while its error is transient."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math
 from collections.abc import Awaitable, Callable, Container
-from typing import Final, TypeVar
+from typing import Final
 
 from tidegate_runtime.kafka_client.conversation import CoreUnreachable, RequestRefused
 from tidegate_wire.kafka.messages import ErrorCode
@@ -16,10 +14,8 @@ PAUSE_S: Final = 0.2
 RETRIABLE: Final = frozenset(code for code in ErrorCode if code.retriable)
 """All errors that Kafka's protocol guide calls retriable."""
 
-T = TypeVar("T")
 
-
-async def retrying(
+async def retrying[T](
     call: Callable[[], Awaitable[T]], codes: Container[ErrorCode], *, tries: float = math.inf, for_s: float = math.inf
 ) -> T:
     """Await `call()`, and repeat it while the cluster is unreachable or refuses with one of `codes`.

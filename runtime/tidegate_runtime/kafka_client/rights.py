@@ -1,7 +1,5 @@
 """Describes a missing permission, and builds the `tidegate acl add` command that grants it."""
 
-from __future__ import annotations
-
 import shlex
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Creates a stream with as many of its safeguards as the cluster accepts. The bridge and the admin client use it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import reduce
 from operator import or_

@@ -4,8 +4,6 @@ The bridge, `tidegate doctor` and `tidegate stream` all use this module, so they
 promises without these settings.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterator, Mapping
 from dataclasses import dataclass, field
 from decimal import Decimal, InvalidOperation

@@ -4,8 +4,6 @@ prometheus_client formats the metrics, and adds those of the process and the int
 microseconds per sample, which adds up on a node with thousands of partitions, so it runs in a thread on a snapshot.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

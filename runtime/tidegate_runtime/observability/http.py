@@ -4,8 +4,6 @@ It is meant for a scraper and a supervisor on a private address. The most that a
 head and one response on each of a few connections, until the timeouts expire.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable
@@ -127,7 +125,7 @@ class HttpServer:
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
             await self._serve_requests(_Peer(reader, writer, self.limits))
-        except (OSError, TimeoutError):
+        except OSError, TimeoutError:
             pass  # the peer is gone or is not reading, so it can't be told
         except Exception:
             _log.exception("http_connection_failed")

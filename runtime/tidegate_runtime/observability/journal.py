@@ -1,7 +1,5 @@
 """Marks lines on stderr with their priority, if stderr is systemd's journal (sd-daemon(3))."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from typing import Final

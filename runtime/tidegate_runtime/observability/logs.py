@@ -3,8 +3,6 @@
 Logs never contain payloads.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

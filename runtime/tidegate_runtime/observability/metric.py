@@ -6,8 +6,6 @@ Names follow Prometheus's conventions: `tidegate_COMPONENT_WHAT_UNIT`, with base
 Only the event loop's thread touches a metric, so there are no locks.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Starts a component's metrics and health endpoint, if its settings ask for one."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
@@ -12,6 +10,7 @@ from tidegate_runtime.observability.metric import Observed
 from tidegate_runtime.readiness import report_start
 from tidegate_runtime.tasks import spawn
 from tidegate_wire.errors import ConfigError
+lazy from tidegate_runtime.observability.endpoint import ObservabilityEndpoint
 
 _log = structlog.get_logger()
 
@@ -38,8 +37,6 @@ async def _served(observed: Observed, listen: str | None) -> AsyncIterator[str |
     if listen is None:
         yield None
         return
-    from tidegate_runtime.observability.endpoint import ObservabilityEndpoint  # noqa: PLC0415 # see the package
-
     endpoint = ObservabilityEndpoint(observed)
     try:
         address = str(await endpoint.start(Address.parse(listen)))

@@ -5,8 +5,6 @@ gets a TLS alert and the listener gets the reason. Handshakes are limited in tim
 needs only OpenSSL's own memory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

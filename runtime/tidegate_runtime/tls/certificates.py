@@ -4,8 +4,6 @@ OpenSSL checks the signatures. The few other fields are read from DER here, beca
 accepted peers, and `cryptography` would add a fifth to every edge's memory.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import math
@@ -163,7 +161,7 @@ class Revocations:
         path = data_dir / REVOKED_FILE
         try:
             self.add({name: int(time_s) for name, time_s in json.loads(path.read_bytes()).items()})
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return
         except (OSError, ValueError, TypeError, AttributeError) as error:
             raise ConfigError(

@@ -6,11 +6,9 @@ then time out together, including those that were already served, and begin agai
 each round, and fewer when its rounds get long.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Hashable
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 ROUND_S: Final = 0.25
 """If a round of the event loop takes longer, the next one begins half as many handshakes."""
@@ -18,10 +16,8 @@ PER_ROUND_MAX: Final = 8
 ORDINARY_EVERY: Final = 10
 """Every tenth turn goes to an ordinary client, because anybody can claim to be urgent before the handshake."""
 
-T = TypeVar("T", bound=Hashable)
 
-
-class HandshakeQueue(Generic[T]):
+class HandshakeQueue[T: Hashable]:
     """Holds connections in the order of their arrival, the urgent ones first."""
 
     def __init__(self) -> None:

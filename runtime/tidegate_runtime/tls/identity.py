@@ -10,8 +10,6 @@ right; `TlsIdentity.validity` shows this in advance. An edge itself accepts its 
 is, as `slow_clock` explains.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Iterator, Sequence
@@ -20,7 +18,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from enum import Enum, auto
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 import structlog
 
@@ -188,8 +186,8 @@ class TlsCertificate:
         return ListenerContext.of(self.certificate, self.key, ())
 
 
-ClientTls: TypeAlias = TlsIdentity | TlsTrust
-ServerTls: TypeAlias = TlsIdentity | TlsCertificate
+type ClientTls = TlsIdentity | TlsTrust
+type ServerTls = TlsIdentity | TlsCertificate
 
 
 def client_tls(certificate: Path | None, key: Path | None, authorities: Path | None) -> ClientTls:

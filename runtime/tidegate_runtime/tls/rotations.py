@@ -8,8 +8,6 @@ The second step may abandon the rotation instead. It then leads from the new CAs
 certificates from the abandoned CAs, so those stay trusted until the next retirement.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Iterable, Iterator, Sequence

@@ -5,8 +5,6 @@ date, so a start time tells a client nothing. OpenSSL checks either both times o
 here. Checking the server's own certificate is enough, because it never outlasts its CA, and there are no intermediates.
 """
 
-from __future__ import annotations
-
 import ssl
 from datetime import UTC, datetime
 from typing import Final

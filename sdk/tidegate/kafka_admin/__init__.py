@@ -16,8 +16,6 @@ that a cluster does not support raises `ApiMissing`, so that the caller can do w
     voters.py        the voters of the metadata quorum
 """
 
-from __future__ import annotations
-
 from tidegate.kafka_admin.changes import move_leader, reset_offsets
 from tidegate.kafka_admin.client import KafkaAdmin
 from tidegate.kafka_admin.errors import ApiMissing, RequestRefused

@@ -4,8 +4,6 @@ Each function raises `CoreUnreachable` if there is no answer, `RequestRefused` i
 if the cluster manages users or ACLs elsewhere, as hosted clusters do.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Resets a consumer group's offsets, and moves the leadership of a partition."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from typing import Final

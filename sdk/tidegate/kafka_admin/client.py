@@ -1,11 +1,9 @@
 """Provides `KafkaAdmin`, which sends each admin request to the right node, or to all nodes in parallel."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from types import TracebackType
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
 from tidegate.errors import TidegateError
 from tidegate.event import StreamPartition
@@ -72,8 +70,6 @@ Any other request counts as a change, so that a new one is kept with the server'
 """
 
 TRIES: Final = 3
-
-T = TypeVar("T")
 
 
 class KafkaAdmin:
@@ -458,7 +454,7 @@ def leader_of(cluster: ClusterInfo, partition: StreamPartition) -> int | None:
     return topic.partitions[partition.partition].leader
 
 
-async def try_again(function: Callable[[], Awaitable[T]]) -> T:
+async def try_again[T](function: Callable[[], Awaitable[T]]) -> T:
     """Await `function()`, and retry if a node is unreachable, or the coordinator or controller has moved.
 
     Raises:
@@ -474,7 +470,7 @@ def _offsets_request(partitions: Iterable[StreamPartition], timestamp_ms: int) -
     return offsets_request(asked)
 
 
-def _some(answers: Sequence[T | BaseException]) -> list[T]:
+def _some[T](answers: Sequence[T | BaseException]) -> list[T]:
     """Return the successful answers.
 
     Raises:

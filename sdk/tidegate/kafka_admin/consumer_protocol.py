@@ -3,8 +3,6 @@
 Apache Kafka's DescribeGroups reports such a group as dead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from kio.schema.consumer_group_describe.v0.request import ConsumerGroupDescribeRequest

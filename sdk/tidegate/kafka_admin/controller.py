@@ -1,9 +1,7 @@
 """Sends requests to a cluster's controller, and retries them while a new controller is being elected."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from kio.schema.list_partition_reassignments.v0.request import ListPartitionReassignmentsRequest
 
@@ -13,8 +11,6 @@ from tidegate.kafka_admin.client import KafkaAdmin
 from tidegate_runtime.kafka_client.retries import retrying
 from tidegate_runtime.kafka_client.rights import ALTER_CLUSTER, DESCRIBE_CLUSTER
 from tidegate_wire.kafka.messages import ErrorCode, milliseconds
-
-T = TypeVar("T")
 
 POLL_S: Final = 0.25
 
@@ -60,6 +56,6 @@ async def ask_controller(admin: KafkaAdmin, request: Any) -> Any:
     return await patiently(ask)
 
 
-async def patiently(ask: Callable[[], Awaitable[T]]) -> T:
+async def patiently[T](ask: Callable[[], Awaitable[T]]) -> T:
     """Call `ask`, and keep retrying during a controller election."""
     return await retrying(ask, ELECTING, for_s=ELECTION_S)

@@ -7,8 +7,6 @@ TidegateError
 +-- ApiMissing (RefusedError)            the cluster does not have the API, or not in a version known here
 """
 
-from __future__ import annotations
-
 from tidegate_runtime.kafka_client.conversation import ApiMissing, CoreUnreachable, LoginRefused, RequestRefused
 
 __all__ = ["ApiMissing", "CoreUnreachable", "LoginRefused", "RequestRefused"]

@@ -3,8 +3,6 @@
 All functions raise `CoreUnreachable` if the cluster does not answer, and `RequestRefused` if it refuses.
 """
 
-from __future__ import annotations
-
 import asyncio
 import difflib
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Checks the health of a cluster's nodes and partitions, on the built-in core and on Apache Kafka."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter, defaultdict

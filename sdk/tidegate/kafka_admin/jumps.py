@@ -1,7 +1,5 @@
 """Reads where partitions start and end, and which offsets the built-in core has skipped after a restore."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -78,7 +76,7 @@ async def _ask(admin: KafkaAdmin, node: int, partitions: set[StreamPartition]) -
     try:
         results = (await admin.call_node(node, request)).results
         streams = {one.resource_name: decode_jumps(one.configs[0].value) for one in results if one.configs}
-    except (ApiMissing, CoreUnreachable, RequestRefused, ValueError):
+    except ApiMissing, CoreUnreachable, RequestRefused, ValueError:
         return {}, set()
     told = {
         one: streams[one.stream][one.partition] for one in partitions if one.partition in streams.get(one.stream, ())

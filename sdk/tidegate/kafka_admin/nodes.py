@@ -1,7 +1,5 @@
 """Plans and carries out partition moves to or from a node of the built-in core."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Collection, Mapping

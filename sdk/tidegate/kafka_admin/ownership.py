@@ -3,8 +3,6 @@
 On the built-in core, every topic is. All functions raise `CoreUnreachable` if the cluster does not answer.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection
 from typing import Final

@@ -6,8 +6,6 @@ A group's coordinator passes consumer assignments on without reading them. Their
 end, so the first version's decoder reads them all.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Mapping
 from typing import Final

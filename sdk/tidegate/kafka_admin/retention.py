@@ -1,7 +1,5 @@
 """Reads and writes the records of `tidegate.retention`, which hold the streams' retention on Apache Kafka."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

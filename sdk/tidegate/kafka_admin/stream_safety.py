@@ -1,7 +1,5 @@
 """Finds the gateway's streams on a cluster other than the built-in core, and corrects their unsafe settings."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Reads one of Tidegate's own streams with the admin client, and continues where the last read has ended."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass
 from typing import Final

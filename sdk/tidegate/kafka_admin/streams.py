@@ -7,8 +7,6 @@ that changes something returns when the cluster shows the change, so that the ne
 the topic's own setting is -1 and the value is in `tidegate.retention`. This module translates in both directions.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -280,7 +278,7 @@ async def read_defaults(admin: KafkaAdmin) -> dict[str, str]:
     for node in (await admin.known_cluster()).nodes:
         try:
             return await admin.describe_settings(node, *topic_settings.NODE_SETTINGS)
-        except (ApiMissing, RequestRefused):
+        except ApiMissing, RequestRefused:
             return {}
         except CoreUnreachable as error:
             failure = error

@@ -1,7 +1,5 @@
 """Writes a record about one topic, and so about its id, to an internal stream."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

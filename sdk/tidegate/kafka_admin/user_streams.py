@@ -1,7 +1,5 @@
 """Tells the users' streams of events from Tidegate's own streams, and from the topics of other applications."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from typing import Final

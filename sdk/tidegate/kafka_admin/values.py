@@ -1,7 +1,5 @@
 """Defines plain values for what the admin client reads from a Kafka cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Describes and changes the voters of a running cluster's metadata quorum (DescribeQuorum, KIP-853)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
@@ -129,7 +127,7 @@ async def answering_nodes(admin: KafkaAdmin, nodes: Collection[int]) -> frozense
     async def answers(node: int) -> bool:
         try:
             await asyncio.wait_for(admin.probe(node), PROBE_S)
-        except (CoreUnreachable, TimeoutError):
+        except CoreUnreachable, TimeoutError:
             return False
         return True
 

@@ -1,7 +1,5 @@
 """Tracks the partitions that one reader owns, and keeps librdkafka's assignment in sync with them."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from typing import Final

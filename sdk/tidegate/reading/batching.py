@@ -1,7 +1,5 @@
 """Decides how many buffered events make one list of `Consumer.batches`."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Self

@@ -3,8 +3,6 @@
 Python waits for a `ThreadPoolExecutor` at its exit, and a commit to a dead core blocks until the core is back.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import sys
@@ -13,9 +11,7 @@ import weakref
 from collections.abc import Callable
 from concurrent.futures import Future, wait
 from queue import SimpleQueue
-from typing import Any, Final, TypeVar
-
-T = TypeVar("T")
+from typing import Any, Final
 
 _EXIT_WAIT_S: Final = 1.0
 """How long the exit waits for running calls. An ordinary poll then ends before the interpreter does."""
@@ -33,7 +29,7 @@ class CallQueue:
         self._end.atexit = False  # the program's own exit handler may still close a consumer
         threading.Thread(target=_serve, args=(self._calls,), name=name, daemon=True).start()
 
-    def submit(self, function: Callable[[], T]) -> Future[T]:
+    def submit[T](self, function: Callable[[], T]) -> Future[T]:
         """Queue a call. Cancelling the future drops the call, unless it has begun.
 
         Raises:
@@ -56,7 +52,7 @@ def _serve(calls: _Calls) -> None:
         del queued  # an idle thread must keep neither events nor the consumer alive
 
 
-def _run(call: Future[T], function: Callable[[], T]) -> None:
+def _run[T](call: Future[T], function: Callable[[], T]) -> None:
     if not call.set_running_or_notify_cancel():
         return
     _running.add(call)

@@ -5,15 +5,13 @@ overtakes this one. It gives a commit up only if the consumer is ending, or if t
 The client can't be used after that, because confluent-kafka lets each call wait for the one before.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, wait
 from contextlib import closing
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from confluent_kafka import Consumer as KafkaConsumer
 from confluent_kafka import KafkaError, KafkaException, TopicPartition
@@ -21,8 +19,6 @@ from confluent_kafka import KafkaError, KafkaException, TopicPartition
 from tidegate import kafka_settings
 from tidegate.errors import UnreachableError
 from tidegate.kafka_settings import ReaderOptions
-
-T = TypeVar("T")
 
 STUCK_S: Final = 30.0
 """How long the group must have answered. librdkafka may take a third of that to reconnect."""
@@ -47,7 +43,7 @@ class CommitWatch:
         self._probe_at_s = 0.0
         self._answering_s: float | None = None
 
-    def call(self, function: Callable[[], T]) -> T:
+    def call[T](self, function: Callable[[], T]) -> T:
         """Make a call that waits for a commit, but not from one of the client's callbacks.
 
         Raises:
@@ -112,7 +108,7 @@ class CommitWatch:
         )
 
 
-def in_background(function: Callable[[], T]) -> Future[T]:
+def in_background[T](function: Callable[[], T]) -> Future[T]:
     """Run a function on a thread that, unlike an executor's, does not keep the process from exiting."""
     future: Future[T] = Future()
 

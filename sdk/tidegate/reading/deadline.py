@@ -1,7 +1,5 @@
 """Limits a whole call of the SDK to its `timeout_s`, however many requests it makes and whatever it is queued after."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator
@@ -61,7 +59,7 @@ class Deadline:
         try:
             async with timer as self._timer:
                 yield
-        except (TimeoutError, asyncio.CancelledError):  # in a cancelled task, Python before 3.11.3 raises the latter
+        except TimeoutError, asyncio.CancelledError:  # in a cancelled task, Python before 3.11.3 raises the latter
             if timer.expired() and task.cancelling() <= cancellations:
                 raise self.error() from None
             raise

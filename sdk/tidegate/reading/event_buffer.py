@@ -1,7 +1,5 @@
 """Holds the events that a consumer has read, and knows which of them the application has. It does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from tidegate.checkpoint import Checkpoint, checkpoints_at

@@ -1,7 +1,5 @@
 """Reads and commits a consumer group's offsets, and decides where the group resumes in each partition."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Container, Mapping, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Keeps a slow application in its consumer group, and logs which event it is working on."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Sequence

@@ -6,8 +6,6 @@ Start offsets are resolved only here, with or without a group: the group's commi
 ADR 0005 explains the choice of librdkafka.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 import threading
@@ -16,7 +14,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 from confluent_kafka import OFFSET_BEGINNING, OFFSET_STORED, KafkaError, KafkaException, Message, TopicPartition
 
@@ -33,9 +31,7 @@ from tidegate.reading.skips import Skips
 from tidegate.reading.stream_discovery import CHECK_TIMEOUT_S
 from tidegate.rollback.rollback_guard import RollbackGuard
 from tidegate.rollback.rollback_rule import Claim
-
-if TYPE_CHECKING:
-    from tidegate.mappings import TopicMappings
+lazy from tidegate.mappings import TopicMappings
 
 _log = logging.getLogger("tidegate.consumer")
 

@@ -7,23 +7,20 @@ A login that may read only some streams follows its own copy instead. That copy 
 streams, so an event is held back until the copy says that it has the mappings for it.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time
-from typing import TYPE_CHECKING, Final, Literal
+from typing import Final, Literal
 
 from tidegate.errors import RefusedError, TidegateError, UnknownStreamError, UnreachableError
 from tidegate.kafka_settings import ReaderOptions, for_own_stream, login_of
 from tidegate.reading.kafka_reader import KafkaReader
 from tidegate_runtime.failures import detached
 from tidegate_wire.mappings import COPY_PREFIX, MAPPINGS_STREAM, source_among
-
-if TYPE_CHECKING:
-    from tidegate.event import Event
-    from tidegate.mappings import TopicMappings
-    from tidegate_runtime.mapping_copy import MappingCopy
+lazy from tidegate.event import Event
+lazy from tidegate.mapping_records import CopiedRecords, MappingRecords
+lazy from tidegate.mappings import TopicMappings
+lazy from tidegate_runtime.mapping_copy import MappingCopy
 
 MappingUse = Literal["optional", "required", "ignored"]
 
@@ -210,8 +207,6 @@ class MappingFollower:
         return False
 
     def _read(self, reader: KafkaReader) -> None:
-        from tidegate.mapping_records import CopiedRecords, MappingRecords  # noqa: PLC0415 # slow to load
-
         kind = MappingRecords if self._stream == MAPPINGS_STREAM else CopiedRecords
         records, is_changed = kind(), True
         ticket, asked_ends = self._answered, {}

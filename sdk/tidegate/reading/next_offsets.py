@@ -1,7 +1,5 @@
 """Defines `NextOffsets`: a consumer's offsets, together with its share of a group's partitions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

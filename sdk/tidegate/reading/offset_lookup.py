@@ -1,7 +1,5 @@
 """Asks the core where partitions begin and end, and finds the offsets that a consumer's `start` stands for."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence

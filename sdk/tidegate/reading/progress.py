@@ -4,8 +4,6 @@ A commit never passes an event that was not delivered to the application, and no
 has been reassigned.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
 

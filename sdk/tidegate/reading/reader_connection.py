@@ -1,7 +1,5 @@
 """Holds one reader's librdkafka client and its helpers, and can replace them."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading
@@ -25,6 +23,7 @@ from tidegate.reading.stream_discovery import StreamDiscovery
 from tidegate.rollback.commit_record import CommitRecord
 from tidegate.rollback.jump_lookup import JumpLookup
 from tidegate_runtime.backoff import Backoff
+lazy from tidegate.kafka_admin import KafkaAdmin, groups
 
 _ANSWER_S: Final = Backoff(first=0.5, longest=float("inf"))
 """How long to wait for the first answer before checking whether the core has refused the client."""
@@ -97,8 +96,6 @@ class ReaderConnection:
 
     async def _end_session(self, group: str, member_id: str) -> None:
         """Repeat a closed client's LeaveGroup. librdkafka sends it only once, even if the coordinator has moved."""
-        from tidegate.kafka_admin import KafkaAdmin, groups  # noqa: PLC0415 # rarely needed, and slow to load
-
         try:
             async with KafkaAdmin(self.options.core, login=kafka_settings.login_of(self.options)) as admin:
                 await groups.remove_member(admin, group, member_id)

@@ -1,13 +1,11 @@
 """Runs a consumer's blocking `KafkaReader` on a thread of its own, together with the readers of births and mappings."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from tidegate.errors import UnreachableError
 from tidegate.event import Event, StreamPartition
@@ -17,8 +15,7 @@ from tidegate.reading.deadline import GRACE_S, Deadline
 from tidegate.reading.kafka_reader import KafkaReader, Reading
 from tidegate.reading.mapping_follower import MappingFollower, MappingUse
 from tidegate_wire.kafka.offset_jumps import JUMPED_MIN, count_offsets
-
-T = TypeVar("T")
+lazy from tidegate.reading.sparkplug_reader import SparkplugReader
 
 NOT_OPEN = "the consumer is not open: use `async with Consumer(...) as consumer`"
 
@@ -38,8 +35,6 @@ class ReaderThread:
         self.reader = KafkaReader(options, wait_for_streams=wait_for_streams)
         self._annotate: Callable[[list[Event]], None] = lambda _events: None
         if sparkplug:
-            from tidegate.reading.sparkplug_reader import SparkplugReader  # noqa: PLC0415 # protobuf is optional
-
             self._annotate = SparkplugReader(options, self.reader.stop).annotate
         self.follower: MappingFollower | None = None
         if mappings != "ignored":
@@ -64,16 +59,16 @@ class ReaderThread:
                 if self._needs_mappings:
                     raise
 
-    def _submit(self, function: Callable[[], T]) -> Future[T]:
+    def _submit[T](self, function: Callable[[], T]) -> Future[T]:
         if self._leaving is not None:
             raise RuntimeError(NOT_OPEN)
         return self.executor.submit(function)
 
-    def start_call(self, function: Callable[[], T]) -> asyncio.Future[T]:
+    def start_call[T](self, function: Callable[[], T]) -> asyncio.Future[T]:
         """Queue a blocking call."""
         return _awaitable(self._submit(function))
 
-    async def call(self, function: Callable[[], T], deadline: Deadline | None = None) -> T:
+    async def call[T](self, function: Callable[[], T], deadline: Deadline | None = None) -> T:
         """Run a blocking call. The call continues if this task is cancelled.
 
         Raises:
@@ -160,12 +155,12 @@ class ReaderThread:
         return is_finished
 
 
-def _awaitable(call: Future[T]) -> asyncio.Future[T]:
+def _awaitable[T](call: Future[T]) -> asyncio.Future[T]:
     waiting = asyncio.wrap_future(call)
     waiting.add_done_callback(_seen)  # the caller may stop waiting, and then nobody else retrieves the exception
     return waiting
 
 
-def _seen(call: asyncio.Future[T]) -> None:
+def _seen[T](call: asyncio.Future[T]) -> None:
     if not call.cancelled():
         call.exception()

@@ -1,7 +1,5 @@
 """Starts and resumes a reader's partitions at positions that `RollbackGuard` has checked, and goes back if needed."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence

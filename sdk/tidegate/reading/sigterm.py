@@ -4,8 +4,6 @@ A member that just disappears keeps its partitions until its session times out, 
 only installed while the application has none of its own, and the process still ends by the signal, as it would have.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -1,7 +1,5 @@
 """Passes over the events that a reader can't get, because they have expired or can't be read, and counts them."""
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from typing import Final

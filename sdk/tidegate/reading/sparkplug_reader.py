@@ -4,8 +4,6 @@ Births that the consumer did not read itself come from `tidegate.births`. That s
 event needs it. All calls block, and run on the consumer's thread.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -1,7 +1,5 @@
 """Finds the partitions of a consumer's streams, and tracks the streams that do not exist yet."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from typing import Any, Final

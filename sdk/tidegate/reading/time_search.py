@@ -5,8 +5,6 @@ the answer to every request, however long ago it arrived. So Kafka's answer is o
 read from there until one has a plausible time.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ librdkafka reports a batch that it can't decompress, but not its length. It take
 partial response, and fetches it again for ever without an error. In both cases this module looks at the batch itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque
@@ -19,6 +17,7 @@ from tidegate.kafka_settings import ReaderOptions, login_of
 from tidegate_wire.records.errors import BatchError, MalformedRecords, RecordsTooLarge
 from tidegate_wire.records.header import check_batch, iter_batches
 from tidegate_wire.records.reader import read_records
+lazy from tidegate.kafka_admin import KafkaAdmin
 
 OWN_STREAMS: Final = "tidegate."
 OWN_RECORD_BYTES_MAX: Final = 4 * 1024 * 1024
@@ -107,8 +106,6 @@ class BatchInspector:
         return offset, ""
 
     async def _fetch(self, partition: StreamPartition, offset: int) -> bytes | memoryview:
-        from tidegate.kafka_admin import KafkaAdmin  # noqa: PLC0415 # rarely needed, and slow to load
-
         options = self._options
         async with KafkaAdmin(options.core, login=login_of(options), request_timeout_ms=_FETCH_TIMEOUT_MS) as admin:
             return await admin.fetch_batches(partition, offset, _FETCH_BYTES)

@@ -1,7 +1,5 @@
 """Asks for the ids of a cluster and of its streams, which say whether stored offsets are still valid."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from concurrent.futures import Future
 from typing import Any

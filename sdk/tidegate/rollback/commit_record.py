@@ -3,8 +3,6 @@
 The group's offsets are rolled back together with the cluster, so they show how far the old and the new history agree.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Final, NamedTuple, Self
 

@@ -3,8 +3,6 @@
 `CommitRecord.delivered` explains how the note reveals a rollback, even to a program that stores bare offsets.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Mapping
 
 from tidegate.checkpoint import Rewind

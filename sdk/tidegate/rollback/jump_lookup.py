@@ -1,7 +1,5 @@
 """Asks where the built-in core has skipped offsets after a restore, for a reader that has met such a leap."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -11,6 +9,8 @@ from tidegate.errors import TidegateError
 from tidegate.event import StreamPartition
 from tidegate.kafka_settings import ReaderOptions, login_of
 from tidegate_wire.kafka.offset_jumps import OffsetJump, count_offsets
+lazy from tidegate.kafka_admin import KafkaAdmin
+lazy from tidegate.kafka_admin.jumps import read_jumps
 
 LEAP_MIN: Final = 10**6
 """A jump skips about one offset for each microsecond since the last one. A shorter distance needs no request."""
@@ -35,9 +35,6 @@ class JumpLookup:
         return known if count_offsets(known, start, end) < LEAP_MIN else self.fetch(partition)
 
     async def _read(self, partition: StreamPartition) -> dict[StreamPartition, tuple[OffsetJump, ...]]:
-        from tidegate.kafka_admin import KafkaAdmin  # noqa: PLC0415 # rarely needed, and slow to load
-        from tidegate.kafka_admin.jumps import read_jumps  # noqa: PLC0415
-
         async with KafkaAdmin(self._options.core, login=login_of(self._options)) as admin:
             return await read_jumps(admin, [partition])
 

@@ -3,8 +3,6 @@
 It has a client of its own. After a rollback, the reader's client may keep a leader epoch that the cluster rejects.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Iterable

@@ -5,8 +5,6 @@ change. The reader delivers and commits nothing in a partition while its check i
 causes a rewind (ADR 0014): only a record or a committed offset that has changed does.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future, wait

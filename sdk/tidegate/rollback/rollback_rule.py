@@ -1,7 +1,5 @@
 """Decides whether a position is still valid in a partition, and where to continue if it is not. It does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Literal, NamedTuple
 

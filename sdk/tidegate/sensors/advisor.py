@@ -4,13 +4,11 @@ Each name, such as a client id, has a span from its first event to its last. Two
 overlap, and otherwise one *follows* the other. So neither a replay nor the order of partitions changes a report.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
-from typing import Final, TypeVar
+from typing import Final
 
 from tidegate.event import Event
 from tidegate.mappings import WHOLE_GATEWAY, TopicMapping
@@ -39,9 +37,6 @@ _HEXADECIMAL_ID: Final = re.compile(r"(?:0x)?(?=[0-9:-]*+[a-f])(?:[0-9a-f]{2}[:-
 """A chip's address, such as that of a 1-Wire probe."""
 _SMALL_IDS: Final = range(1, 248)
 """The addresses of a bus. A larger number under a key such as `sensor` is its reading, and 0 may mean off."""
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 
 @dataclass(slots=True)
@@ -352,7 +347,7 @@ def _blanked_field(found: PayloadValues) -> str | None:
     return next((one.name for one in blanked if number_of(one.raw) is not None and not one.name.endswith(key)), None)
 
 
-def put(table: dict[K, V], key: K, value: V, size_max: int) -> None:
+def put[K, V](table: dict[K, V], key: K, value: V, size_max: int) -> None:
     """Add an entry. A full table forgets its oldest tenth."""
     if len(table) >= size_max and key not in table:
         for old in list(table)[: size_max // 10 + 1]:

@@ -1,7 +1,5 @@
 """Words each of the advisor's reports, with the mapping that settles it."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -5,8 +5,6 @@ object is fixed data now. For client ids and for words, it has the `first` name,
 `split` if the names had turned out to be several sensors. The `heirs` of a split stayed one sensor with the first name.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
@@ -39,7 +37,7 @@ class Joined(NamedTuple):
         """Return None if nothing was joined that would be apart today, or if the object is damaged."""
         try:
             joined = cls(_names(stored["clients"], device_of), _names(stored.get("words"), str))
-        except (LookupError, TypeError, AttributeError):
+        except LookupError, TypeError, AttributeError:
             return None
         return joined if any(joined) else None
 

@@ -1,7 +1,5 @@
 """Computes a value's sensor from its event and the mappings. Nothing here depends on any other event."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence

@@ -1,7 +1,5 @@
 """Gives one reader the sensors of its events, and collects the advice about them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final

@@ -14,8 +14,6 @@ collector                 limits, and plausible times and numbers
 keys, scalars             the usual spellings of keys, and of single fields
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from pydantic_core import from_json

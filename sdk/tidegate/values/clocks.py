@@ -3,8 +3,6 @@
 A wrong clock advances as fast as the arrival time, so its lag stays the same. While a buffer drains, its lag shrinks.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections import OrderedDict
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Collects the values of one event, within the limits, and keeps implausible times and numbers out."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from typing import Any, Final, NamedTuple

@@ -1,7 +1,5 @@
 """Decodes a payload that is not plain JSON: CBOR, JSON as small firmware writes it, line protocol, or other text."""
 
-from __future__ import annotations
-
 import csv
 import io
 import re
@@ -74,7 +72,7 @@ def rows_of(payload: bytes, columns: tuple[str, ...], separator: str) -> list[di
                 names = _names_under(header, columns)
             else:
                 records.append(dict(zip(names, line, strict=True)))
-    except (csv.Error, ValueError):
+    except csv.Error, ValueError:
         return None
     return records
 

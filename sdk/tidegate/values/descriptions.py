@@ -1,7 +1,5 @@
 """Finds the time, quality and unit that an object gives its values."""
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final
 

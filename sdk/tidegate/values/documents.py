@@ -5,8 +5,6 @@ time, unit and quality. Its position counts only if it has neither an id nor a t
 sensor or which moment a number belongs to, they leave it out and report that.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Collection, Sequence

@@ -4,8 +4,6 @@ This is only a shortcut. It gives exactly what `Reader` gives, or else leaves th
 `tests/sdk/test_values_flat.py` compares the two.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import repeat
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Finds the fields with which an object says which sensor it is from."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Sequence
 from typing import Any, Final, NamedTuple

@@ -3,8 +3,6 @@
 Devices repeat the same keys in every message, so the roles of an object's keys are worked out once, as a `Layout`.
 """
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from operator import itemgetter

@@ -1,7 +1,5 @@
 """Decodes InfluxDB's line protocol into the objects that Telegraf writes as JSON."""
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final
 

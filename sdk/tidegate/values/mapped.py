@@ -1,7 +1,5 @@
 """Applies a mapping to a decoded payload. The built-in rules decide whatever the mapping leaves unset."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from itertools import islice

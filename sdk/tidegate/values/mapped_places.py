@@ -1,9 +1,9 @@
 """Finds the records of a payload: those that a mapping's `records` selects, or else those that have its `device`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, NamedTuple
+
+lazy from jsonpath import JSONPathError
 
 from tidegate.mappings import Reference, TopicMapping, reference
 from tidegate.values.identity import text_of
@@ -41,11 +41,9 @@ def select(query: Any, node: Any) -> Iterator[tuple[tuple[Any, ...], Any]]:
     if not isinstance(node, dict | list):  # the library would parse a text as JSON
         yield from [((), node)] if query.empty() else ()
         return
-    from jsonpath import JSONPathError  # noqa: PLC0415 # as in `tidegate.mappings`
-
     try:
         yield from ((match.parts, match.obj) for match in query.finditer(node))
-    except (JSONPathError, RecursionError, TypeError, ValueError, OverflowError):  # too deep, or a type of CBOR
+    except JSONPathError, RecursionError, TypeError, ValueError, OverflowError:  # too deep, or a type of CBOR
         return
 
 

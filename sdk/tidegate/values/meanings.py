@@ -1,7 +1,5 @@
 """Gives values the unit, scale and validity that a mapping declares for their fields."""
 
-from __future__ import annotations
-
 from tidegate.mapping_fields import Meaning, Place
 from tidegate.mappings import TopicMapping
 from tidegate.values.collector import Collector, quoted

@@ -1,7 +1,5 @@
 """What is read from a payload, and the limits on it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from operator import itemgetter
 from typing import Any, Final, Literal, NamedTuple

@@ -1,8 +1,6 @@
 """Decodes a payload, and chooses the rules that read it."""
 
-from __future__ import annotations
-
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from pydantic_core import from_json
 
@@ -21,8 +19,6 @@ from tidegate_wire.sparkplug.message import Message
 
 SHORT_BYTES_MAX: Final = 3
 """So short a payload may be both CBOR and JSON: CBOR's -17 is JSON's 0."""
-
-_Reader = TypeVar("_Reader", bound=Reader)
 
 
 def document_of(found: Reader) -> Any:
@@ -57,7 +53,7 @@ def read_by_rules(event: Event, mapping: TopicMapping | None, values_max: int, p
     return read_document(found, parsed if found.is_json else document_of(found))
 
 
-def read_document(found: _Reader, document: Any) -> _Reader:
+def read_document[R: Reader](found: R, document: Any) -> R:
     """Return a reader with the values of a decoded payload. For a large payload, it is not `found`."""
     if document is not NOTHING:
         _read(found, document)
@@ -80,7 +76,7 @@ def _read(found: Reader, document: Any) -> None:
         mapped.finish(found, mapping, document)
 
 
-def _within_limits(first: _Reader, document: Any) -> _Reader:
+def _within_limits[R: Reader](first: R, document: Any) -> R:
     """Read a large payload again, so that its bulk does not crowd out the fields beside it."""
     found, has_rules = first, first.mapping is None or first.mapping.only_describes
     is_document = first.deep_fields > DOCUMENT_FIELDS_MAX and has_rules

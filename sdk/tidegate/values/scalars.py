@@ -1,7 +1,5 @@
 """Reads one field as a number, a time, a unit or a quality."""
 
-from __future__ import annotations
-
 import math
 import re
 from datetime import UTC, datetime, tzinfo
@@ -134,7 +132,7 @@ def _text_time_ms(text: str, zone: tzinfo | None, pattern: str | None, latest_ms
                 text = text.replace(" UTC", "Z").replace(" +", "+").replace(" -", "-")
             time = datetime.fromisoformat(text)
             return round(time.timestamp() * 1000) if time.tzinfo else _datetime_ms(time, zone, latest_ms)
-    except (ValueError, re.error):
+    except ValueError, re.error:
         return None
     if found := _DOT_NET_TIME.fullmatch(text):
         return int(found[1])

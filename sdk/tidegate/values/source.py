@@ -1,7 +1,5 @@
 """Finds the sensor that a whole payload names."""
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final, Literal
 

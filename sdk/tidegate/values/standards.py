@@ -1,7 +1,5 @@
 """Reads SenML and Sparkplug B, which define their records' names, times and units themselves."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from tidegate.event import Event

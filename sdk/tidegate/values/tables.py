@@ -1,7 +1,5 @@
 """Rewrites the tabular forms of a batch as a list of objects, so that one set of rules reads them all."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from datetime import UTC
 from typing import Any, Final

@@ -4,13 +4,13 @@ The payload is read again by the usual rules, with a distinct object for each nu
 that very object is the `raw` of one. So the list is exact whatever the rules do, and ordinary reading pays nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from itertools import islice
 from typing import Any, Final, NamedTuple
+
+lazy from jsonpath import JSONPathError
 
 from tidegate.event import Event
 from tidegate.mappings import EVENT_TIME, NO_PLACE, TopicMapping, reference
@@ -184,8 +184,6 @@ def _children(path: str, container: dict[Any, Any] | Sequence[Any]) -> Iterator[
 
 
 def _selected(place: str, node: Any) -> list[Any]:
-    from jsonpath import JSONPathError  # noqa: PLC0415 # as in `tidegate.mappings`
-
     if (query := reference(place).query) is not None and isinstance(node, dict | list):
         with suppress(JSONPathError, RecursionError, TypeError, ValueError, OverflowError):
             return query.findall(node)

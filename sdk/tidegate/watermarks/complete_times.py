@@ -8,11 +8,9 @@ has not passed those offsets is complete up to the earliest event that is left b
 The rule fails if the core loses events in between. So a loss withdraws every time that no reader has reached yet.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from tidegate.event import StreamPartition
 from tidegate.reading.next_offsets import NOT_OURS
@@ -40,7 +38,6 @@ DELETION_NOTICED_MS: Final = 60_000
 _UNREPORTED: Final = ""
 """Stands for any stream that the edge has not reported yet."""
 
-T = TypeVar("T")
 
 Times = dict[str, int | None]
 """A time for each edge id, in ms since the Unix epoch. None means that no report proves any time yet."""
@@ -280,12 +277,12 @@ class CompleteTimes:
         )
 
 
-def changed_edges(old: Mapping[str, T], new: Mapping[str, T]) -> set[str]:
+def changed_edges[T](old: Mapping[str, T], new: Mapping[str, T]) -> set[str]:
     """Return the edges in `new` whose time is not the one in `old`. It runs no Python code for the others."""
     return {edge for edge, _ in old.items() ^ new.items() if edge in new}
 
 
-def for_edges(edges: Mapping[str, object], times: Mapping[str, T | None]) -> dict[str, T | None]:
+def for_edges[T](edges: Mapping[str, object], times: Mapping[str, T | None]) -> dict[str, T | None]:
     """Return the times of exactly these edges, with None for those that have none."""
     return dict(times) if edges.keys() == times.keys() else {edge: times.get(edge) for edge in edges}
 
@@ -332,6 +329,6 @@ def _prove(edge: _Edge, report: StatusReport, written_ms: int) -> None:
         stream.complete_ms = max([stream.complete_ms, *(claim.time_ms for claim in proven)])
 
 
-def _thinned(items: list[T]) -> list[T]:
+def _thinned[T](items: list[T]) -> list[T]:
     """At the limit, drop every second item. That makes the times advance in larger steps, but never too early."""
     return items if len(items) <= CHECKPOINTS_MAX else [*items[:-1:2], items[-1]]

@@ -7,8 +7,6 @@ Each round takes the consumer's offsets, scans what it has not read, and only th
 measurement reveals any rollback that would make those offsets or that scan meaningless.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys
@@ -17,7 +15,7 @@ import time
 from collections.abc import Coroutine, Mapping
 from contextlib import AsyncExitStack, suppress
 from datetime import datetime
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from tidegate.errors import RefusedError, TidegateError
 from tidegate.event import StreamPartition
@@ -31,8 +29,6 @@ from tidegate.watermarks.report_follower import ReportFollower, as_datetimes
 from tidegate.watermarks.report_requests import FreshRequests, PeriodRequests
 from tidegate.watermarks.unread_times import UnreadTimes
 from tidegate_runtime.daemon_threads import DaemonLookupLoop
-
-T = TypeVar("T")
 
 _ROUND_S_MIN: Final = 0.5
 _ROUND_S_MAX: Final = 2.0
@@ -93,7 +89,7 @@ class CompletenessThread:
             return dict.fromkeys(times)
         return times
 
-    async def _call(self, call: Coroutine[Any, Any, T]) -> T:
+    async def _call[T](self, call: Coroutine[Any, Any, T]) -> T:
         return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(call, self._loop))
 
     def _run(self) -> None:

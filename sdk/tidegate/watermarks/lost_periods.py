@@ -6,8 +6,6 @@ A restore is an offset jump in `tidegate.edges`. So a report's offset shows whet
 clocks were (ADR 0055). Only a loss without a jump, such as a deleted stream, is compared by time.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Final, NamedTuple
 

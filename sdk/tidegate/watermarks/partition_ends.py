@@ -1,7 +1,5 @@
 """Measures where the partitions of some streams end, with all that would reveal a rollback of the core."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Final, NamedTuple
 

@@ -1,18 +1,14 @@
 """Shares the status reports that a consumer reads for its completeness, so that a service needs no second reader."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from tidegate.errors import UnreachableError
 from tidegate.event import Event
 from tidegate_wire.uplink.event import EDGES_STREAM
-
-if TYPE_CHECKING:
-    from tidegate_wire.uplink.status_report import StatusReport  # slow to load
+lazy from tidegate_wire.uplink.status_report import StatusReport
 
 STALLED_S: Final = 30.0
 _POLL_S: Final = 0.05

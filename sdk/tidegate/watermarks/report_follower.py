@@ -3,8 +3,6 @@
 `CompletenessTracker`, and through it the PostgreSQL sink, share this with `Consumer(completeness=True)`.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence

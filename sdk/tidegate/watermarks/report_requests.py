@@ -3,8 +3,6 @@
 An idle edge reports only every few hours by itself. A metered edge is never asked.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from heapq import nsmallest
 from typing import Final

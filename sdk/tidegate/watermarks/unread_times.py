@@ -4,8 +4,6 @@ Receive times do not always rise with the offsets: a held event, a resent event 
 order. So an event that was read proves nothing about the next one, and only a scan of the unread batches does.
 """
 
-from __future__ import annotations
-
 import re
 from array import array
 from bisect import bisect_left, bisect_right

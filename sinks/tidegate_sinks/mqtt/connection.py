@@ -1,7 +1,5 @@
 """One connection to the user's broker, with paho-mqtt. All calls block, and paho runs no thread of its own."""
 
-from __future__ import annotations
-
 import secrets
 import ssl
 import time

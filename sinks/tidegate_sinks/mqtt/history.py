@@ -3,8 +3,6 @@
 A sink with `until_end` starts anew for each round of a loop. It has no files, but the streams still hold those events.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Mapping
 
 from tidegate import Consumer, Event, StreamPartition

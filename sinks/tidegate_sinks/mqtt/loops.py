@@ -9,8 +9,6 @@ of these to `plant-7/state` too. So an event on a topic that the sink has publis
 A sink without a loop therefore remembers hardly any payloads.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections import OrderedDict

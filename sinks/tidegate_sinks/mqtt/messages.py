@@ -1,7 +1,5 @@
 """Turns an event into an MQTT message that any broker accepts."""
 
-from __future__ import annotations
-
 import math
 import re
 import time

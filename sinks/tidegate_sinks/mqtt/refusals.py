@@ -6,8 +6,6 @@ broker refuses the event, accepts a control, and refuses the event again. A brok
 control, and the series starts anew. The reason code only decides how long the series is.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Runs the MQTT sink."""
 
-from __future__ import annotations
-
 from tidegate_sinks.mqtt.settings import MqttSettings
 from tidegate_sinks.mqtt.target import MqttTarget
 from tidegate_sinks.runner import Runner

@@ -1,7 +1,5 @@
 """The settings of the MQTT sink."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import ClassVar, Literal, Self
 

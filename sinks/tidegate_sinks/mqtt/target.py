@@ -11,8 +11,6 @@ A PUBACK that denies a topic leaves the connection open. The sink then goes on, 
 the end of the batch, so a busy topic that the ACL denies costs neither time nor duplicates.
 """
 
-from __future__ import annotations
-
 import random
 import threading
 import time

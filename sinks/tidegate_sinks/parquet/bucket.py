@@ -7,8 +7,6 @@ An object that was read is replaced only if it is unchanged since, where the ser
 timed out and arrives late can't take a progress file back.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import os

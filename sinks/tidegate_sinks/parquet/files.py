@@ -1,7 +1,5 @@
 """Encodes events as the content of a Parquet file."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Iterator, Sequence
 from typing import Final
@@ -49,7 +47,7 @@ def row_count(content: bytes) -> int | None:
     """How many rows a file has, or None if it lacks its footer, which is written last."""
     try:
         return int(pq.read_metadata(pa.BufferReader(content)).num_rows)
-    except (pa.ArrowInvalid, OSError):
+    except pa.ArrowInvalid, OSError:
         return None
 
 

@@ -1,7 +1,5 @@
 """Runs the Parquet sink."""
 
-from __future__ import annotations
-
 from tidegate_sinks.disk_watch import DiskWatch
 from tidegate_sinks.parquet.settings import ParquetSettings
 from tidegate_sinks.parquet.target import ParquetTarget

@@ -1,7 +1,5 @@
 """The settings of the Parquet sink."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Final, Self

@@ -1,7 +1,5 @@
 """The interface to the place for Parquet files, and a local folder as such a place. All calls block."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os
@@ -14,6 +12,7 @@ from tidegate.errors import RefusedError
 from tidegate_runtime.files import sync_folder
 from tidegate_sinks.parquet.settings import S3_SCHEME, ParquetSettings
 from tidegate_sinks.target import TargetUnavailableError, global_host
+lazy from tidegate_sinks.parquet.bucket import Bucket
 
 _BLOCK_BYTES: Final = 4096
 _FOLDER_REFUSALS: Final = frozenset(
@@ -47,8 +46,6 @@ def open_store(settings: ParquetSettings) -> Store:
     """The store that the setting `to` names."""
     if not settings.to.startswith(S3_SCHEME):
         return Folder(Path(settings.to))
-    from tidegate_sinks.parquet.bucket import Bucket  # noqa: PLC0415 # botocore is slow to import
-
     return Bucket(settings)
 
 

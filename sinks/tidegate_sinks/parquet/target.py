@@ -5,8 +5,6 @@ offset that follows the file. After a crash, the sink reads the data file back. 
 where the partition continues. Afterwards the sink records the new offset alone, so users may move or delete data files.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

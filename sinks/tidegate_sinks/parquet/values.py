@@ -1,7 +1,5 @@
 """Builds the optional column `values`, and remembers the topics whose numbers it had to leave out."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from typing import Final

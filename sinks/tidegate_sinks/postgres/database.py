@@ -4,15 +4,13 @@ Nothing outlives a transaction: no setting, prepared statement, temporary table 
 transaction another session.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re
 import socket
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import psycopg
 from psycopg import errors, sql
@@ -26,7 +24,7 @@ from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.settings import read_secret
 from tidegate_sinks.target import TargetUnavailableError
 
-Connection: TypeAlias = psycopg.AsyncConnection[tuple[Any, ...]]
+type Connection = psycopg.AsyncConnection[tuple[Any, ...]]
 
 _DEFAULTS: Final = {
     "application_name": "tidegate-sink",

@@ -1,7 +1,5 @@
 """Decides what a sink without the setting `stream` copies into its tables."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tidegate_sinks.postgres.database import Database, fetch, transaction

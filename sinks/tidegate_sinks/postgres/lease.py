@@ -3,8 +3,6 @@
 While the row is there, no sink applies its retention. Of two commands of one kind, the later one takes over.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import AsyncIterator

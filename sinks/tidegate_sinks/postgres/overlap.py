@@ -1,7 +1,5 @@
 """Lets the sink encode while PostgreSQL runs a statement."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Iterator
 

@@ -1,7 +1,5 @@
 """Keeps what was parsed for an event's row until its values are encoded, so that each payload is read once."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Prepares the tables for `tidegate sink postgres reload`."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tidegate_sinks.postgres.database import Connection, fetch, transaction

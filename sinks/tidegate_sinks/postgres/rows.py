@@ -1,7 +1,5 @@
 """Encodes events as rows of PostgreSQL's binary COPY format. No text of an event ever becomes part of a statement."""
 
-from __future__ import annotations
-
 import math
 import re
 import struct
@@ -85,12 +83,12 @@ def as_arrays(rows: Sequence[bytes], kinds: Mapping[str, str] = COLUMNS) -> list
             end = start + 4 + max(_length_at(row, start)[0], 0)
             column.append(row[start:end])
             start = end
-    return list(map(array_of, kinds.values(), columns))
+    return list(map(array_of, kinds.values(), columns, strict=True))
 
 
 def event_arrays(rows: Iterable[Fields]) -> list[EncodedArray]:
     """The fields of one or more events as one array for each column."""
-    return list(map(array_of, COLUMNS.values(), zip(*rows, strict=True)))
+    return list(map(array_of, COLUMNS.values(), zip(*rows, strict=True), strict=True))
 
 
 def as_lists(rows: Iterable[Sequence[object]]) -> list[list[object]]:

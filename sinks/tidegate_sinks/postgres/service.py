@@ -1,7 +1,5 @@
 """Runs the PostgreSQL sink."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The settings of the PostgreSQL sink."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 
@@ -97,7 +95,7 @@ class PostgresSettings(StoringSinkSettings):
         advice = "In a URL, write @ / % and spaces in the password as %40 %2F %25 %20, or use dsn_password_file"
         try:
             fields = conninfo_to_dict(dsn)
-        except (psycopg.ProgrammingError, UnicodeError):
+        except psycopg.ProgrammingError, UnicodeError:
             raise ValueError(
                 f"this is not postgresql://USER@HOST:PORT/NAME or 'host=HOST dbname=NAME'. {advice}"
             ) from None

@@ -1,7 +1,5 @@
 """Finds the disk of a local PostgreSQL server, and measures the sink's tables. Neither needs a privilege."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import socket

@@ -1,7 +1,5 @@
 """Rebuilds an event from its row, so that a stored event takes the same path as one from the stream."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -92,5 +90,5 @@ def _context_of(decoded: str | None) -> Context:
         stale = {device: tuple(names) for device, names in message["stale"].items()} if "stale" in message else None
         definitions = Definitions(by_name, by_alias, None) if message["birth_known"] else None
         return Context(definitions, message["missed"], stale)
-    except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
+    except ValueError, LookupError, TypeError, AttributeError, RecursionError:
         return Context()

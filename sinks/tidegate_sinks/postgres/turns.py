@@ -1,7 +1,5 @@
 """Divides the work beside the writing of events into short transactions."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Final

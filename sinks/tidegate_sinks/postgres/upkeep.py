@@ -3,8 +3,6 @@
 Each step is a transaction that stores its own progress, so ingestion continues, and a crash loses nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Encodes the values of events as rows of the binary COPY format. It does no I/O."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 import struct

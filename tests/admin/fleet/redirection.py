@@ -1,7 +1,5 @@
 """Points an edge's upgrades at a test's folder."""
 
-from __future__ import annotations
-
 REDIRECTION = """
 import pathlib
 from tidegate_edge.upgrade import installer, progress, remote

@@ -1,7 +1,5 @@
 """A server's files without running services, for the tests of backups."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """Runs a feed, and waits for its snapshots."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """Builds feed states with hundreds of edges, streams and groups, from realistic responses and reports."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any

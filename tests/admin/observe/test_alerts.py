@@ -1,7 +1,5 @@
 """Tests which alerts a whole feed state raises, their texts and their start times."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from typing import Any

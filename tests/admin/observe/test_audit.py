@@ -1,7 +1,5 @@
 """The audit of real edges: outages, losses, streams spread over partitions; and of events that really are missing."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

@@ -1,7 +1,5 @@
 """Tests the feed against three real nodes, through failures, elections and leader moves."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Tests how doctor judges recorded or invented measurements, without I/O."""
 
-from __future__ import annotations
-
 import errno
 from dataclasses import replace
 from datetime import UTC, datetime

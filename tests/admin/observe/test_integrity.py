@@ -1,7 +1,5 @@
 """Tests the integrity check: missing, duplicate and reordered events, what explains them, and what can't be judged."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Tests the feed against a gateway of real processes with a single core node."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Iterator

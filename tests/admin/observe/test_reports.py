@@ -1,7 +1,5 @@
 """Tests how the reports of edges and bridges are decoded and tracked, including malformed ones."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests what `status`, the monitor and `server restore` report about a loss in the core and its repair."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

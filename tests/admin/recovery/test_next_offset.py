@@ -1,7 +1,5 @@
 """A restore chooses the next offset from real backups, prints it, and the node continues there."""
 
-from __future__ import annotations
-
 import re
 import shutil
 

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from enum import Enum
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self

@@ -1,7 +1,5 @@
 """Tests the Kafka connection against a misbehaving peer. The healthy case is tested with a real core."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -60,7 +58,7 @@ async def _peer(answer: Answer, *, versions: ApiVersionsResponse | None = None) 
                     writer.write(encode_response(versions or _versions(), header.correlation_id))
                 else:
                     await answer(header.correlation_id, writer)
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except asyncio.IncompleteReadError, ConnectionError:
             pass
         finally:
             writer.close()

@@ -1,7 +1,5 @@
 """Tests that clients detect a frozen leader, which closes no socket, by asking the other nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

@@ -1,7 +1,5 @@
 """Tests the per-partition send queue against a model of a core that loses, refuses and forgets batches."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from random import Random
 

@@ -1,7 +1,5 @@
 """Writes a simulator's ledger for `tidegate verify`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 

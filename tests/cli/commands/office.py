@@ -1,7 +1,5 @@
 """A core with logins, and fixtures for the tests of `tidegate mapping`."""
 
-from __future__ import annotations
-
 import json
 import shlex
 

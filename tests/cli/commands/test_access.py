@@ -1,7 +1,5 @@
 """`tidegate user` and `tidegate acl`, as the manual types them, and with the mistakes that people make."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The command as a whole: help, versions, what it loads, how it fails."""
 
-from __future__ import annotations
-
 import importlib.metadata
 import os
 import re

@@ -1,7 +1,5 @@
 """`tidegate completion`: a real shell completes with what it prints."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """`tidegate init` writes a file, `tidegate config explain` says where each value comes from."""
 
-from __future__ import annotations
-
 import json
 import re
 import tomllib

@@ -1,7 +1,5 @@
 """`tidegate doctor` as a process, on real disks, ports and peers."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

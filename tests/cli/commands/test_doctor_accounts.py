@@ -1,7 +1,5 @@
 """Tests what `tidegate doctor` reports about an edge's password_file and acl_file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tidegate_admin.observe.doctor.checks import checks, make_plan

@@ -1,7 +1,5 @@
 """Tests what `tidegate doctor` reports about certificates, and about ports without TLS."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

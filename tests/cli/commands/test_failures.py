@@ -1,7 +1,5 @@
 """Tests how a command's errors become messages and exit codes."""
 
-from __future__ import annotations
-
 import pytest
 import typer
 

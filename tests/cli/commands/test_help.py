@@ -1,7 +1,5 @@
 """Tests what all commands share: -h, the layout of the help, --debug, and a closed stdout."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """`tidegate mapping`, and how its mappings reach consumers: on a core that has logins and ACLs."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import pickle

@@ -1,7 +1,5 @@
 """`tidegate mapping` with dates, sites and kinds, and its warnings about the past and about unmatched entries."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

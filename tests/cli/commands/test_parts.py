@@ -1,7 +1,5 @@
 """Tests running a component: the sources of its settings, its logs, its signals and its exit."""
 
-from __future__ import annotations
-
 import json
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Tests `tidegate passwd` as a process, and that mosquitto accepts the passwords that it sets."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests `tidegate pki` as a process, and checks its certificates with openssl."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import tomllib

@@ -1,7 +1,5 @@
 """Progress of long work: a bar on a terminal, lines elsewhere, and nothing about work that is quick."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests `tidegate quorum` as a process, by adding a second voter to a single core node and removing it again."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

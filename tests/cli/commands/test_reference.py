@@ -1,7 +1,5 @@
 """Every command and every setting is documented, and each example in a help is one that the command takes."""
 
-from __future__ import annotations
-
 import io
 import re
 import shutil

@@ -1,7 +1,5 @@
 """`tidegate tail` as a process, on a real core."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

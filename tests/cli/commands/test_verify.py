@@ -1,7 +1,5 @@
 """`tidegate verify` as a process: planted faults in a real core are found."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from pathlib import Path

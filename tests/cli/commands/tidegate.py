@@ -1,7 +1,5 @@
 """Runs `tidegate` as a process, and collects its exit code and output."""
 
-from __future__ import annotations
-
 import re
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """ACLs, drawn by Hypothesis."""
 
-from __future__ import annotations
-
 from hypothesis import strategies as st
 
 from tidegate_wire.kafka.acls import Acl, Operation, PatternType, Permission, ResourceType

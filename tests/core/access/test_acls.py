@@ -1,7 +1,5 @@
 """Tests ACL decisions against a model that evaluates each ACL as KIP-11 and KIP-290 describe."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Tests the caching of a client's authorization decisions, and the logging of refusals."""
 
-from __future__ import annotations
-
 import pytest
 from structlog.testing import capture_logs
 

@@ -1,7 +1,5 @@
 """Drives a `Coordinator` with requests of both group protocols. The next coordinator replays its list of records."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 from uuid import UUID

@@ -1,7 +1,5 @@
 """Drives a `Group` as its coordinator does: with a clock of its own, and answers collected by token."""
 
-from __future__ import annotations
-
 import itertools
 import struct
 from typing import Any

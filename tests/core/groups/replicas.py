@@ -3,8 +3,6 @@
 The logs are real; the test decides who leads, and what the followers have.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import AsyncIterator

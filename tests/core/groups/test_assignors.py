@@ -1,7 +1,5 @@
 """The server-side assignors, on seeded groups whose members and topics change."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """The consumer group protocol (KIP-848) in a coordinator, without I/O."""
 
-from __future__ import annotations
-
 from uuid import UUID
 
 import pytest

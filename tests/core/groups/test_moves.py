@@ -1,7 +1,5 @@
 """Groups whose coordinator moves to another node, over real logs."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from pathlib import Path

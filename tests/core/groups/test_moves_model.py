@@ -4,15 +4,13 @@ What is committed is known exactly wherever a step waits for the disk; where a c
 write, either outcome is allowed, but a write that was acknowledged must be there, for ever.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import tempfile
 from collections.abc import Coroutine
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from unittest import mock
 
 from hypothesis import HealthCheck, settings
@@ -26,7 +24,6 @@ from tidegate_core.cluster.groups.coordinator import Coordinator
 from tidegate_core.cluster.groups.messages import JoinResult, Protocols
 from tidegate_wire.kafka.messages import ErrorCode
 
-Result = TypeVar("Result")
 Key = tuple[str, int]
 
 NODES = st.integers(0, 2)
@@ -71,7 +68,7 @@ class Moves(RuleBasedStateMachine):
         await cluster.elect(cluster.replicas[0])
         return cluster
 
-    def run(self, job: Coroutine[Any, Any, Result]) -> Result:
+    def run[Result](self, job: Coroutine[Any, Any, Result]) -> Result:
         async def in_time() -> Result:
             async with asyncio.timeout(STEP_S):
                 return await job

@@ -6,8 +6,6 @@ Each line is JSON: `{"committed": end_offset, "producer": id, "sequence": last}`
 `{"failed": "StorageFailed"}`. Producers send with five batches in flight, and send again what was refused.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """A leader's log and a follower's, which a test keeps in sync."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Batches and partitions for the tests of the log."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """No client can tell from offsets that a leader changed."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

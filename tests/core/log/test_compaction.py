@@ -1,7 +1,5 @@
 """Compaction: each key's last value stays, at its offset; nothing else a reader or a producer relies on is lost."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Real processes that are killed, or whose disk fails: whatever was committed is there afterwards, once, in order."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

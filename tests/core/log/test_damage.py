@@ -4,7 +4,6 @@ The rest can be read, and writes continue.
 """
 
 # a test looks at its own files
-from __future__ import annotations
 
 import errno
 import os

@@ -1,7 +1,5 @@
 """Tests which file system operations may be retried after a failure, and which may not."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

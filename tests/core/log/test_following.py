@@ -1,7 +1,5 @@
 """Tests a follower's log: what it accepts and refuses, truncation and reset, and crashes during those."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """Tests a log against a model, a list of records, through appends, truncations, deletions, crashes and reads."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import tempfile

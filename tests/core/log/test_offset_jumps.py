@@ -1,7 +1,5 @@
 """After a loss, a partition's client offsets, its leader epoch and the producer ids continue beyond all used ones."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

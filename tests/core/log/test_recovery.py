@@ -1,7 +1,6 @@
 """Opening a log after a crash: torn tails, flipped bits, missing and damaged files. Nothing committed is dropped."""
 
 # ruff: noqa: ASYNC240  # a test looks at its own files, and nothing else runs meanwhile
-from __future__ import annotations
 
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A replica against a simple model, the list of its batches: whatever it is told to do, and wherever it crashes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """Tests the reset of a log from a leader's snapshot, with a crash at each step."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Plays seeded histories of backups and restores, and checks that each restore passes every offset that was used."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import NamedTuple
 

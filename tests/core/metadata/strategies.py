@@ -1,7 +1,5 @@
 """Metadata records as a controller could write them, drawn by Hypothesis."""
 
-from __future__ import annotations
-
 from uuid import UUID
 
 from hypothesis import strategies as st

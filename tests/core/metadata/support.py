@@ -1,7 +1,5 @@
 """Provides a metadata log on a real disk, for which the test plays the majority."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path

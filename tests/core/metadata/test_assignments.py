@@ -1,7 +1,5 @@
 """Tests which replicas a node should host according to the image, and the settings of topics."""
 
-from __future__ import annotations
-
 from uuid import UUID
 
 import pytest

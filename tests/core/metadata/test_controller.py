@@ -1,7 +1,5 @@
 """Tests the controller on a real log: what it writes, what it refuses, and what happens to interrupted writes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that requests reach the controller from any node, and the features that depend on that."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

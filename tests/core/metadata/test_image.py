@@ -1,7 +1,5 @@
 """The image, record by record, and its snapshots."""
 
-from __future__ import annotations
-
 import json
 from uuid import UUID
 

@@ -1,7 +1,5 @@
 """The metadata log on a disk: what is committed is applied, once and in order, over restarts, snapshots and damage."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from uuid import UUID

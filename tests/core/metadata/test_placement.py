@@ -1,7 +1,5 @@
 """Tests the placement of new partitions."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

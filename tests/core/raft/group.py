@@ -1,7 +1,5 @@
 """A few replicas in memory, whose messages are delivered when a test says so; their logs are lists of epochs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from random import Random
 

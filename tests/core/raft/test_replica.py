@@ -1,7 +1,5 @@
 """Raft for one replica, case by case; the traps are those that other implementations fell into."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

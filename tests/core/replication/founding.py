@@ -3,8 +3,6 @@
 Every message goes through the codec. A process that dies takes its answers with it, as its connections would.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from random import Random

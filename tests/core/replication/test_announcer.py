@@ -1,7 +1,5 @@
 """Tests which nodes receive leadership announcements, and when those are repeated."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Mapping
 from uuid import UUID

@@ -1,7 +1,5 @@
 """Tests how nodes find or create their cluster, and that two clusters are never created."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import wraps

@@ -1,7 +1,5 @@
 """Tests that peer messages survive encoding and decoding, and that malformed ones are refused."""
 
-from __future__ import annotations
-
 import struct
 from dataclasses import fields, is_dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests saving and sending votes, with real replicas and a real vote store but no network."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator

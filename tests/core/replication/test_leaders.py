@@ -1,7 +1,5 @@
 """Tests a node's directory of partition leaders."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from uuid import UUID
 

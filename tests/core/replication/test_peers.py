@@ -1,7 +1,5 @@
 """Tests requests between nodes over TCP: responses on each channel, broken links, and malformed input."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

@@ -1,7 +1,5 @@
 """A reassignment without I/O: where it ends, in how many steps, and what never happens on the way."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 

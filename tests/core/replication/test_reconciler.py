@@ -1,7 +1,5 @@
 """Tests that replicas on a real disk are reconciled with the metadata."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager

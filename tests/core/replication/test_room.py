@@ -1,7 +1,5 @@
 """Tests that `DiskSpace` reports a shortage once, and its end once."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import NamedTuple

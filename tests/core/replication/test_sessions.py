@@ -1,7 +1,5 @@
 """A leader's sessions with its followers, without a network."""
 
-from __future__ import annotations
-
 from typing import cast
 from uuid import UUID
 

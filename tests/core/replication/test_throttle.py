@@ -1,7 +1,5 @@
 """Tests the upper and lower bounds of the recovery throttle, without I/O."""
 
-from __future__ import annotations
-
 from itertools import accumulate
 
 import pytest

@@ -1,13 +1,9 @@
 """A loop whose clock jumps to the next timer instead of waiting for it: hours of timeouts in milliseconds."""
 
-from __future__ import annotations
-
 import asyncio
 import selectors
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 class _NoWaiting(selectors.SelectSelector):
@@ -39,7 +35,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         return self._now_s
 
 
-def in_virtual_time(work: Coroutine[Any, Any, T]) -> T:
+def in_virtual_time[T](work: Coroutine[Any, Any, T]) -> T:
     """Run it to its end."""
     with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
         return runner.run(work)

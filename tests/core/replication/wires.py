@@ -1,7 +1,5 @@
 """Two ends of the nodes' network over TCP: a real `KafkaServer` that answers nodes only, and servers of bare bytes."""
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -102,7 +100,7 @@ async def bare_server(connected: Connected) -> AsyncIterator[Address]:
         tasks.add(task)
         try:
             await connected(reader, writer)
-        except (asyncio.CancelledError, OSError, EOFError):
+        except asyncio.CancelledError, OSError, EOFError:
             pass  # the test is over, or the other side went
         finally:
             tasks.discard(task)

@@ -1,7 +1,5 @@
 """Joins consumer groups and commits offsets over a socket."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

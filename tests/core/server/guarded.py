@@ -1,7 +1,5 @@
 """Runs a core node that requires logins and ACLs, and has a request of each kind for it."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -1,7 +1,5 @@
 """A core node in this process, and a client that sends it single requests in any version."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import datetime

@@ -1,7 +1,5 @@
 """Tests that each API refuses a client without ACLs, and serves one with the rights that the table lists."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import struct
@@ -274,7 +272,7 @@ async def test_a_node_that_comes_back_refuses_nothing_that_was_allowed_meanwhile
             try:
                 async with RawClient.connect(nodes.addresses[3], reader) as client:
                     answers.append(await names_seen(client, **asked))
-            except (OSError, asyncio.IncompleteReadError):  # it does not listen yet, or is cut off
+            except OSError, asyncio.IncompleteReadError:  # it does not listen yet, or is cut off
                 await asyncio.sleep(0.01)
         await starting
         assert {code for answer in answers for code in answer.values()} == {ErrorCode.unknown_topic_or_partition}

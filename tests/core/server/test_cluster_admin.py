@@ -1,7 +1,5 @@
 """What admin clients ask of a cluster, through any of its nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import AsyncIterator
@@ -543,7 +541,7 @@ async def test_a_node_that_hears_no_controller_turns_clients_away_until_it_hears
             try:
                 async with RawClient.connect(nodes.addresses[node_id]) as client:
                     await client.ask(api, **fields)
-            except (OSError, asyncio.IncompleteReadError):
+            except OSError, asyncio.IncompleteReadError:
                 return False
             return True
 
@@ -602,7 +600,7 @@ async def test_a_node_that_is_cut_off_serves_what_it_leads(tmp_path: Path) -> No
             try:
                 async with RawClient.connect(nodes.addresses[1]) as other:
                     await other.ask(Api.METADATA, topics=[{"name": "t"}])
-            except (OSError, asyncio.IncompleteReadError):
+            except OSError, asyncio.IncompleteReadError:
                 return True
             return False
 

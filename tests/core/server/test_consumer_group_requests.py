@@ -1,7 +1,5 @@
 """The requests of the consumer group protocol (KIP-848) over a socket, with regular expressions and ACLs."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -3,8 +3,6 @@
 The faults are injected into the node's own disk calls.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

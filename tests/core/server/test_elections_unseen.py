@@ -1,7 +1,5 @@
 """Tests that every API reports the same offsets after elections as it would without them."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

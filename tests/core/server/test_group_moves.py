@@ -1,7 +1,5 @@
 """Consumer groups whose coordinator has just become another node, which their members do not know yet."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

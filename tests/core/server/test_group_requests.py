@@ -1,7 +1,5 @@
 """Consumer groups over a socket, in every version, and over a restart."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that broken, slow or malicious clients are refused without affecting other clients."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random
@@ -217,7 +215,7 @@ async def test_more_connections_than_allowed_are_closed_and_room_is_used_again(t
         async def serves():
             try:
                 assert await is_serving(address)
-            except (OSError, asyncio.IncompleteReadError):  # the node has not seen the others go yet
+            except OSError, asyncio.IncompleteReadError:  # the node has not seen the others go yet
                 return False
             return True
 

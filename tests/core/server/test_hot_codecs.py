@@ -1,7 +1,5 @@
 """The hand-written Produce and Fetch codecs against kio's, which know nothing of each other."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """docs/reference/kafka-clients.md names the APIs that are served, and the tools that tests run."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests listeners and user logins, with this project's Kafka client and with third-party ones."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

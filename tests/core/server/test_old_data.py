@@ -4,8 +4,6 @@
 committed offset and a producer id.
 """
 
-from __future__ import annotations
-
 import json
 import tarfile
 from pathlib import Path

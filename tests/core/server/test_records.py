@@ -1,7 +1,5 @@
 """Produce, Fetch and positions, asked over a socket in the versions that clients use."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Starting and stopping a node."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

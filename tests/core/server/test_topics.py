@@ -1,7 +1,5 @@
 """Topics, their settings and the node's: what admin clients ask."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import struct

@@ -1,7 +1,5 @@
 """Tests changing the metadata's voters in a running cluster, through any node and with Kafka's error codes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

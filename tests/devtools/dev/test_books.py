@@ -1,7 +1,5 @@
 """Tests the restart backoff, the sequence check and the status line's rates of `tidegate dev`."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

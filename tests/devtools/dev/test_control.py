@@ -1,7 +1,5 @@
 """Tests the control protocol of `tidegate dev`: valid commands round-trip, and invalid ones get a clear refusal."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

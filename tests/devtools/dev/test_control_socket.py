@@ -1,7 +1,5 @@
 """Tests the control socket with commands that are answered, refused or malformed, and with no server."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import stat
@@ -43,7 +41,7 @@ async def test_noise_and_silence_disturb_nobody(tmp_path: Path) -> None:
                 writer.write(noise)
                 writer.write_eof()
                 await reader.read()
-            except (ConnectionResetError, BrokenPipeError):
+            except ConnectionResetError, BrokenPipeError:
                 pass  # it had heard enough
             finally:
                 writer.close()

@@ -1,7 +1,5 @@
 """docs/start/try-it.md shows every command of `tidegate dev`, and only options that it has."""
 
-from __future__ import annotations
-
 import re
 
 import typer.main

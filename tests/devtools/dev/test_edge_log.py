@@ -1,7 +1,5 @@
 """Tests reading the stored and buffered counts from the event log of a running edge."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.edge.support import event, open_log

@@ -1,7 +1,5 @@
 """Tests the choice between requested, saved and default ports, and what happens when they are in use."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Tests stopping an earlier run's processes, and supervising real processes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Tests the state file and its directory: it round-trips, a damaged one is refused, and other files are left alone."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

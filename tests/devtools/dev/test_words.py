@@ -1,7 +1,5 @@
 """Tests the texts of `tidegate dev`: the welcome, and the conclusions of its fault demonstrations."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from dataclasses import replace

@@ -10,6 +10,7 @@ import signal
 import socket
 import sys
 import weakref
+lazy import subprocess
 
 VARIABLE = "FORK_SERVER"
 """The path of the server's socket. Without it, as in the benchmarks, every start is a real one."""
@@ -38,8 +39,6 @@ class Forked:
 
     def wait(self, timeout_s=None):
         if self.poll(timeout_s) is None:
-            import subprocess  # noqa: PLC0415 # it would double the script's start-up time
-
             raise subprocess.TimeoutExpired("tidegate", timeout_s)
         return self._code
 

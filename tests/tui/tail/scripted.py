@@ -1,7 +1,5 @@
 """Events for tests of the tail, and a feed whose tails, failures and traces a test scripts."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -1,7 +1,5 @@
 """Runs the monitor on a scripted feed, and presses its keys."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass

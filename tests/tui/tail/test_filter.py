@@ -1,7 +1,5 @@
 """The filter line: what it lets through, and where it says it is wrong."""
 
-from __future__ import annotations
-
 import json
 import time
 

@@ -1,7 +1,5 @@
 """Tests that full garbage collections run while the keyboard is idle."""
 
-from __future__ import annotations
-
 import gc
 
 from rich.segment import Segment

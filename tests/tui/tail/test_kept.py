@@ -1,7 +1,5 @@
 """What a tail keeps, compares and collects, and that none of it grows without bound."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

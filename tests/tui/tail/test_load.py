@@ -3,8 +3,6 @@
 The tests check counts and not times. `python -m bench monitor` measures the speed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests that no payload can affect the terminal."""
 
-from __future__ import annotations
-
 import json
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """How tail, trace and integrity look after a few keys; `pytest --snapshot-update` draws them anew."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any

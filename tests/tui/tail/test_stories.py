@@ -1,7 +1,5 @@
 """Stories of key presses in the tail, the trace and the integrity screen: what a person does, and what is then seen."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

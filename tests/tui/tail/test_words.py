@@ -1,7 +1,5 @@
 """Tests the texts of timelines, verdicts, rows and shell commands."""
 
-from __future__ import annotations
-
 import shlex
 from dataclasses import replace
 

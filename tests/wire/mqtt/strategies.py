@@ -1,7 +1,5 @@
 """Hypothesis strategies for every packet of both versions."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from hypothesis import strategies as st

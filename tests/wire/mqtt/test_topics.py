@@ -1,7 +1,5 @@
 """Topic filters match as the specification says, also through the tree."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

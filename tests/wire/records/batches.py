@@ -1,7 +1,5 @@
 """Provides what the record batch tests share: strategies, and hand-written batches that can be malformed."""
 
-from __future__ import annotations
-
 from crc32c import crc32c
 from hypothesis import strategies as st
 

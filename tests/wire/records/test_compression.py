@@ -3,8 +3,6 @@
 Also tests an edge without cramjam.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import subprocess

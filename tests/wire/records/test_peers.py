@@ -1,7 +1,5 @@
 """Batches exchanged with kafka-python and aiokafka, which read and build them by the same specification."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Records through build and read, and everything that can be wrong with what someone else built."""
 
-from __future__ import annotations
-
 import sys
 import threading
 

@@ -1,7 +1,5 @@
 """Applies the SDK's rule for counters to readings that arrive one by one, in bounded memory."""
 
-from __future__ import annotations
-
 from bisect import insort
 from operator import itemgetter
 from typing import Final

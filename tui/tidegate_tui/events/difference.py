@@ -1,7 +1,5 @@
 """Compares a JSON payload with the previous payload of the same device on the same topic."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections import OrderedDict

@@ -1,7 +1,5 @@
 """Formats an event as one row of a list, or as its full metadata and headers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from typing import Final, NamedTuple
@@ -163,5 +161,5 @@ def full_time(time_ms: int | None) -> str:
         return ""
     try:
         return f"{datetime.fromtimestamp(time_ms / 1000, UTC):%Y-%m-%d %H:%M:%S}.{time_ms % 1000:03d} UTC"
-    except (OverflowError, ValueError, OSError):
+    except OverflowError, ValueError, OSError:
         return f"{time_ms} ms since 1970"

@@ -1,10 +1,8 @@
 """Chooses and formats the values of an event that the monitor shows, and finds fields in JSON by their path."""
 
-from __future__ import annotations
-
 import json
 from itertools import islice
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from tidegate.event import Event
 from tidegate.values import VALUES_MAX, PayloadValues, Value, read_values
@@ -24,7 +22,7 @@ _METADATA: Final = frozenset(
 )  # fmt: skip
 """Top-level fields that describe a message and not a measurement."""
 
-Scalar: TypeAlias = str | int | float | bool | None
+type Scalar = str | int | float | bool | None
 
 
 class _Missing:
@@ -43,7 +41,7 @@ def parsed(payload: bytes) -> Any:
         return MISSING
     try:
         return json.loads(payload.rstrip(b"\0"))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return MISSING
 
 

@@ -14,8 +14,6 @@ Regular expressions use RE2, which runs in linear time, so that no pattern or pa
 look-around and no back-references. Only the beginning of a large payload is searched.
 """
 
-from __future__ import annotations
-
 import math
 import operator
 import re

@@ -4,8 +4,6 @@ Only the first part of a large payload is formatted, so the cost is bounded. `ex
 formatting it can't fail.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -1,7 +1,5 @@
 """Draws values over time with text characters: numbers as lines of braille dots or marks, and states as bands."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Sequence

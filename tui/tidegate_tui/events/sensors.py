@@ -3,8 +3,6 @@
 A row is one field, in one unit, of a sensor as `tidegate.sensors` identifies it.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable
 from typing import Final, NamedTuple

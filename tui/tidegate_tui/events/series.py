@@ -3,8 +3,6 @@
 Each value counts at its own time. A mapping decides whether the values are measurements, a state or a counter.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import zip_longest

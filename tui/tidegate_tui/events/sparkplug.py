@@ -1,7 +1,5 @@
 """Presents Sparkplug B events as the fields and sensors that the monitor shows."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Final

@@ -1,10 +1,8 @@
 """Holds the state of the Tail screen: the newest events, those that match the filter, and their counts."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from tidegate.event import Event, metadata_bytes
 from tidegate_tui.events.difference import LastPayloads
@@ -195,7 +193,7 @@ class TailState:
 
 # Events as rows of a table for a file.
 
-Cell: TypeAlias = str | int | None
+type Cell = str | int | None
 
 COLUMNS: Final = (
     "stream", "partition", "offset", "edge", "device", "topic", "sequence", "event_time_ms", "receive_time_ms",

@@ -1,7 +1,5 @@
 """Formats a trace as a timeline, with the duration between steps that used the same clock."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Final
@@ -80,7 +78,7 @@ def time_of_day(time_ms: int | None) -> str:
         return ""
     try:
         return f"{datetime.fromtimestamp(time_ms / 1000, UTC):%H:%M:%S}.{time_ms % 1000:03d}"
-    except (OverflowError, ValueError, OSError):
+    except OverflowError, ValueError, OSError:
         return f"{time_ms} ms"
 
 

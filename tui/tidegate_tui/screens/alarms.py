@@ -1,7 +1,5 @@
 """Shows the Alarms screen: the alarms that the alarm service has raised and not cleared."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import ClassVar, Final
 

@@ -5,8 +5,6 @@ A screen defines its widgets (`compose_body`), draws a snapshot (`show`) and des
 has.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Collection, Mapping, Sequence
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Runs the actions that change the cluster. Each needs `--write`, and a typed name as confirmation."""
 
-from __future__ import annotations
-
 from collections.abc import Coroutine
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Shows the Cluster screen: core nodes and their disks, bridges, and leader elections."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import ClassVar, Final
 

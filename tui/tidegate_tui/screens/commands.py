@@ -1,7 +1,5 @@
 """Shows the Commands screen: where each pending command waits, and how recent commands ended."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import ClassVar, Final, NamedTuple
 

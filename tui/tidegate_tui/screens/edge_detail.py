@@ -1,7 +1,5 @@
 """Shows one site in detail: its state, its rate over time, its streams and its devices."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from typing import ClassVar, Final
 

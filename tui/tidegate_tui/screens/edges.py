@@ -1,7 +1,5 @@
 """Shows the Sites screen: the state, backlog and rates of every site, the worst first."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import ClassVar, Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Shows the Groups screen: all consumer groups, and the members and partitions of one group."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import ClassVar, Final
 

@@ -1,10 +1,8 @@
 """Shows the Integrity screen, which compares acknowledged, committed and read events for each edge and stream."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, ClassVar, Final, cast
+from typing import ClassVar, Final, cast
 
 from textual.app import ComposeResult
 from textual.content import Content
@@ -32,9 +30,7 @@ from tidegate_tui.text import safe_text
 from tidegate_tui.widgets.rows import Cell, Column, LazyCells, Row
 from tidegate_tui.widgets.table import LiveTable, TablePane, table_export
 from tidegate_wire.uplink.event import EDGES_STREAM
-
-if TYPE_CHECKING:
-    from tidegate_tui.screens.tail import TailScreen
+lazy from tidegate_tui.screens.tail import TailScreen
 
 # Whether every acknowledged event is accounted for, in words.
 

@@ -1,7 +1,5 @@
 """Shows the Overview screen: the pipeline, the worst sites, backlogs and alerts."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import ClassVar, Final
 

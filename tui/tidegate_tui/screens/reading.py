@@ -1,7 +1,5 @@
 """Reads events for a screen without holding up the keyboard."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Shows a plot of several sensors over a time range that the user chooses."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import ClassVar, Final
 

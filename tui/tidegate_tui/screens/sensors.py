@@ -1,7 +1,5 @@
 """Shows the Sensors screen: the last value, age and trend of every sensor, with search and a way to plot them."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from typing import ClassVar, Final, NamedTuple

@@ -1,7 +1,5 @@
 """Shows the latest log lines of a site's edge, which it sends over its uplink on request."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import ClassVar, Final
 

@@ -1,7 +1,5 @@
 """Shows the Streams screen: all streams, and the partitions of one stream."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import ClassVar, Final
 

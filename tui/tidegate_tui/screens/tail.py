@@ -1,8 +1,6 @@
 """Shows the Tail screen: the live events of one stream, with a filter, a detail pane and a plot."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, ClassVar, Final, cast
+from typing import ClassVar, Final, cast
 
 from textual import work
 from textual.app import ComposeResult
@@ -32,9 +30,7 @@ from tidegate_tui.symbols import Symbols, Tone, health_tone, tone_style
 from tidegate_tui.text import fitted, plain, safe_text
 from tidegate_tui.widgets.tail import EventDetail, EventList, FilterLine, PlotView
 from tidegate_wire.errors import TidegateError
-
-if TYPE_CHECKING:
-    from tidegate_tui.screens.trace import TraceScreen
+lazy from tidegate_tui.screens.trace import TraceScreen
 
 DRAWS_PER_S: Final = 10
 """How often the list is redrawn while events arrive. Nobody can read faster."""

@@ -1,7 +1,5 @@
 """Shows the Trace screen: when one event passed each hop."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import ClassVar, Final
 

@@ -8,8 +8,6 @@ Browsers let any web page open a WebSocket to 127.0.0.1, so the server also requ
 page. When it listens on loopback, it requires a loopback Host header, which defeats DNS rebinding.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import secrets

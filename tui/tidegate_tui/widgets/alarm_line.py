@@ -1,7 +1,5 @@
 """Words an alarm for one line, and sums up the open alarms on the overview."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from textual.content import Content

@@ -1,7 +1,5 @@
 """Draws the bars around every screen: the header, the ages of the data, and the keys."""
 
-from __future__ import annotations
-
 from typing import ClassVar, Final, NamedTuple
 
 from textual import events

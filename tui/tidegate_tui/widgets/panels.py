@@ -1,7 +1,5 @@
 """Draws the panels of the overview and the detail screens: facts, rate charts, backlogs and the worst edges."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterable
 from operator import attrgetter

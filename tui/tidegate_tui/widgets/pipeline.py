@@ -1,7 +1,5 @@
 """Draws the pipeline on the overview: a box for each hop, and arrows between them."""
 
-from __future__ import annotations
-
 from typing import ClassVar, Final
 
 from textual import events

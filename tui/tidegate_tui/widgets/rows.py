@@ -1,11 +1,9 @@
 """Defines the rows and columns of a table, and lays them out, filters and sorts them. It needs no terminal."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from operator import attrgetter, itemgetter
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from tidegate_tui.symbols import Tone
 
@@ -15,8 +13,6 @@ _NEEDED_MAX: Final = 48
 """One absurdly long name must not push all other columns out."""
 _NAME_WIDTH_MIN: Final = 12
 """Names are shortened to this width before any other column is."""
-
-Thing = TypeVar("Thing")
 
 
 class Cell(NamedTuple):
@@ -30,7 +26,7 @@ class Cell(NamedTuple):
     """Sorts the cell in place of `value`, for a word whose order is not alphabetical."""
 
 
-class LazyCells(Generic[Thing]):
+class LazyCells[Thing]:
     """Formats each cell of a row when it is first needed. Most rows of a long table are never visible.
 
     Args:
@@ -116,7 +112,7 @@ def place_columns(columns: Sequence[Column], width: int, contents: Sequence[int]
         if columns[worst].rank == 0:
             break
         indexes.remove(worst)
-    widths = list(map(max, usual, needed))
+    widths = list(map(max, usual, needed, strict=False))
 
     def readiness_to_narrow(index: int) -> tuple[int, bool, int]:
         padding = max(0, widths[index] - needed[index])

@@ -4,8 +4,6 @@ Textual's DataTable lays out every cell, which is too slow for thousands of rows
 are plain values, and only the visible lines are rendered.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """Defines the widgets of the Tail screen: the event list, the detail pane, the filter line and the plot."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import StrEnum
 from typing import ClassVar, Final

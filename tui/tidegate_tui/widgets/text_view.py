@@ -1,7 +1,5 @@
 """Draws lines of styled text in a scrolling view. Only the visible lines are rendered."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import ClassVar
 

@@ -4,8 +4,6 @@ An ACL allows or denies a principal an operation on the resources that match its
 denied, and a deny overrides every allow. Sources: KIP-11, KIP-290 (prefixes), KIP-679 (write access to any topic).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from enum import IntEnum
 from typing import Final, NamedTuple

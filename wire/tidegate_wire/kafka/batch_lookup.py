@@ -4,8 +4,6 @@ A bridge may not read events, so the answer has only numbers from the batch's he
 On Apache Kafka the bridge fetches the batch instead. Both use `identify`, so they judge a batch by the same rule.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from contextlib import suppress

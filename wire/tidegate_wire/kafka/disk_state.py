@@ -1,7 +1,5 @@
 """Defines the read-only setting in which a node of the built-in core reports that its disk is full."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Final
 

@@ -5,8 +5,6 @@ fails. Five wrong bytes could crash a node. So each message is first scanned by 
 schema.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import fields
 from functools import cache, partial

@@ -5,15 +5,13 @@ kio has no schema raises `MessageError`. Source: the Kafka protocol guide, and K
 flexible request header, the client id is still a string with an int16 length.
 """
 
-from __future__ import annotations
-
 import io
 import struct
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import cache
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from kio.index import load_request_schema, load_response_schema
 from kio.schema.errors import ErrorCode
@@ -43,8 +41,6 @@ __all__ = [
 _LENGTH: Final = struct.Struct(">i")
 _REQUEST_HEADER: Final = struct.Struct(">hhih")  # api key, api version, correlation id, client id's length
 _RESPONSE_HEADER: Final = struct.Struct(">ii")  # frame length, correlation id
-
-R = TypeVar("R")
 
 
 class MessageError(ValueError):
@@ -138,7 +134,7 @@ def encode_response(response: ResponsePayload, correlation_id: int) -> bytes:
     return bytes(frame)
 
 
-def decode_response(schema: type[R], frame: bytes | memoryview) -> tuple[int, R]:
+def decode_response[R](schema: type[R], frame: bytes | memoryview) -> tuple[int, R]:
     """Read a response of type `schema`; `frame` is without its length. Returns correlation id and message.
 
     Raises:

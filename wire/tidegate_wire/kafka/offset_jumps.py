@@ -3,8 +3,6 @@
 A node returns the jumps of its replicas as the topic setting `JUMPS_SETTING`, if a request names that setting.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ A record applies to one topic id, and only while that topic's `retention.ms` is 
 forever. Operators and bridges write different keys, so that a bridge can never overwrite what an operator has chosen.
 """
 
-from __future__ import annotations
-
 from typing import Final, Literal, NamedTuple
 
 from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get, to_json

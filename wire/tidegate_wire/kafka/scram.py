@@ -8,8 +8,6 @@
 The password never travels, and what the server stores is not enough to log in with.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import re

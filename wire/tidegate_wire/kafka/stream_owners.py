@@ -4,8 +4,6 @@ These records have keys of their own, which earlier versions skip. Operators and
 a bridge can never overwrite what an operator has decided. A record applies to one topic id, so it ends with its topic.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from enum import StrEnum

@@ -4,8 +4,6 @@ A record's key is a stream's name. With it, a deleted stream is created again as
 from a restore to before the stream existed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace

@@ -4,8 +4,6 @@
 into a `ReceivedMessage`. It leaves an incomplete, oversized or malformed PUBLISH for `next_received` to deal with.
 """
 
-from __future__ import annotations
-
 import re
 import struct
 from contextlib import suppress
@@ -258,7 +256,7 @@ class Decoder:
             topic = self._topics.known.get(raw_topic)
             if topic is None:
                 topic = "" if not raw_topic and fields and "topic_alias" in fields else self._topics.decode(raw_topic)
-        except (MqttError, IndexError):
+        except MqttError, IndexError:
             return None
         if end < size:
             self._offset = end

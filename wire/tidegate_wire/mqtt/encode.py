@@ -3,8 +3,6 @@
 A value that no packet can carry raises ValueError, because it is a bug in the caller and not a peer's fault.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Final
 

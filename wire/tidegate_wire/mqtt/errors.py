@@ -9,8 +9,6 @@ TidegateError
         +-- OverLimitError             the code given: MQTT allows it, a limit of ours does not
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 
 from tidegate_wire.errors import TidegateError

@@ -1,7 +1,5 @@
 """Holds the application messages that the decoder takes out of PUBLISH packets."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field

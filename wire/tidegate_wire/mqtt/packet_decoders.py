@@ -3,8 +3,6 @@
 Each function reads from a `Reader`, and raises an MqttError for anything that the specification forbids.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

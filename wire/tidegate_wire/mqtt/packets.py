@@ -1,7 +1,5 @@
 """Defines every packet of MQTT 3.1.1 and 5 as a dataclass. `properties` is empty in 3.1.1."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import Final

@@ -1,7 +1,5 @@
 """Reads and writes the data types that MQTT packets consist of (section 1.5 of MQTT 3.1.1 and of MQTT 5)."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """Defines the 27 MQTT 5 properties (section 2.2.2) and the packets that may carry them, and their encoding."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, IntEnum, auto

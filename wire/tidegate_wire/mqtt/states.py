@@ -9,8 +9,6 @@ its CONNECT waits until the login is accepted. A full socket or intake pauses re
 `ClientConnection` is the client's whole end. The server's end is in `tidegate_broker.connections.connection`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from enum import Enum, auto
 from typing import Final, NamedTuple

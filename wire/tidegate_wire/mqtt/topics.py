@@ -1,9 +1,7 @@
 """Checks and matches topic names and topic filters (MQTT 5, sections 4.7 and 4.8.2)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from tidegate_wire.mqtt.errors import MalformedPacketError, OverLimitError, ProtocolViolationError, ReasonCode
 from tidegate_wire.mqtt.primitives import decode_utf8, decode_without_controls
@@ -121,10 +119,7 @@ def split_shared(text: str) -> SharedFilter | None:
     return SharedFilter(group, topic_filter)
 
 
-V = TypeVar("V")
-
-
-class _Node(Generic[V]):
+class _Node[V]:
     __slots__ = ("children", "value")
 
     def __init__(self) -> None:
@@ -132,7 +127,7 @@ class _Node(Generic[V]):
         self.value: V | None = None
 
 
-class TopicTree(Generic[V]):
+class TopicTree[V]:
     """One value for each path of topic levels."""
 
     def __init__(self) -> None:

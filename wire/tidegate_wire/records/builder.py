@@ -5,8 +5,6 @@
 All lengths are zigzag varints; -1 is null. What precedes the body (`RecordBatchBuilder`) depends on the batch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from operator import add
 from typing import Final
@@ -163,7 +161,7 @@ class RecordBatchBuilder:
         if len(set(map(len, deltas.values()))) == 1:
             shared_bytes += len(times[0])
         else:
-            sizes = list(map(add, sizes, map(len, times)))
+            sizes = list(map(add, sizes, map(len, times), strict=True))
         lengths = {size: encode_varint(shared_bytes + size) for size in distinct(sizes)}
         offsets = SMALL_VARINTS[start:end] if end <= SMALL_VARINTS_COUNT else map(encode_varint, range(start, end))
         parts = [b""] * (4 * len(bodies))

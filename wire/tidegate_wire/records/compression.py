@@ -4,8 +4,6 @@ The input is untrusted, so each codec stops at a limit on its output before allo
 always installed, and gzip is in the standard library. snappy and LZ4 need cramjam, which an edge does not install.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from collections.abc import Callable, Iterator
@@ -150,7 +148,7 @@ def decompressed_bytes_max(codec: int, data: Buffer) -> int:
             return stated if stated >= 0 else _zstd_output_bytes_max(data)
         if codec == Compression.LZ4:
             return _lz4_output_bytes_max(memoryview(data))
-    except (zstandard.ZstdError, MalformedRecords):
+    except zstandard.ZstdError, MalformedRecords:
         return len(data)
     if codec == Compression.GZIP:
         return int.from_bytes(data[-4:], "little")

@@ -9,8 +9,6 @@ BatchError               the bytes are not a record batch that can be used; the 
 +-- CodecMissing         a codec whose package is not installed; the message names the extra that brings it
 """
 
-from __future__ import annotations
-
 
 class BatchError(ValueError):
     """The bytes are not a record batch that can be used; the message says why."""

@@ -1,7 +1,5 @@
 """Estimates and limits the memory that record batches take in a consumer, without decompressing them."""
 
-from __future__ import annotations
-
 import struct
 from typing import Final
 

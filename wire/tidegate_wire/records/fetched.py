@@ -1,7 +1,5 @@
 """Reads the batches of a Fetch response and skips what can't be read, so that one bad batch does not stop a reader."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 

@@ -4,8 +4,6 @@ Source: the Kafka protocol guide, "Record Batch" (magic 2, KIP-98). The CRC cove
 a log may set the base offset and the leader epoch without recomputing it.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from enum import IntEnum

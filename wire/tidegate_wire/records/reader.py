@@ -1,7 +1,5 @@
 """Reads the records of a batch. Every length in it was written by someone else, and is checked before it is used."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 

@@ -3,8 +3,6 @@
 The records, the producer and the sequence stay the same, so a cluster recognises a retransmission in any codec.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Encodes and decodes zigzag varints: 7 bits a byte, lowest first, with the sign in the lowest bit."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tidegate_wire.records.errors import MalformedRecords

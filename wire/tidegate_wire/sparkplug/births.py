@@ -4,8 +4,6 @@ Bridges copy each birth into `BIRTHS_STREAM` before they produce the batch that 
 the headers `edge`, `topic`, `sequence` and `received` of the event, and the header `stream`.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter
 from operator import attrgetter

@@ -1,7 +1,5 @@
 """Decodes and encodes Sparkplug B payloads."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterable, Iterator
 from typing import Any, Final

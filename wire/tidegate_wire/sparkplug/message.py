@@ -1,7 +1,5 @@
 """A decoded Sparkplug B message, and what must be known about its node to decode it."""
 
-from __future__ import annotations
-
 import base64
 import json
 import math

@@ -4,8 +4,6 @@ Text is declared as bytes, so that one string that is not UTF-8 does not make a 
 live in a pool of their own, so they can't clash with another Sparkplug library in the same process.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory

@@ -1,7 +1,5 @@
 """Follows each Sparkplug node through its births, data and deaths, and gives each message its `Context`."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Parses Sparkplug B topics: `spBv1.0/GROUP/TYPE/NODE[/DEVICE]`."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 PREFIX: Final = "spBv1.0/"

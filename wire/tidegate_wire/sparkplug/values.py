@@ -1,7 +1,5 @@
 """Converts Sparkplug B's protobuf values to Python values, according to their datatypes."""
 
-from __future__ import annotations
-
 import struct
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ A bridge sends the list on the `welcome` topic, after the handshake and whenever
 edges that have offered `Feature.BRIDGES`. With `spread_sites`, the list also has a `Spread`, which older edges ignore.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass

@@ -1,7 +1,5 @@
 """Defines a bridge's status report, which it writes to `tidegate.bridges` every few seconds."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass
 from typing import Any, Final, NamedTuple, Self

@@ -5,8 +5,6 @@ A bridge confirms every message at once, and keeps a batch until the core can ta
 `STILL_WAITING` now and then, which keeps it connected.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final, Self
 

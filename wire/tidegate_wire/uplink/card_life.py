@@ -1,7 +1,5 @@
 """Estimates an SD card's life from the figures in a status report. `status`, `doctor` and the alerts all use it."""
 
-from __future__ import annotations
-
 from typing import Final
 
 ERASE_CYCLES: Final = 1_000

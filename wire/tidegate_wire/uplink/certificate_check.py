@@ -8,8 +8,6 @@ never holds a certificate or a refusal: for those, it sends the edge to the join
 change, the bridge publishes `NOTIFICATION`, and the edge checks again.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any, Final, Self
 

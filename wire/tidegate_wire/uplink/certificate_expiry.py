@@ -1,7 +1,5 @@
 """Defines how bridges, nodes and sinks report when their certificates expire."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

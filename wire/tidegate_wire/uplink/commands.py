@@ -8,8 +8,6 @@ An edge polls only after a notification (`RING`) or when it has outcomes, and re
 command is known everywhere by its edge and its id, never by an offset: a rolled-back core can use offsets again.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import re

@@ -5,8 +5,6 @@ real topic, a zero byte and the real payload. Only batches, acknowledgements and
 kind has its own history. Commands, accounts, settings and certificates travel in other messages.
 """
 
-from __future__ import annotations
-
 import zlib
 from binascii import crc_hqx
 from typing import Final, NamedTuple

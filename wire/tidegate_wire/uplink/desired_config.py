@@ -4,8 +4,6 @@ The answer is the reported configuration: the document that the edge then uses. 
 for that report.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

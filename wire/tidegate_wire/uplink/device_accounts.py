@@ -5,12 +5,10 @@ answers with a digest of all its accounts. A command without a payload only asks
 with `export_from` also for a page of the accounts. An edge of 0.3.0 refuses that field.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.uplink.commands import PAGE_BYTES
@@ -27,8 +25,6 @@ SITE_BYTES_MAX: Final = 16 * 1024 * 1024 - 64
 
 _FILTER_LISTS: Final = ("publish", "subscribe", "deny")
 _FIELDS: Final = ("password_hash", *_FILTER_LISTS, "shared")
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -129,7 +125,7 @@ class AccountUpdate:
         """Return the accounts after this update."""
         return self.without_removed(accounts) | dict(self.accounts)
 
-    def without_removed(self, accounts: Mapping[str, T]) -> dict[str, T]:
+    def without_removed[T](self, accounts: Mapping[str, T]) -> dict[str, T]:
         """Return a copy without the accounts that this update removes."""
         kept, first, before = dict(accounts), self.complete_from, self.complete_before
         covered = [] if first is None else [one for one in kept if first <= one and (before is None or one < before)]

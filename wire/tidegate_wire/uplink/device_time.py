@@ -1,7 +1,5 @@
 """Judges a time that a device gave by how far it is ahead of the event's arrival. It does no I/O."""
 
-from __future__ import annotations
-
 from typing import Final, Literal
 
 SKEW_MS_MAX: Final = 120_000

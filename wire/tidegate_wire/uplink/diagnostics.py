@@ -4,8 +4,6 @@ Both are commands to the edge itself, so they need the same rights as desired co
 the core, so the edge removes secrets from them and limits their size.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass

@@ -9,14 +9,11 @@ headers    `edge` the edge's id, `topic` the MQTT topic, `sequence` the edge's n
            properties as they came; one that would hide a header of ours has `user.` before its name
 """
 
-from __future__ import annotations
-
 import re
 import zlib
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-if TYPE_CHECKING:
-    from tidegate_wire.mqtt import ReceivedMessage
+lazy from tidegate_wire.mqtt import ReceivedMessage
 
 HEADER_EDGE: Final = "edge"
 HEADER_TOPIC: Final = "topic"

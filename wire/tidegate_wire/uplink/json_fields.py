@@ -1,7 +1,5 @@
 """Reads the uplink's JSON objects field by field. Errors name the field that is missing or has the wrong type."""
 
-from __future__ import annotations
-
 import json
 import math
 import reprlib
@@ -169,7 +167,7 @@ def lenient_fields(payload: bytes) -> Mapping[str, Any]:
     """Return the fields of a JSON object. Any other payload has none."""
     try:
         fields = json.loads(payload)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
     return fields if isinstance(fields, dict) else {}
 

@@ -5,8 +5,6 @@ The bridge gives each copy a key that begins with the id of the edge that sent i
 values when the side stream is compacted.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 LATEST_PREFIX: Final = "tidegate.latest."

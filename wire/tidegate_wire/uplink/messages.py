@@ -4,8 +4,6 @@ All messages but `Batch` are JSON objects, so that `mosquitto_sub -t 'tidegate/v
 are ignored, so that an older version understands a newer one.
 """
 
-from __future__ import annotations
-
 import struct
 from dataclasses import asdict, dataclass, field
 from enum import StrEnum

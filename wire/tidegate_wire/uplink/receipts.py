@@ -7,8 +7,6 @@ A core that is rolled back loses the end of each partition. So the edge first se
 partition, with one sample. If that one is short, it repeats the handshake with all receipts and samples.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import StrEnum

@@ -5,8 +5,6 @@ Each opening of a log starts an epoch with a random name, so two copies of a log
 the same epochs. No clock is involved.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 

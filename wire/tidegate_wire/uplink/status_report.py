@@ -12,8 +12,6 @@ monitor --Watch, in tidegate.watches--> every bridge --Call--> edge --StatusRepo
 crashed soon ends.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field

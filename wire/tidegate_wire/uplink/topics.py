@@ -1,7 +1,5 @@
 """Builds and parses the uplink's topics, `tidegate/v1/{edge}/{kind}`."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from enum import StrEnum

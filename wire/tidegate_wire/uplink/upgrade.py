@@ -3,8 +3,6 @@
 An edge answers an upgrade request at once. Its status reports then carry the progress and the outcome.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import asdict, dataclass
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """Works out changes to the device accounts, and saves them in the CA's folder."""
 
-from __future__ import annotations
-
 import secrets
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence

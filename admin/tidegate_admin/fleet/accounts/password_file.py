@@ -1,7 +1,5 @@
 """Sets passwords in the file that an edge keeps itself, as its `password_file`."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Accounts are published while the folder is locked, so that the gateway gets chan
 saved. The gateway does not overwrite a site whose accounts may be newer than the folder's, unless it is told to.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress

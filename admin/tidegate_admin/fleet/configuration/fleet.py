@@ -1,7 +1,5 @@
 """Parses a fleet's desired configuration file, and compares documents. It does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Records what `config apply` replaces, and builds the declarations that bring it back. It does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace

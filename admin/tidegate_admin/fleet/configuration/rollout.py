@@ -1,12 +1,10 @@
 """Compares sites with a fleet file, and declares their desired configuration: `config diff`, `apply` and `rollback`."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from tidegate_admin.fleet.configuration.fleet import FleetFile, SentDocuments, differences
 from tidegate_admin.fleet.configuration.history import History
@@ -48,8 +46,6 @@ _RELEASED_STATES: Final = {
 
 _RELEASED_STATUSES: Final = {Status.ANSWERED: Status.APPLIED, Status.ROLLED_BACK: Status.REFUSED}
 _PENDING: Final = UNDER_WAY | {State.OVERDUE}
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -237,7 +233,7 @@ class ConfigurationPlan:
             return max(last, key=lambda one: one.version, default=None)
         return answered if answered and answered.version == version else document_at(track, version)
 
-    async def _answers(self, names: Iterable[str], handler: str, decode: Callable[[bytes], T]) -> dict[str, T]:
+    async def _answers[T](self, names: Iterable[str], handler: str, decode: Callable[[bytes], T]) -> dict[str, T]:
         """Query the edges, and return the answers that arrive in time."""
         answers: dict[str, T] = {}
         request = SiteRequest(handler, {name: [b""] for name in names}, expires_s=ASK_TIMEOUT_S)

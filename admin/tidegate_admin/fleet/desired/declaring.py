@@ -1,7 +1,5 @@
 """Gives a command one way to change the desired state, and to wait for the sites."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import time

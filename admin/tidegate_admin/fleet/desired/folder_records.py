@@ -3,8 +3,6 @@
 The folder is the original of labels and accounts, and has a copy of the declarations. Nothing flows the other way.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final

@@ -1,10 +1,8 @@
 """Turns the progress of sites into the outcomes that a waiting command prints. It does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from tidegate_admin.fleet.rollout.engine import Fleet, why_not_online
 from tidegate_admin.fleet.rollout.outcomes import FAILURES, SiteOutcome, Status, WaveSent
@@ -40,7 +38,7 @@ class Step(NamedTuple):
     reason: str
 
 
-FollowingEvent: TypeAlias = WaveSent | SiteOutcome | Step
+type FollowingEvent = WaveSent | SiteOutcome | Step
 
 
 @dataclass(frozen=True, slots=True)

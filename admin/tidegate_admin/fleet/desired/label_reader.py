@@ -1,7 +1,5 @@
 """Reads the sites' labels from the cluster, for a service that has no access to the CA's folder."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final

@@ -1,7 +1,5 @@
 """Describes the declarations, and where each site stands, for `tidegate site desired`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Gives the cluster the labels, accounts and declarations of the CA's folder, after a change or a restore."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from concurrent.futures import ThreadPoolExecutor

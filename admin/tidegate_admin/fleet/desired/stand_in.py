@@ -4,8 +4,6 @@ That is so for a login that may only send commands, and for bridges up to 0.3.0.
 command, and sites that are offline get an ordinary command, which waits for 30 days.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection
 from dataclasses import replace

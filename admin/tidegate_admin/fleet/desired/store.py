@@ -1,7 +1,5 @@
 """Reads and writes the cluster's streams of the desired state."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 

@@ -4,8 +4,6 @@ A job that queries or restarts sites builds a `SiteRequest`, and interprets the 
 versions are declared instead (`tidegate_admin.fleet.desired`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import defaultdict
@@ -14,7 +12,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 
 from tidegate import Gateway, SiteState, SiteStatus
 from tidegate.gateway import Sent
@@ -27,7 +25,7 @@ from tidegate_runtime.tasks import cancel_and_wait
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.uplink.commands import EXPIRES_S_MAX, Outcome, too_old, why_refused
 
-Event: TypeAlias = WaveSent | SiteOutcome
+type Event = WaveSent | SiteOutcome
 
 _LOOK_INTERVAL_S: Final = 3.0
 
@@ -147,7 +145,7 @@ class Rollout:
             self._sent |= dict.fromkeys(names, sent)
 
         self._sent = {}
-        await asyncio.gather(*map(send_in_order, alike, alike.values()))
+        await asyncio.gather(*map(send_in_order, alike, alike.values(), strict=True))
         self._on_event(WaveSent(sorted(self._sent), len(self._unsent)))
 
     async def run(self) -> list[SiteOutcome]:

@@ -1,7 +1,5 @@
 """Defines what becomes of a request at a site, in the words that every command prints. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import StrEnum

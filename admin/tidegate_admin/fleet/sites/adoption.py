@@ -1,7 +1,5 @@
 """Records the sites that have joined with a reusable token in the CA's folder, and finds the names to reserve."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

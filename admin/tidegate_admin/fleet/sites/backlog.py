@@ -1,7 +1,5 @@
 """Finds out whether removing a site or replacing its edge would give up events that a site has not sent."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import suppress

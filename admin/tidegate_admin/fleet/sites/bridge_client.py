@@ -1,7 +1,5 @@
 """Sends a request to the join listeners of several bridges, and takes the first answer."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import time

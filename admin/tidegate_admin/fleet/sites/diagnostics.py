@@ -1,7 +1,5 @@
 """Asks whether sites are online, and asks edges over their uplinks to run their checks, send log lines or restart."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping
 from dataclasses import replace

@@ -6,7 +6,6 @@ learn which sites have device passwords.
 """
 
 # ruff: noqa: PLC0415 # without a reusable token, no command loads cryptography for this
-from __future__ import annotations
 
 import os
 import time
@@ -20,6 +19,9 @@ from tidegate_admin.notices import Notice
 from tidegate_admin.trust.ca.folder import CaFolder
 from tidegate_admin.trust.ca.inventory import Inventory, file_version
 from tidegate_wire.errors import TidegateError
+lazy from tidegate_admin.fleet.sites.adoption import adopt_from_cluster, unreserved_names
+lazy from tidegate_admin.fleet.sites.registry import SiteRegistry
+lazy from tidegate_runtime.enrolment.site_list import StoredSiteList
 
 
 def learn_sites(directory: Path) -> list[Notice]:
@@ -27,8 +29,6 @@ def learn_sites(directory: Path) -> list[Notice]:
     if not _has_tokens(directory):
         return []
     try:
-        from tidegate_admin.fleet.sites.adoption import adopt_from_cluster
-
         with ThreadPoolExecutor(1) as thread:  # it runs an event loop, and the caller may be in one
             thread.submit(adopt_from_cluster, directory).result()
     except (TidegateError, OSError, ModuleNotFoundError) as error:
@@ -80,10 +80,6 @@ def reserve_names(directory: Path) -> list[Notice]:
     if not _has_tokens(directory):
         return []
     try:
-        from tidegate_admin.fleet.sites.adoption import unreserved_names
-        from tidegate_admin.fleet.sites.registry import SiteRegistry
-        from tidegate_runtime.enrolment.site_list import StoredSiteList
-
         if unreserved_names(directory, StoredSiteList(CaFolder(directory).site_list)):
             SiteRegistry(directory, pauses_s=()).sync()
     except (TidegateError, OSError, ModuleNotFoundError) as error:
@@ -102,9 +98,6 @@ def announce_passwords(directory: Path, sites: Iterable[str]) -> dict[str, str]:
         return {}
     awaited = sites
     try:
-        from tidegate_admin.fleet.sites.registry import SiteRegistry
-        from tidegate_runtime.enrolment.site_list import StoredSiteList
-
         listed = StoredSiteList(folder.site_list)
         if new := [site for site in sites if not listed.requires_login(site)]:
             awaited = [site for site in new if site not in listed.joined or listed.is_revoked(site)]

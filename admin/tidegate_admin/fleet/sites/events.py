@@ -4,8 +4,6 @@ Tidegate's core erases them wherever they are in the log. Other Kafka clusters c
 to the first record of another site.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Sequence

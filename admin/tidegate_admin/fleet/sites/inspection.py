@@ -1,7 +1,5 @@
 """Detects a proxy or firewall that inspects TLS. It replaces the bridge's certificate, so no edge can connect."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 
@@ -22,7 +20,7 @@ def check_not_inspected(bridge: Address, proxy: ProxyUrl | None) -> None:
     """
     try:
         issuer = Certificate.decode(asyncio.run(_certificate_of(bridge, proxy))).issuer_name
-    except (OSError, ValueError, ProxyError):  # the caller reports the failure that it has seen itself
+    except OSError, ValueError, ProxyError:  # the caller reports the failure that it has seen itself
         return
     if CA_NAME not in issuer:
         who = f"the proxy {proxy.address} inspects TLS" if proxy else "a firewall inspects TLS, or this is no bridge"

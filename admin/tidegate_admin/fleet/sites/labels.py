@@ -1,7 +1,5 @@
 """Validates the labels of sites, and selects sites by them. No I/O."""
 
-from __future__ import annotations
-
 import difflib
 import re
 import unicodedata

@@ -1,7 +1,5 @@
 """Reads the CSV files that list sites or devices. A file with a mistake is refused whole, with the line of each one."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Adds, lists and revokes sites and their devices, in the CA's folder and in the cluster's site list."""
 
-from __future__ import annotations
-
 import json
 import secrets
 import shlex

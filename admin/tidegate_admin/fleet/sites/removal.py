@@ -1,7 +1,5 @@
 """Checks the steps of `tidegate site remove --delete-events`, before and after the site's events are deleted."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Prepares a site's new name on the server. The old name keeps working until it is removed."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

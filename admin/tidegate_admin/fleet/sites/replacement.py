@@ -1,7 +1,5 @@
 """Replaces a site's edge: revokes the old one, and reports what the gateway will give the new one."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Sequence

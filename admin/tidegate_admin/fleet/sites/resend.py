@@ -1,7 +1,5 @@
 """Asks sites to resend the events that the core has lost, and that they withhold."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final

@@ -1,7 +1,5 @@
 """Selects sites by their names and labels, and changes the labels of the selected sites."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from logging import getLogger
@@ -14,6 +12,7 @@ from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_runtime.desired.scope import Match, Scope
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.uplink.topics import is_edge_id
+lazy from tidegate_admin.trust.contexts.lookup import find_ca_dir
 
 
 def select_sites(
@@ -118,6 +117,4 @@ def labels_of_tokens(directory: Path | None, login: LoginOptions) -> list[Labels
 
 def labels_dir(directory: Path | None, login: LoginOptions) -> Path:
     """Return the folder that has the labels. Raises `ConfigError` if there is none."""
-    from tidegate_admin.trust.contexts.lookup import find_ca_dir  # noqa: PLC0415 # `tidegate --help` needs no context
-
     return directory or find_ca_dir(login.context_name)

@@ -1,7 +1,5 @@
 """Compares the site list in the CA's folder with a cluster's, and brings the cluster in line with the folder."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence

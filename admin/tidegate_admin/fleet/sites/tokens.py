@@ -1,7 +1,5 @@
 """Makes, lists and revokes reusable tokens, and approves the machines that have used one."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Sequence

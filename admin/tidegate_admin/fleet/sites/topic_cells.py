@@ -3,8 +3,6 @@
 A topic may contain spaces, commas and semicolons. Splitting it would allow other topics, or fail to deny this one.
 """
 
-from __future__ import annotations
-
 import difflib
 import re
 from itertools import pairwise

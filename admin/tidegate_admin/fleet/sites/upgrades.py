@@ -1,7 +1,5 @@
 """Declares the version that sites are to run, or cancels their upgrades, and waits for the sites."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Final

@@ -5,8 +5,6 @@ change only those. A further bridge also begins with what the first knows of the
 fails closed when the first does.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Mapping

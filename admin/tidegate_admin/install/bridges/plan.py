@@ -1,7 +1,5 @@
 """Derives the names and addresses of a server's further bridges from the first bridge's settings. No I/O."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Keeps one further bridge running, as systemd would: it hears sd_notify(3), restarts it, and kills it if it hangs."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import os

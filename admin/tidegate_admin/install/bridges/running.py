@@ -1,7 +1,5 @@
 """Runs the further bridges for as long as the first one runs, and takes removed ones off the list of bridges."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable, Collection
@@ -25,6 +23,8 @@ from tidegate_runtime.readiness import report_with_others
 from tidegate_runtime.tasks import cancel_and_wait, spawn, spawn_awaited
 from tidegate_wire.errors import ConfigError, TidegateError
 from tidegate_wire.uplink.event import BRIDGES_STREAM
+lazy from tidegate_admin.install.bridges.files import BridgeFiles, read_started, write_started
+lazy from tidegate_admin.install.bridges.process import BridgeProcess
 
 _RETRY_S: Final = Backoff(first=1.0, longest=30.0)
 
@@ -46,10 +46,8 @@ async def run_with_further_bridges(run: Callable[..., Awaitable[None]], first: B
         return
     if sys.platform != "linux":
         raise ConfigError("further_ports works only on Linux", hint="start each bridge with settings of its own")
-    # A single bridge starts without these modules.
-    from tidegate_admin.install.bridges.files import BridgeFiles, read_started, write_started  # noqa: PLC0415
-    from tidegate_admin.install.bridges.process import BridgeProcess  # noqa: PLC0415
 
+    # A single bridge starts without these modules.
     async def run_first() -> None:
         await run(first, warnings=lambda: tuple(f"its further bridge {one.obstacle}" for one in bridges if one.failure))
 

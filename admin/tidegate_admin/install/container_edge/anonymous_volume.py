@@ -1,7 +1,5 @@
 """Refuses to start a new site on a volume that the next container will not get."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Reads the token that a container is given. Every start needs this, so it imports little."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from contextlib import suppress

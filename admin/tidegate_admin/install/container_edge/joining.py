@@ -1,7 +1,5 @@
 """Uses a container's token, and keeps trying for as long as that may help."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

@@ -1,7 +1,6 @@
 """Starts an edge in a container. With an empty volume it joins first. With a site's volume, no token holds it up."""
 
-# ruff: noqa: PLC0415 # an edge that has used its token does not load the code for joining
-from __future__ import annotations
+# an edge that has used its token does not load the code for joining
 
 import asyncio
 import threading
@@ -20,6 +19,9 @@ from tidegate_admin.settings.image_files import installed_file
 from tidegate_edge.event_log.opening import may_exist
 from tidegate_runtime.tasks import first_of
 from tidegate_wire.errors import ConfigError, TidegateError
+lazy from tidegate_admin.install.container_edge.joining import join_container
+lazy from tidegate_admin.install.container_edge.volume import ContainerEdge
+lazy from tidegate_edge.upgrade.restart import Restart
 
 _HEAD_START_S: Final = 3.0
 """How long a site waits for a new certificate before it serves its devices with the old one."""
@@ -40,9 +42,6 @@ class ContainerStart:
             self._check_has_site()
             self._check_volume()
             return
-        from tidegate_admin.install.container_edge.joining import join_container
-        from tidegate_admin.install.container_edge.volume import ContainerEdge
-
         call = self._call
         edge = ContainerEdge("edge", call.model, self._root, flags=call.flags, given_file=call.file)
 
@@ -62,7 +61,6 @@ class ContainerStart:
         if self._joining is None:
             await run_edge(settings)
             return
-        from tidegate_edge.upgrade.restart import Restart
 
         async def serve() -> None:
             await run_edge(settings)

@@ -1,7 +1,5 @@
 """Installs an edge into its container's volume, and checks that the volume can hold a site."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import tomllib

@@ -1,7 +1,5 @@
 """Finds out what the gateway's PostgreSQL container has, and notices when it has lost the database."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from dataclasses import dataclass

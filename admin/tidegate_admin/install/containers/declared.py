@@ -3,8 +3,6 @@
 A value is applied when it changes. So what an operator has changed with a command outlasts the next start.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

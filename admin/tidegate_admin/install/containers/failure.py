@@ -1,7 +1,5 @@
 """Keeps the reason why the last setup failed, for `status` and the alarm service. The services may run regardless."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

@@ -6,8 +6,6 @@ dashboards/      this version's dashboards
 prometheus/      the scrape configuration and the alert rules; Prometheus runs as another user, and reads no secret
 """
 
-from __future__ import annotations
-
 import json
 import secrets
 from contextlib import suppress

@@ -3,8 +3,6 @@
 Each job is the operator's own command, in a process of its own.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

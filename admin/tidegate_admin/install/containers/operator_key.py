@@ -1,7 +1,5 @@
 """Takes the operator's key out of the volume that the services mount, where versions up to 0.6.0 kept it."""
 
-from __future__ import annotations
-
 from tidegate_admin.install.server.layout import OPERATOR_KEY, ServerLayout
 from tidegate_admin.install.server.settings import ADMIN
 from tidegate_admin.trust.ca.folder import CaFolder

@@ -5,8 +5,6 @@ UNIT.lock      is locked while the service runs
 UNIT.report    the request that the service runs for, and what it would tell systemd
 """
 
-from __future__ import annotations
-
 import json
 import os
 import time
@@ -15,6 +13,7 @@ from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
+lazy import fcntl
 
 from tidegate_admin.install.systemd import ServiceState, exited
 from tidegate_runtime.files import locked_folder, replace_file
@@ -68,16 +67,12 @@ class ServiceFiles:
     @contextmanager
     def running(self) -> Iterator[None]:
         """Wait until no other container runs the service, and mark it as running."""
-        import fcntl  # noqa: PLC0415 # Windows does not have it
-
         with self.path("lock").open("ab") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             yield
 
     def is_running(self) -> bool:
         """Whether a process is inside `running`. The kernel releases the lock of one that was killed."""
-        import fcntl  # noqa: PLC0415 # as above
-
         with suppress(FileNotFoundError), self.path("lock").open("rb") as lock:
             try:
                 fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)

@@ -4,8 +4,6 @@ A service that fails or hangs ends the process. Restarting it is the job of the 
 is no exit, because that would depend on the restart policy, and Kubernetes would delay it for up to five minutes.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import os
 import time

@@ -3,8 +3,6 @@
 It only decides. The work is that of `server install`, `server restore`, `COMPONENT install` and `server backup`.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -145,7 +143,7 @@ class Setup:
         unfinished.touch()
         try:
             restored = restore_server(layout, backup, ca_key=None, replace=replace, on_progress=on_progress)
-        except (TidegateError, OSError):
+        except TidegateError, OSError:
             if not layout.record.exists():  # it was undone, and the operator may now restore another backup
                 unfinished.unlink(missing_ok=True)
             raise

@@ -1,7 +1,5 @@
 """Works out and checks the addresses of a server that is being installed, and those in its CA's folder."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace

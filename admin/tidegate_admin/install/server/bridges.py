@@ -1,7 +1,5 @@
 """Turns the number of a server's bridges into the settings of its first bridge."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """Gives a server that has joined a context, so that `tidegate status` works there without the first server."""
 
-from __future__ import annotations
-
 from tidegate_admin.install.installation import Installation
 from tidegate_admin.install.server.layout import ServerLayout
 from tidegate_admin.trust.contexts.store import Context, ContextFile

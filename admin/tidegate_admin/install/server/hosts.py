@@ -4,8 +4,6 @@ The main name is the first in the server's record. No name leaves the certificat
 working. Edges learn the main name from the bridge's directory.
 """
 
-from __future__ import annotations
-
 import errno
 import re
 import select

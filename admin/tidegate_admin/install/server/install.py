@@ -1,7 +1,5 @@
 """Implements `tidegate server install`: it checks first, then writes and starts everything, or else undoes it all."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace

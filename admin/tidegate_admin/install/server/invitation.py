@@ -1,7 +1,5 @@
 """Implements `tidegate server add`: it names a new core node or bridge, and makes its token."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Collection, Sequence

@@ -3,8 +3,6 @@
 Everything that can be checked is checked before the token is used up. If a later step fails, it is all undone.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

@@ -1,7 +1,5 @@
 """Checks the login to an existing Kafka cluster, and copies it to where the bridge's service can read it."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

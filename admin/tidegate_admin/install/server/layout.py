@@ -6,8 +6,6 @@
 /etc/tidegate/server.json   the host names, and whether the bridge uses Kafka
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final

@@ -5,8 +5,6 @@ that the operator has edited. The only rights in use that a step takes away are 
 alarm service, on the streams with secrets. The bridge gives both what they need in other streams.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import re
@@ -101,7 +99,7 @@ async def _close_new_streams(root: Path) -> list[Notice]:
         async with KafkaAdmin(context.core, login=LoginOptions(context.completed({})).resolve()) as admin:
             try:
                 acls = await list_acls(admin, AclFilter())
-            except (ApiMissing, RequestRefused):  # the cluster has no ACLs, or this machine does not manage them
+            except ApiMissing, RequestRefused:  # the cluster has no ACLs, or this machine does not manage them
                 return []
             denies = missing_denies(acls, streams := (await admin.describe_cluster()).topics)
             await change_acls(admin, denies=denies)

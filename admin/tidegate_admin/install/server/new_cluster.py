@@ -1,7 +1,6 @@
 """Decides whether `tidegate server install` may begin a new cluster, and prepares the services for one."""
 
-# ruff: noqa: PLC0415 # a bridge needs no core
-from __future__ import annotations
+# a bridge needs no core
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -14,6 +13,8 @@ from tidegate_admin.install.server.layout import ServerLayout
 from tidegate_admin.recovery.backup.last import LastBackup
 from tidegate_admin.recovery.lost_data import bridge_refusal, forget_cluster, known_cluster, obstacle_to_node
 from tidegate_wire.errors import IntegrityError, RefusedError
+lazy from tidegate_core.log.identity import METADATA_TOPIC
+lazy from tidegate_core.partition.data_dir import META_NAME
 
 
 def check_has_data(layout: ServerLayout, settings: BaseModel) -> None:
@@ -54,8 +55,5 @@ def give_up_cluster(
 
 def _is_partly_lost(data_dir: Path) -> bool:
     """Whether a data directory has some of a node's files, but not all that it needs to start on them."""
-    from tidegate_core.log.identity import METADATA_TOPIC
-    from tidegate_core.partition.data_dir import META_NAME
-
     has_meta = (data_dir / META_NAME).exists()
     return not any((data_dir / f"{METADATA_TOPIC}-0").glob("*")) if has_meta else any(data_dir.glob("*-[0-9]*/*"))

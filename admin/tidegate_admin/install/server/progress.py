@@ -1,11 +1,8 @@
 """Defines the events with which an installation reports its progress."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeAlias
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,5 +33,5 @@ class RestoreStep:
     text: str
 
 
-Progress: TypeAlias = CaCreated | ServiceStarted | NodeGrowing | RestoreStep
-OnProgress: TypeAlias = Callable[[Progress], None]
+type Progress = CaCreated | ServiceStarted | NodeGrowing | RestoreStep
+type OnProgress = Callable[[Progress], None]

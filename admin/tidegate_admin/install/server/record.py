@@ -1,7 +1,5 @@
 """Reads and writes server.json, and says at which addresses a server's own services reach each other."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Implements `tidegate server uninstall`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from tidegate_admin.install.server.layout import ServerLayout

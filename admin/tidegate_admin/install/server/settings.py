@@ -3,8 +3,6 @@
 `given` holds settings that the operator chose. The addresses that others connect to follow the ports in it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Checks that the gateway has moved to a cluster, before `tidegate server install` switches the bridge to it."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 

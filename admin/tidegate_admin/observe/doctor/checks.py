@@ -1,7 +1,5 @@
 """Decides which checks apply to a component and its settings, and orders them with the quick ones first."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os
@@ -10,7 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from tidegate_admin.install.bridges.plan import FurtherBridge, further_bridges
 from tidegate_admin.observe.doctor.data_dir import (
@@ -70,9 +68,12 @@ from tidegate_runtime.tls.identity import TlsIdentity, TlsTrust
 from tidegate_wire.errors import ConfigError, RefusedError, TidegateError
 from tidegate_wire.extras import install_command
 from tidegate_wire.uplink.topics import client_id
-
-if TYPE_CHECKING:
-    from tidegate_edge.configuration.accounts import StoredAccounts
+lazy from tidegate_edge.configuration.accounts import StoredAccounts
+lazy from tidegate_edge.event_log.settings import LogSettings
+lazy from tidegate_edge.former_defaults import describe_site_commits
+lazy from tidegate_edge.memory import peak_bytes
+lazy from tidegate_edge.settings import EdgeSettings
+lazy from tidegate_edge.uplink.known_bridges import KnownBridges
 
 # What to check, derived from a component's settings and the command's options.
 
@@ -145,7 +146,7 @@ def make_plan(component: str | None, settings: Mapping[str, Any], config: Path |
 def _further_bridges(settings: Mapping[str, Any]) -> list[FurtherBridge]:
     try:
         return further_bridges(settings)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return []
 
 
@@ -160,8 +161,6 @@ def proxy_in(settings: Mapping[str, Any]) -> ProxyUrl | None:
 def _memory_bytes(component: str | None, settings: Mapping[str, Any]) -> int:
     if component == "edge":
         with suppress(ModuleNotFoundError):  # the check of the settings reports that
-            from tidegate_edge.memory import peak_bytes  # noqa: PLC0415 # only an edge has its packages
-
             return peak_bytes({name: value for name, value in settings.items() if isinstance(value, int)})
     return MEMORY_BYTES_BASE + _number(settings, "memory_bytes_max") + _number(settings, "in_flight_bytes_max")
 
@@ -374,8 +373,6 @@ def _join_address(plan: Plan) -> str:
     join, uplink = _address(plan.settings["join"]), _mqtt_url(plan.settings.get("uplink"))
     if join is not None and uplink is not None:
         with suppress(ModuleNotFoundError):  # the version check has reported it
-            from tidegate_edge.uplink.known_bridges import KnownBridges  # noqa: PLC0415 # only an edge has its packages
-
             return str(KnownBridges(plan.data_dir, uplink.address).join_for(join))
     return str(plan.settings["join"])
 
@@ -406,10 +403,6 @@ def _running(plan: Plan, *, uplink_answers: bool) -> list[Finding]:
     elif plan.component == "edge":
         found = [skipped("link", "daily traffic is reported only by a running edge that has metrics_listen")]
     if plan.component == "edge" and plan.data_dir is not None:
-        from tidegate_edge.event_log.settings import LogSettings  # noqa: PLC0415 - a server lacks this package
-        from tidegate_edge.former_defaults import describe_site_commits  # noqa: PLC0415
-        from tidegate_edge.settings import EdgeSettings  # noqa: PLC0415
-
         with suppress(ValueError):  # another check reports wrong settings
             log = LogSettings.model_validate({**plan.settings, "data_dir": plan.data_dir})
             found += judge_card(running, budget_gb_day=log.write_budget_gb_day, card_bytes=log.card_bytes())

@@ -1,7 +1,5 @@
 """Checks the core: whether its nodes answer, its partitions have leaders, and the client has enough permissions."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 import time

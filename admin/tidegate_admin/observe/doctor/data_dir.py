@@ -1,7 +1,5 @@
 """Checks the data directory: write access, file system type, free space and fdatasync latency."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

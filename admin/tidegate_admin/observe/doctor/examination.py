@@ -1,7 +1,5 @@
 """Decides what `tidegate doctor` checks, from the component's settings or from the command's options."""
 
-from __future__ import annotations
-
 import importlib
 import os
 from collections.abc import Iterator, Mapping, Sequence
@@ -23,6 +21,7 @@ from tidegate_admin.settings.facts import setting_facts
 from tidegate_admin.settings.loading import Mistake
 from tidegate_admin.settings.models import settings_model
 from tidegate_wire.errors import ConfigError
+lazy from tidegate_admin.observe.doctor.sink import judge_destination
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,8 +113,6 @@ def _judge_settings(call: ComponentCall, mistakes: Sequence[Mistake], missing: S
 
 def _destination(call: ComponentCall) -> list[Finding]:
     """Check the destination of a sink whose settings are valid."""
-    from tidegate_admin.observe.doctor.sink import judge_destination  # noqa: PLC0415 # only sinks have its extra
-
     with extra_required(" ".join(call.component.words), call.component.name):
         service = importlib.import_module(f"{call.component.package}.service")
     return judge_destination(service.make_target(call.gather().valid()))

@@ -1,7 +1,5 @@
 """Defines the result of a check: a verdict, what was found, and a remedy."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum

@@ -1,7 +1,5 @@
 """Runs doctor's checks inside a running edge, which sends the findings to `tidegate site doctor`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Checks that a cluster other than the built-in core has the settings that Tidegate's promises need."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress

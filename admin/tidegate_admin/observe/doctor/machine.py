@@ -1,7 +1,5 @@
 """Checks the machine itself: Python and package versions, the clock, and resource limits."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import platform

@@ -1,7 +1,5 @@
 """Checks that a bridge or broker accepts MQTT connections, by sending a real CONNECT and a DISCONNECT."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -155,7 +153,7 @@ def check_mqtt(url: MqttUrl, tls: ClientTls | None, *, name: str, proxy: ProxyUr
     elif reach.answer is MqttAnswer.UNREACHABLE:
         try:
             hosts = {str(one[4][0]) for one in socket.getaddrinfo(url.address.host, None)} - {url.address.host}
-        except (OSError, UnicodeError):
+        except OSError, UnicodeError:
             found = f"can't be reached: the name {url.address.host} has no address"
             return failed(f"{name} {url.address}", found, "check the spelling, and that DNS works", EXIT_UNREACHABLE)
         if hosts:

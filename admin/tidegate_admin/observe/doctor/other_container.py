@@ -1,7 +1,5 @@
 """Checks a gateway's service from another of its containers, which has its files, but not its ports and limits."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from dataclasses import dataclass

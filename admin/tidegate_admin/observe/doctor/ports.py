@@ -1,7 +1,5 @@
 """Checks that the ports to listen on are free, and finds the processes that hold them."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import re

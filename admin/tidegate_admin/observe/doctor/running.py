@@ -1,7 +1,5 @@
 """Checks a running component through its `metrics_listen` endpoint, and estimates the lifetime of an edge's SD card."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re
@@ -51,7 +49,7 @@ def measure_running(listen: Address) -> Running | None:
                 pages.append(connection.getresponse().read(_ANSWER_BYTES_MAX).decode())
         ready = json.loads(pages[0])
         return Running(missing=ready["missing"], details=ready["details"], metrics=pages[1])
-    except (OSError, HTTPException, ValueError, KeyError, TypeError):
+    except OSError, HTTPException, ValueError, KeyError, TypeError:
         return None
 
 

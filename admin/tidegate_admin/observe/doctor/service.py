@@ -1,7 +1,5 @@
 """Finds the running service that uses a settings file, so that doctor judges that process and not itself."""
 
-from __future__ import annotations
-
 import os
 import re
 from contextlib import suppress

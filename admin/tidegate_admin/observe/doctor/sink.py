@@ -1,7 +1,5 @@
 """Checks a sink's destination by logging in to it as the sink would."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Protocol
 

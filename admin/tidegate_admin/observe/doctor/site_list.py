@@ -1,11 +1,9 @@
 """Checks whether the cluster's site list has every join and revocation that it should have."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from tidegate_admin.observe.doctor.findings import Finding, failed, ok, skipped, warning
 from tidegate_admin.observe.doctor.mqtt import TIMEOUT_S
@@ -16,9 +14,7 @@ from tidegate_runtime.enrolment import LIST_OUT_OF_DATE, NEEDS_SYNC, SYNC_HINT, 
 from tidegate_runtime.tls.identity import TlsIdentity, TlsTrust
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.extras import install_command
-
-if TYPE_CHECKING:
-    from tidegate_admin.fleet.sites.registry import SiteRegistry
+lazy from tidegate_admin.fleet.sites.registry import SiteRegistry
 
 _CHECK: Final = "site list"
 _LOOPBACK: Final = {"0.0.0.0": "127.0.0.1", "::": "::1"}
@@ -28,8 +24,6 @@ def _registry(directory: Path) -> SiteRegistry | None:
     """Return the sites of a CA's folder, if it is one that sites join with."""
     if not CaFolder(directory).bridge_addresses.exists():
         return None
-    from tidegate_admin.fleet.sites.registry import SiteRegistry  # noqa: PLC0415 # other checks don't need cryptography
-
     return SiteRegistry(directory, pauses_s=())
 
 
@@ -67,7 +61,7 @@ def check_at_bridge(join_listen: Address, identity: TlsIdentity) -> list[Finding
         context = TlsTrust(identity.authorities).client_context()
         context.check_hostname = False  # the certificate names the bridge's public address, not the local one
         answer = asyncio.run(asyncio.wait_for(ask(address, context, {"ask": "status"}), TIMEOUT_S))
-    except (TidegateError, TimeoutError):
+    except TidegateError, TimeoutError:
         return []
     reason = str(answer.get("closed", ""))
     if reason == NEEDS_SYNC:

@@ -1,7 +1,6 @@
 """Checks what a component needs at start-up: its own data directory, a matching certificate, and readable files."""
 
-# ruff: noqa: PLC0415 # a machine has only its own component's packages
-from __future__ import annotations
+# a machine has only its own component's packages
 
 import grp
 import json
@@ -20,6 +19,15 @@ from tidegate_admin.service_names import ServiceName
 from tidegate_runtime.files import read_text
 from tidegate_runtime.tls.identity import TlsIdentity, read_certificate
 from tidegate_wire.errors import ConfigError, TidegateError
+lazy from tidegate_admin.install.installation import holds_password
+lazy from tidegate_admin.install.server.layout import ServerLayout
+lazy from tidegate_admin.recovery.lost_data import diagnose, known_cluster, obstacle_to_node
+lazy from tidegate_core.front.access.rights import check_is_node
+lazy from tidegate_core.partition.data_dir import read_meta
+lazy from tidegate_core.settings import CoreSettings
+lazy from tidegate_edge.devices.access import DeviceAccess
+lazy from tidegate_edge.event_log.opening import FILE_NAME, owner_of
+lazy from tidegate_wire.identifiers import NodeId
 
 _READ, _ENTER = stat.S_IROTH, stat.S_IXOTH
 _FILES = (
@@ -53,8 +61,6 @@ def judge_owner(
 
 
 def _edge_of(data_dir: Path) -> str | None:
-    from tidegate_edge.event_log.opening import FILE_NAME, owner_of
-
     path = data_dir.absolute() / FILE_NAME
     if not path.exists():
         return None
@@ -63,17 +69,10 @@ def _edge_of(data_dir: Path) -> str | None:
 
 
 def _check_core(data_dir: Path, node_id: int) -> None:
-    from tidegate_core.partition.data_dir import read_meta
-    from tidegate_wire.identifiers import NodeId
-
     read_meta(data_dir, NodeId(node_id))
 
 
 def _judge_cluster(settings: Mapping[str, Any], config: Path | None) -> Finding | None:
-    from tidegate_admin.install.server.layout import ServerLayout
-    from tidegate_admin.recovery.lost_data import known_cluster, obstacle_to_node
-    from tidegate_core.settings import CoreSettings
-
     is_installed = config is not None and config.absolute().match("etc/tidegate/core.toml")
     layout = ServerLayout(config.absolute().parents[2]) if config and is_installed else None
     names = ("node_id", "data_dir", "voters", "voters_file", "cluster_file")
@@ -92,8 +91,6 @@ def _judge_cluster(settings: Mapping[str, Any], config: Path | None) -> Finding 
 def judge_lost_cluster(core: str, *, answers: bool) -> Finding | None:
     """Report that this machine's node or bridge has lost the cluster at these addresses; otherwise return None."""
     with suppress(ModuleNotFoundError):  # an edge has no server's packages
-        from tidegate_admin.recovery.lost_data import diagnose
-
         if error := diagnose(core, answers=answers):
             return failed("cluster", str(error), error.hint)
     return None
@@ -115,8 +112,6 @@ def judge_name(component: str | None, identity: TlsIdentity, settings: Mapping[s
 
 
 def _judge_node(identity: TlsIdentity, superusers: Sequence[str]) -> Finding | None:
-    from tidegate_core.front.access.rights import check_is_node
-
     own = read_certificate(identity.certificate)
     if not (superusers or own.role):
         found = (
@@ -171,8 +166,6 @@ def judge_service(component: str, config: Path, settings: Mapping[str, Any]) -> 
 
 def judge_config_mode(component: str, config: Path) -> list[Finding]:
     """A warning if every user of the machine may read a password in the settings file."""
-    from tidegate_admin.install.installation import holds_password
-
     with suppress(OSError, ConfigError):  # the settings check reports these
         if config.stat().st_mode & stat.S_IROTH and holds_password(read_text(config)):
             install = ServiceName.of_config(component, config).install_command
@@ -207,8 +200,6 @@ def _closed(file: Path, root: Path, user: int | None, groups: set[int]) -> Itera
 
 def judge_accounts(password_file: Path | None, acl_file: Path | None) -> Finding:
     """Load both files exactly as the edge does, and report any problem."""
-    from tidegate_edge.devices.access import DeviceAccess  # only an edge has these settings
-
     check = "device accounts"
     try:
         DeviceAccess(password_file, acl_file, use_username_as_clientid=False)

@@ -1,7 +1,5 @@
 """Checks that a component's certificate is usable and not about to expire, and that no public port is unprotected."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Judges from its consumer group whether the alarm service works, and so whether the open alarms are known."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

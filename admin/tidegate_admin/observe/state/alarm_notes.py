@@ -1,7 +1,5 @@
 """Reads the open alarms, and the sensors to which no rule can be applied, for `tidegate status`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final

@@ -4,8 +4,6 @@ An alert is identified by its subject and its kind. It lasts while its condition
 first appeared.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 

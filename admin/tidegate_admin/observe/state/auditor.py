@@ -5,8 +5,6 @@ that it leaves the interpreter to the screens. Only the thread touches the integ
 about twice a second.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import queue

@@ -1,7 +1,5 @@
 """Reads what only the CA's folder knows: the sites' device accounts, their revocations, and the state of a rotation."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Set
 from contextlib import suppress
 from functools import cached_property

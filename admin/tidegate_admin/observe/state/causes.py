@@ -3,8 +3,6 @@
 The problems in one edge's own report are worded in `edge_problems.py`, because the table of edges shows them too.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from shlex import quote

@@ -1,7 +1,5 @@
 """Tracks streams, partitions, elections and nodes from the cluster's responses. It does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final

@@ -3,8 +3,6 @@
 Commands and outcomes are in different streams, so they can arrive in any order, and more than once.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 from operator import attrgetter

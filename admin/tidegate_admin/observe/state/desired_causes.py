@@ -3,8 +3,6 @@
 The gateway compares each site, and `status` only shows the result. A site that is on its way needs no attention.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import Final

@@ -3,8 +3,6 @@
 Devices are most of a status report. Decoding them for 10,000 edges would take most of the monitor's start and memory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property

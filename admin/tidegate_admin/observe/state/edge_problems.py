@@ -1,7 +1,5 @@
 """Words the causes in one edge's status report, with the report's figures. It does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Final, cast
 

@@ -7,8 +7,6 @@ will of an edge holds no figures, so the figures of its last full report are sho
 that does not answer its request for reports.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Defines what the monitor can ask of its data source: snapshots, events, traces and a few changes."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from dataclasses import dataclass
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """Defines one occurrence of a cause."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Tracks the edges between snapshots, for a service whose consumer reads their status reports anyway."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Iterable, Iterator, Sequence
@@ -52,7 +50,7 @@ class FollowedEdges:
         try:
             async with asyncio.timeout(_WAIT_S):
                 await self._feed.wait_for_end(again=True)
-        except (TimeoutError, UnreachableError):
+        except TimeoutError, UnreachableError:
             return None
         if tracker is not self._tracker:  # the new one may have only some edges yet
             return None

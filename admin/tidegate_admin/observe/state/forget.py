@@ -1,7 +1,5 @@
 """Removes the status report of a bridge that was taken out of service."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from tidegate import Consumer

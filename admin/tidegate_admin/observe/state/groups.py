@@ -1,7 +1,5 @@
 """Tracks consumer groups from their coordinators' responses. It does no I/O."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Sums up each hop of the pipeline for the overview: devices, edges, bridges, core and consumer groups."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final
 

@@ -21,8 +21,6 @@ The report can arrive after the events, so duplicates and late events count only
 the finding is not `compared`.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field, replace
 from typing import Final

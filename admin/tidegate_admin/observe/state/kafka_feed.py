@@ -1,7 +1,5 @@
 """Implements the monitor's `Feed` with nothing but the Kafka protocol."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

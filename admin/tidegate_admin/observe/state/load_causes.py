@@ -1,7 +1,5 @@
 """Tells a busy bridge from a slow core, and says when to add a bridge. It does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Words the logins that see too much. It does no I/O."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Collection, Iterable, Iterator
 

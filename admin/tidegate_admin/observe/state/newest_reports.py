@@ -5,8 +5,6 @@ snapshot uses the rates only to judge a backlog and to estimate that of a site w
 after the core has lost events. Most sites of a large fleet need none of that, and decoding takes most of the time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 
 from tidegate import Event

@@ -1,7 +1,5 @@
 """Reads a cluster once and builds one snapshot, for `tidegate status`. It writes nothing to the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

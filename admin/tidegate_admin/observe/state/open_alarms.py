@@ -1,7 +1,5 @@
 """Tracks the open alarms from the records of their compacted stream. It does no I/O."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from operator import attrgetter
 from typing import Final

@@ -1,7 +1,5 @@
 """Polls the cluster for metadata, offsets, groups and disks, and asks edges for status reports."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
@@ -284,7 +282,7 @@ class Poller:
         try:
             batch = await self._admin.fetch_batches(partition, offset, EVENT_BYTES_MAX)
             header = BatchHeader.parse(batch)
-        except (TidegateError, BatchError):
+        except TidegateError, BatchError:
             return  # the next round tries again
         if header.base_timestamp_ms >= 0:
             self._state.groups.event_written(partition, offset, header.base_timestamp_ms)

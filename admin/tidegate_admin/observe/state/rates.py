@@ -1,7 +1,5 @@
 """Turns counters into rates and histories. It does no I/O."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import deque
 from typing import Final

@@ -1,7 +1,5 @@
 """Follows streams: Tidegate's internal streams for the snapshot, and any stream for Tail and Sensors."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import aclosing

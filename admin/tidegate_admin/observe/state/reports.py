@@ -3,8 +3,6 @@
 It does no I/O. An unreadable record is ignored. In a bridge's report, a missing or mistyped field counts as unknown.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from operator import attrgetter

@@ -1,7 +1,5 @@
 """Finds what needs attention after a loss in the core. Each finding sums up all sites."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from itertools import islice

@@ -3,8 +3,6 @@
 The restored core does not know the sites that joined or were revoked after the backup. The CA's folder does.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from tidegate.watermarks.lost_periods import Doubt, UnknownPeriod

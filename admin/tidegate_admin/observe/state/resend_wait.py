@@ -1,7 +1,5 @@
 """Waits while the sites resend what a restore of the core has lost."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Sums up a loss in the core and its repair, from the edges' reports and loss records. It does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 from typing import Final

@@ -1,7 +1,5 @@
 """Finds the offsets below which retention will soon delete a stream's events."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Final

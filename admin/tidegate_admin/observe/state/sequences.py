@@ -1,7 +1,5 @@
 """Stores a set of sequence numbers as ranges. It does no I/O."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterator
 

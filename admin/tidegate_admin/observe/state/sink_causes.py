@@ -1,7 +1,5 @@
 """Finds what a sink leaves out although it works: whole streams, gaps, and the values that it has notices for."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from shlex import quote

@@ -1,7 +1,5 @@
 """Words what retention keeps for a sink, and how to release it. It does no I/O."""
 
-from __future__ import annotations
-
 from shlex import quote
 
 from tidegate_admin.observe.state.finding import some

@@ -4,8 +4,6 @@ The event's headers hold the device's and the edge's times. `tidegate.batches` h
 hour. The core's offsets show whether it is committed, and which consumer groups have passed it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Iterable
@@ -51,7 +49,7 @@ def decode_batch_trace(payload: bytes, event: Event) -> BatchTrace | None:
         base_offset, events = int(fields["base_offset"]), int(fields["count"])
         if not base_offset <= event.offset < base_offset + events:
             return None
-    except (ValueError, KeyError, TypeError, RecursionError):
+    except ValueError, KeyError, TypeError, RecursionError:
         return None
 
     def time_ms(key: str) -> int | None:
@@ -81,7 +79,7 @@ async def find_batch_trace(core: str, event: Event, *, login: Login | None = Non
         return None
     try:
         start = datetime.fromtimestamp(received_ms / 1000, UTC) - CLOCK_MARGIN
-    except (OverflowError, ValueError, OSError):
+    except OverflowError, ValueError, OSError:
         return None
     # The core finds offsets by time. If the edge's clock is years ahead, the last hour is searched instead.
     start = min(start, datetime.now(UTC) - CLOCK_MARGIN)

@@ -1,7 +1,5 @@
 """Holds everything that the feed has read, and builds a `Snapshot` from it. It does no I/O."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Sums up the upgrades that edges report, for `status` and the monitor. It does no I/O."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from typing import Final

@@ -3,8 +3,6 @@
 Core nodes are asked directly. Bridges and edges give their version in their status reports.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Final, NamedTuple

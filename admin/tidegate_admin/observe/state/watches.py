@@ -4,8 +4,6 @@ Each watched edge sends a report every 5 s, which a bridge can't serve for thous
 the edges on its screen. A request lapses after `WATCH_MS` unless it is renewed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from itertools import islice
 from typing import Final

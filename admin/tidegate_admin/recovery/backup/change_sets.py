@@ -4,8 +4,6 @@ A change set is a complete copy of a server's files at one revision, and not a d
 of them, and can do without those that are damaged. The docstring of this package explains the terms.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import tomllib

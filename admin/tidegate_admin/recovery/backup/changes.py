@@ -20,8 +20,7 @@ backup gets `later-files.900`. At 950, `mapping set` writes a record, step 1 cop
 it finds 950 in the backup, but the last revision that it remembers is 900. It leaves the backup as it is, and warns.
 """
 
-# ruff: noqa: PLC0415 # most commands change nothing, and must not load a component for this
-from __future__ import annotations
+# most commands change nothing, and must not load a component for this
 
 import fcntl
 import hashlib
@@ -47,6 +46,9 @@ from tidegate_admin.trust.ca.folder import CaFolder
 from tidegate_runtime.enrolment import recover_hint
 from tidegate_runtime.hints import as_root
 from tidegate_wire.errors import RefusedError, TidegateError, UnreachableError
+lazy from tidegate_admin.recovery.backup.collecting import protected
+lazy from tidegate_admin.recovery.backup.later import own_files
+lazy from tidegate_admin.recovery.later_metadata import save_copy, save_records
 
 TIMEOUT_S: Final = 4.0
 """How long a command waits for the share."""
@@ -165,8 +167,6 @@ def _rolled_back(folder: str) -> Problem:
 def copy_core_metadata(layout: ServerLayout, *, with_records: bool = False) -> None:
     """Update the copy of what operators have changed in the core, if this machine has a node. Raises `OSError`."""
     if data_dir := core_data(layout):
-        from tidegate_admin.recovery.later_metadata import save_copy, save_records
-
         if with_records:
             save_records(data_dir, layout.etc, run_folder(layout.root) / "records-read.json")
         save_copy(data_dir, layout.etc)
@@ -225,9 +225,6 @@ def _bring_up_to_date(layout: ServerLayout, kept: KeptChanges, path: str, timeou
 
 
 def _packed(layout: ServerLayout, kept: KeptChanges, backup: Path, found: Found) -> bytes:
-    from tidegate_admin.recovery.backup.collecting import protected
-    from tidegate_admin.recovery.backup.later import own_files
-
     has_ca = CaFolder(layout.pki).has_ca
     if kept.backup_with_ca == str(backup) and not has_ca:
         raise LostCaError(f"the CA's folder {layout.pki} is gone")

@@ -1,7 +1,5 @@
 """Reads the files of a server that go into a backup: everything except the core's data."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Iterable, Iterator, Mapping, Sequence

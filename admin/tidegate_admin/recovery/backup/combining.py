@@ -16,8 +16,6 @@ gave the sink another password, and set its retention to 7 days. The restored se
 new password and keeps events for 90 days, and the restore prints the command that sets 7 days again.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import tomllib
@@ -48,6 +46,7 @@ from tidegate_runtime.hints import as_root
 from tidegate_runtime.tls.certificates import pem_blocks
 from tidegate_runtime.toml_text import with_values
 from tidegate_wire.errors import TidegateError
+lazy from tidegate_core.cluster.metadata.restored import settings_keeping_data
 
 _REPLACED_WHOLE: Final = (f"{ETC}/pki/", *(f"var/lib/tidegate/{name}/" for name in LEARNED_STATE))
 """A file that was deleted from these folders stays deleted."""
@@ -212,13 +211,10 @@ def keeping_data(service: Installation, earlier: str, later: str) -> tuple[str, 
         options = " ".join(f"--set {name}={float(new[name]):g}" for name in shorter)
         lines.append(_SHORTER_RETENTION.format(name=service.name, command=command, options=options))
     old_defaults, new_defaults = _topic_defaults(old), _topic_defaults(new)
-    if old_defaults != new_defaults:
-        from tidegate_core.cluster.metadata.restored import settings_keeping_data  # noqa: PLC0415 # a bridge has no core
-
-        if (safe := settings_keeping_data(old_defaults, new_defaults, {})) != new_defaults:
-            reverted["topic_defaults"] = safe or None
-            setting = ", ".join(f'"{key}" = "{value}"' for key, value in new_defaults.items())
-            lines.append(_SHORTER_DEFAULT.format(setting=setting, file=service.config, command=command))
+    if old_defaults != new_defaults and (safe := settings_keeping_data(old_defaults, new_defaults, {})) != new_defaults:
+        reverted["topic_defaults"] = safe or None
+        setting = ", ".join(f'"{key}" = "{value}"' for key, value in new_defaults.items())
+        lines.append(_SHORTER_DEFAULT.format(setting=setting, file=service.config, command=command))
     return with_values(later, reverted) if reverted else later, lines
 
 

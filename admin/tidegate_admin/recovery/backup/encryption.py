@@ -10,15 +10,23 @@ that a restore takes from the backup and not from its change set. So a backup fr
 new key, which opens the newest change set.
 """
 
-# ruff: noqa: PLC0415 # a server whose backups are not encrypted needs no extra `pki`
-from __future__ import annotations
+# a server whose backups are not encrypted needs no extra `pki`
 
 import json
 import os
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+lazy from cryptography import x509
+lazy from cryptography.exceptions import InvalidTag, UnsupportedAlgorithm
+lazy from cryptography.hazmat.primitives.asymmetric import ec
+lazy from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+lazy from cryptography.hazmat.primitives.hashes import SHA256
+lazy from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+lazy from cryptography.hazmat.primitives.keywrap import InvalidUnwrap, aes_key_unwrap, aes_key_wrap
+lazy from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_pem_private_key
 
 from tidegate_admin.install.installation import holds_password
 from tidegate_admin.recovery.backup import not_repeated
@@ -28,9 +36,6 @@ from tidegate_admin.trust.ca.folder import CA_CERTIFICATE, CaFolder
 from tidegate_runtime.tls.certificates import CA_NAME, pem_blocks, subject_and_key
 from tidegate_runtime.tls.rotations import Step
 from tidegate_wire.errors import IntegrityError
-
-if TYPE_CHECKING:
-    from cryptography.hazmat.primitives.asymmetric import ec
 
 _FOLDER: Final = CaFolder(Path(ETC, "pki"))
 _ROTATIONS: Final = str(_FOLDER.rotations)
@@ -71,12 +76,6 @@ def current_cas(entries: Iterable[Entry]) -> list[bytes]:
 
 def encrypted(entries: Sequence[Entry], cas: Iterable[bytes]) -> list[Entry]:
     """Return the public entries, and one with all others, which the key of each of these CAs opens."""
-    from cryptography import x509
-    from cryptography.hazmat.primitives.asymmetric import ec
-    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-    from cryptography.hazmat.primitives.keywrap import aes_key_wrap
-    from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
-
     key, recipients = os.urandom(32), []
     for der in cas:
         public = x509.load_der_x509_certificate(der).public_key()
@@ -98,9 +97,6 @@ def decrypted(entries: Sequence[Entry], keys: Iterable[bytes], file: Path) -> Se
     """
     if not (content := next((entry.content for entry in entries if entry.name == ENCRYPTED), None)):
         return entries
-    from cryptography.exceptions import InvalidTag
-    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-
     head, _, body = content.partition(b"\n")
     try:
         recipients = [
@@ -110,18 +106,13 @@ def decrypted(entries: Sequence[Entry], keys: Iterable[bytes], file: Path) -> Se
         if (key := next(filter(None, unwrapped), None)) is None:
             return entries
         archive = AESGCM(key).decrypt(_NONCE, body, head)
-    except (InvalidTag, ValueError, KeyError, TypeError):
+    except InvalidTag, ValueError, KeyError, TypeError:
         raise IntegrityError(f"the encrypted files in {file} are damaged") from None
     return [*(entry for entry in entries if entry.name != ENCRYPTED), *unpack_entries(archive, file)]
 
 
 def _unwrapped(pem: bytes, point: bytes, wrapped: bytes) -> bytes | None:
     """Return the archive's key, or None if `pem` is not the key for which it was wrapped."""
-    from cryptography.exceptions import UnsupportedAlgorithm
-    from cryptography.hazmat.primitives.asymmetric import ec
-    from cryptography.hazmat.primitives.keywrap import InvalidUnwrap, aes_key_unwrap
-    from cryptography.hazmat.primitives.serialization import load_pem_private_key
-
     with suppress(InvalidUnwrap, UnsupportedAlgorithm, ValueError, TypeError):
         if isinstance(private := load_pem_private_key(pem, password=None), ec.EllipticCurvePrivateKey):
             ephemeral = ec.EllipticCurvePublicKey.from_encoded_point(private.curve, point)
@@ -130,8 +121,4 @@ def _unwrapped(pem: bytes, point: bytes, wrapped: bytes) -> bytes | None:
 
 
 def _wrapping_key(private: ec.EllipticCurvePrivateKey, public: ec.EllipticCurvePublicKey, point: bytes) -> bytes:
-    from cryptography.hazmat.primitives.asymmetric import ec
-    from cryptography.hazmat.primitives.hashes import SHA256
-    from cryptography.hazmat.primitives.kdf.hkdf import HKDF
-
     return HKDF(SHA256(), 32, salt=None, info=b"tidegate backup 2" + point).derive(private.exchange(ec.ECDH(), public))

@@ -5,8 +5,6 @@ IntegrityError
     +-- LostCaError      the CA's folder is gone
 """
 
-from __future__ import annotations
-
 from tidegate_admin.trust.ca.folder import lost_ca_hint
 from tidegate_wire.errors import IntegrityError
 

@@ -7,8 +7,6 @@ FOLDER/HOST-TIME/database-N/          a PostgreSQL database (see `database/dumps
 FOLDER/HOST-TIME/later-files.ORDER    a change set: those files at the revision ORDER (see `change_sets.py`)
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json
@@ -18,16 +16,14 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, fields
 from pathlib import Path, PurePosixPath
-from typing import TYPE_CHECKING, Final, NamedTuple, Self
+from typing import Final, NamedTuple, Self
 
 from tidegate_admin.recovery.backup.selection import Place, newest_of_each_server, restore_candidates
 from tidegate_admin.units import size, utc
 from tidegate_runtime.files import replace_file
 from tidegate_runtime.hints import by_platform
 from tidegate_wire.errors import ConfigError, IntegrityError
-
-if TYPE_CHECKING:
-    from tidegate_core.cluster.backup import NodeCopy
+lazy from tidegate_core.cluster.backup import NodeCopy, check, read_copies
 
 FORMAT_VERSION: Final = 2
 """The format of a backup or a change set with encrypted files. Any other has format 1, which earlier versions read."""
@@ -125,7 +121,7 @@ class ServerBackup:
             if values.pop("sha256") == digest_of(values):
                 known = {field.name for field in fields(Manifest)} & values.keys()
                 return cls(path, Manifest(**{name: values[name] for name in known}))
-        except (ValueError, KeyError, TypeError, FileNotFoundError):
+        except ValueError, KeyError, TypeError, FileNotFoundError:
             pass
         raise IntegrityError(f"{path / MANIFEST_NAME} is missing or damaged", hint=_OLDER)
 
@@ -141,8 +137,6 @@ class ServerBackup:
         """Return the manifest of the core node's data, if the server had a node."""
         if "core" not in self.manifest.services:
             return None
-        from tidegate_core.cluster.backup import read_copies  # noqa: PLC0415 # a bridge needs no core
-
         try:
             return read_copies(self.path)[0]
         except (ConfigError, IntegrityError) as error:
@@ -164,8 +158,6 @@ class ServerBackup:
         """Verify every file."""
         self.entries()
         if copy := self.node_copy():
-            from tidegate_core.cluster.backup import check  # noqa: PLC0415 # as above
-
             try:
                 check(self.path, copy)
             except IntegrityError as error:

@@ -3,8 +3,6 @@
 This module reads and writes the files. `selection.py` explains histories, and makes the decisions.
 """
 
-from __future__ import annotations
-
 import json
 import secrets
 from collections.abc import Sequence

@@ -4,8 +4,6 @@
 has issued, and says which of them each backup has. On disk, a revision is called `order`, and a lost one `forgotten`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import shlex

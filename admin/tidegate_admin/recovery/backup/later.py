@@ -3,8 +3,6 @@
 `change_sets.py` chooses one of them, and `combining.py` combines it with the files of the backup.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import time

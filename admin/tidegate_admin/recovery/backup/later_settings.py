@@ -1,7 +1,5 @@
 """Installs each restored service with its newest settings, or with those of the backup if the newest don't work."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Callable, Mapping
 from contextlib import suppress

@@ -4,8 +4,6 @@ A backup is written into the folder HOST.partial, and gets its name only once it
 Older backups are deleted only after that. `selection.py` decides which, and `database/room.py` decides on their dumps.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil
@@ -47,6 +45,7 @@ from tidegate_runtime.disks.room import disk_of, headroom_bytes, room_bytes
 from tidegate_runtime.disks.usage import BackupUsage
 from tidegate_runtime.files import read_text, sync_folder
 from tidegate_wire.errors import ConfigError, IntegrityError, RefusedError, TidegateError
+lazy from tidegate_admin.recovery.node_backup import back_up_node
 
 
 class _PausedError(RefusedError):
@@ -200,8 +199,6 @@ def _back_up(
         forgotten_folder=lacks.folder if lacks else "",
     )
     if data_dir:
-        from tidegate_admin.recovery.node_backup import back_up_node  # noqa: PLC0415 # a bridge needs no core
-
         back_up_node(staging, data_dir, layout.installation("core").config)
     # The dump comes second, so it has every event that the core's retention may delete before a restore.
     dumped_sinks = dumps.write(layout, staging, [_size_of(path) for path in (*own, staging)], keep)

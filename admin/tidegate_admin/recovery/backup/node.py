@@ -1,7 +1,5 @@
 """Restores a server's core node, as `overwriting.plan_node` decides after the other nodes have been asked."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Sequence
 from contextlib import suppress

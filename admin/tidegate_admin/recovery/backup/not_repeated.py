@@ -1,19 +1,16 @@
 """Names the changes that a restore does not repeat because they delete or skip data, each with its command."""
 
-from __future__ import annotations
-
 import shlex
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from tidegate_admin.units import utc
 from tidegate_runtime.files import replace_file
 from tidegate_runtime.hints import as_root
-
-if TYPE_CHECKING:
-    from tidegate_core.cluster.metadata.image import MetadataImage
+lazy from tidegate_core.cluster.metadata.image import MetadataImage
+lazy from tidegate_core.cluster.metadata.restored import settings_keeping_data
 
 NAME: Final = "not-repeated.log"
 """The commands that were run on this server and leave no state that a restore could return. It is in /etc/tidegate."""
@@ -39,8 +36,6 @@ def commands_between(earlier: bytes, later: bytes) -> list[str]:
 
 def stream_changes(image: MetadataImage, later: MetadataImage, defaults: dict[str, str]) -> Iterator[str]:
     """Describe what a node that has `image` does not take over from `later`."""
-    from tidegate_core.cluster.metadata.restored import settings_keeping_data  # noqa: PLC0415 # a bridge needs no core
-
     for name, topic in sorted(image.topics.items()):
         wanted = later.topics.get(name)
         if later.is_deleted(topic.topic_id):

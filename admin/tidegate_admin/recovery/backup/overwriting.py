@@ -1,7 +1,5 @@
 """Decides what a restore overwrites or deletes on the machine, and when it refuses to. It does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path

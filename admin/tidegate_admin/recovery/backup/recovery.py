@@ -4,8 +4,6 @@ If the whole server was rolled back, they come from its backup. If only the core
 beside the settings. The events stay as they are, and the sites resend those that are missing.
 """
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Final
@@ -27,6 +25,8 @@ from tidegate_admin.recovery.backup.share import with_siblings
 from tidegate_admin.trust.ca.folder import CaFolder
 from tidegate_runtime.hints import no_service_manager, restart
 from tidegate_wire.errors import TidegateError, UnreachableError
+lazy from tidegate_admin.recovery import later_metadata
+lazy from tidegate_admin.recovery.backup.node import streams_not_repeated
 
 _NODE_TIMEOUT_S: Final = 90.0
 _SHARE_TIMEOUT_S: Final = 15.0
@@ -103,9 +103,6 @@ def _differs(path: Path, entry: Entry) -> bool:
 
 
 def _update_node(layout: ServerLayout, data_dir: Path, notices: list[Notice], *, is_rolled_back: bool) -> None:
-    from tidegate_admin.recovery import later_metadata  # noqa: PLC0415 # a bridge needs no core
-    from tidegate_admin.recovery.backup.node import streams_not_repeated  # noqa: PLC0415 # as above
-
     image = later_metadata.copy_to_apply(data_dir, layout.etc, undoes_rollback=is_rolled_back)
     if image is not None:
         lines = streams_not_repeated(layout.installation("core"), image)

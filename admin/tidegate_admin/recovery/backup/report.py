@@ -1,7 +1,5 @@
 """Describes the backups of the server on which `tidegate status` or the alarm service runs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass

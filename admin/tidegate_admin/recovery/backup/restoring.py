@@ -1,7 +1,5 @@
 """Implements `tidegate server restore`. If anything fails before the services start, the machine is left as it was."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -35,6 +33,8 @@ from tidegate_admin.trust.server.certificates import renew_expired
 from tidegate_runtime.hints import as_root
 from tidegate_runtime.tls.certificates import pem_blocks
 from tidegate_wire.errors import ConfigError, RefusedError, TidegateError
+lazy from tidegate_admin.recovery.backup.node import restore_node
+lazy from tidegate_admin.recovery.node_backup import Backup
 
 
 @dataclass(slots=True, kw_only=True)
@@ -130,9 +130,6 @@ def restore_server(
         databases = Databases.planned(layout, backup) if with_database else Databases()
         node = None
         if copy := backup.node_copy():
-            from tidegate_admin.recovery.backup.node import restore_node  # noqa: PLC0415 # a bridge needs no core
-            from tidegate_admin.recovery.node_backup import Backup  # noqa: PLC0415 # as below
-
             unpacking.state_directory(layout.root, "core", rollback)
             if warning := Backup(backup.path).clock_warning():
                 restored.notices.append(Notice("warning", warning))

@@ -10,8 +10,6 @@ The VM returns to the snapshot, and a new label becomes revision 400. The server
 300 in its backup is lost. A revision 50 would not count as lost, because the server's memory doesn't reach back so far.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Installs and removes the systemd timer that backs up a server every day."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from dataclasses import dataclass

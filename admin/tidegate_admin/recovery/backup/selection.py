@@ -25,8 +25,6 @@ The functions here get one server's finished backups, oldest first, as `folder.b
 backups, those with a damaged manifest, and those of other servers are not among them, and so are never deleted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple

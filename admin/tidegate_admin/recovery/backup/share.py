@@ -4,8 +4,6 @@ A thread would not do: a process can't exit while one of its threads is stuck in
 program of that process, so it imports only the standard library.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import math
@@ -170,7 +168,7 @@ def _main(what: str, path: str, slots: str, lifetime_s: str) -> None:
             _write(Path(path), int(what))
     except OSError as error:
         answer["error"] = error.strerror
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         answer["error"] = "its manifest is damaged"
     sys.stdout.write(f"{json.dumps(answer)}\n")
 

@@ -12,8 +12,6 @@ For example, a spare machine is restored from /mnt/backup/gw-20260301T020000Z:
 - When one of the gateway's sites connects, the server's name leads to this machine, so the standby ends.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Starts the services of a restored server."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 This module reads and writes the files. `standby.py` explains the standby, and makes the decisions.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Writes the files of a backup to a machine, in a way that a `Rollback` can undo."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterable, Sequence

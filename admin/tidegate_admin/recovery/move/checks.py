@@ -1,7 +1,5 @@
 """Finds the obstacles to a move: missing rights, running bridges, and another gateway's state. It changes nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterable, Iterator

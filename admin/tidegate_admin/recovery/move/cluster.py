@@ -1,12 +1,10 @@
 """Reads and writes one cluster of a move. It retries while leaders change, and its errors name the cluster."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
-from typing import Concatenate, Final, ParamSpec, TypeVar
+from typing import Concatenate, Final
 
 from tidegate.event import StreamPartition
 from tidegate.kafka_admin import KafkaAdmin, requests
@@ -33,9 +31,6 @@ _FETCH_BYTES: Final = 1024 * 1024
 _BATCH_BYTES: Final = 128 * 1024
 _NO_PARTITION: Final = 2**31 - 1
 
-P = ParamSpec("P")
-T = TypeVar("T")
-
 
 class Cluster:
     """The old or the new cluster. Call `connect` first, and `aclose` last. Methods raise `TidegateError`."""
@@ -57,7 +52,7 @@ class Cluster:
         """Close the connections."""
         await self._admin.__aexit__(None, None, None)
 
-    async def call(
+    async def call[**P, T](
         self, ask: Callable[Concatenate[KafkaAdmin, P], Awaitable[T]], *args: P.args, **kwargs: P.kwargs
     ) -> T:
         """Call a function of the admin client, which must be safe to repeat."""

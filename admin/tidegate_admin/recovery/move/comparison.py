@@ -4,8 +4,6 @@ The records are in a temporary SQLite database, which spills to a file when it g
 and pairs them by slot. `copy_rules.py` explains slots, and makes the decisions.
 """
 
-from __future__ import annotations
-
 import pickle
 import sqlite3
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Reports what a move means for consumer groups and readers, and gives groups a starting point on the new cluster."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Container, Iterator, Sequence
 

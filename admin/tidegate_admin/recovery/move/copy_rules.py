@@ -17,8 +17,6 @@ copied unless the same slot on the new cluster has the same digest. For example,
     f                   1             a tombstone for f, because compaction may have dropped the old cluster's
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

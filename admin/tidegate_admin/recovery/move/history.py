@@ -18,8 +18,6 @@ For example, the operator runs the command for a move from A to B:
     C to A, started     any                 refused, because A has only part of the state
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 
 from tidegate_wire.errors import RefusedError

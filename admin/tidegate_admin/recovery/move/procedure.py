@@ -4,8 +4,6 @@ Every step can be repeated, and only the last one opens the new cluster. So afte
 half of the state, and the same command finishes the move.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """Plans and creates the gateway's streams on the new cluster, with the old cluster's partitions and settings."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Creates a certificate authority (CA) in a folder, and issues certificates for components, devices and readers."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

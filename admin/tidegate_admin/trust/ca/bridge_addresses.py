@@ -1,7 +1,5 @@
 """Reads and writes `sites.json` in the CA's folder, which holds the addresses of the gateway's bridges."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,13 +1,13 @@
 """Checks the CA's folder for damaged files, and for a rotation that has not finished."""
 
 # ruff: noqa: PLC0415 # a machine without the CA's folder needs no extra `pki`
-from __future__ import annotations
 
 from pathlib import Path
 
 from tidegate_admin.trust.ca.bridge_addresses import BridgeAddresses
 from tidegate_admin.trust.ca.folder import CaFolder
 from tidegate_admin.trust.ca.inventory import Inventory
+lazy from tidegate_admin.trust.ca.rotation import FolderRotation
 
 
 def check_folder(directory: Path) -> None:
@@ -16,8 +16,6 @@ def check_folder(directory: Path) -> None:
         return
     folder, inventory = CaFolder(directory), Inventory(directory)
     if folder.ca.key.exists():
-        from tidegate_admin.trust.ca.rotation import FolderRotation
-
         FolderRotation(directory).check_key()
     if folder.bridge_addresses.exists():
         BridgeAddresses.read(directory)

@@ -23,8 +23,6 @@ readers/NAME                   marks a reader's name, which no site may get
 removed/SITE                   marks a removed site, so that the removal can be repeated
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil
@@ -36,6 +34,7 @@ from typing import Final, NamedTuple
 from tidegate_runtime.files import replace_file
 from tidegate_runtime.hints import restore_command
 from tidegate_wire.errors import ConfigError
+lazy from tidegate_runtime.tls.identity import read_certificate
 
 CA_CERTIFICATE: Final = "authority.crt"
 """The name of the CA's certificate, in this folder and wherever it is copied to."""
@@ -173,8 +172,6 @@ class CaFolder:
 
     def role_of(self, name: str) -> str | None:
         """Return the role of the certificate with this name. None means no role, or no readable certificate."""
-        from tidegate_runtime.tls.identity import read_certificate  # noqa: PLC0415 # `tidegate --help` needs no TLS
-
         with suppress(ConfigError):
             return read_certificate(self.issued(name).certificate).role
         return None
@@ -188,7 +185,7 @@ class CaFolder:
         """Return the sites that got a token, or certificates for devices. `Inventory.sites` returns all sites."""
         try:
             return sorted(os.listdir(self.path / "sites"))  # noqa: PTH208 # a path for each site costs ten times as much
-        except (FileNotFoundError, NotADirectoryError, PermissionError):
+        except FileNotFoundError, NotADirectoryError, PermissionError:
             return []
 
     def sites_in_doubt(self) -> list[str]:

@@ -1,14 +1,12 @@
 """Knows which sites exist, and keeps their labels, accounts and declarations in the CA's folder, without its key."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeVar, cast
+from typing import Any, Final, NamedTuple, cast
 
 from tidegate_admin.fleet.sites.labels import LABELS_MAX, Labels
 from tidegate_admin.trust.ca.folder import CaFolder
@@ -32,8 +30,6 @@ from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get,
 from tidegate_wire.uplink.topics import is_edge_id
 
 FORMAT: Final = 1
-
-T = TypeVar("T")
 
 
 class _LabelFile(NamedTuple):
@@ -245,7 +241,7 @@ class Inventory:
         labels = {site: some for site, some in file.labels.items() if some}
         _write(self._labels, "sites", labels, changed_ms=file.changed_ms, removed_ms=file.removed_ms)
 
-    def _cached(self, path: Path, read: Callable[[], T]) -> T:
+    def _cached[T](self, path: Path, read: Callable[[], T]) -> T:
         """A command for ten thousand sites would otherwise parse the file once for each."""
         if path not in self._parsed or self._parsed[path][0] != file_version(path):
             self._parsed[path] = file_version(path), read()

@@ -6,8 +6,6 @@ mark limits what a thief of the site CA's key could get signed that way. If the 
 has to vouch for the site.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Mapping
 from contextlib import suppress

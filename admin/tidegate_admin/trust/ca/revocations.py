@@ -1,7 +1,6 @@
 """Reads from the CA's folder when sites joined and were revoked."""
 
 # ruff: noqa: PLC0415 # the monitor needs no extra `pki`; without it, a revoked site is only reported as offline
-from __future__ import annotations
 
 import time
 from contextlib import suppress

@@ -4,8 +4,6 @@ A step counts from the moment that it is in the file of steps. Every other file 
 keys, so `update_files` completes whatever an interrupted command has left undone.
 """
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta

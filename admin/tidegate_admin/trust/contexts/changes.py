@@ -3,8 +3,6 @@
 All functions raise `ConfigError` with a hint.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Exports a context together with its credentials, and stores such an export for another user or machine."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re

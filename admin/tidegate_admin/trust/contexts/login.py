@@ -1,18 +1,13 @@
 """Turns an operator's TLS and login options into a login to a cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from tidegate_admin.trust.contexts.option_names import FILE_OPTIONS
-
-if TYPE_CHECKING:
-    from tidegate_admin.trust.contexts.store import Context
-    from tidegate_runtime.kafka_client.login import Login
-    from tidegate_runtime.tls.identity import TlsIdentity
+lazy from tidegate_admin.trust.contexts.store import Context
+lazy from tidegate_runtime.kafka_client.login import Login
+lazy from tidegate_runtime.tls.identity import TlsIdentity
 
 
 def tls_identity(certificate: Path | None, key: Path | None, authorities: Path | None) -> TlsIdentity | None:
@@ -21,8 +16,6 @@ def tls_identity(certificate: Path | None, key: Path | None, authorities: Path |
     Raises:
         ConfigError: some of them are missing, or a file can't be used.
     """
-    from tidegate_runtime.tls.identity import TlsIdentity  # noqa: PLC0415 # `tidegate --help` needs no TLS
-
     identity = TlsIdentity.of(certificate, key, authorities)
     if identity is not None:
         identity.client_context()
@@ -46,8 +39,6 @@ class LoginOptions:
         Raises:
             ConfigError: the options do not fit together, or a file can't be used.
         """
-        from tidegate_runtime.kafka_client.login import Login  # noqa: PLC0415 # as above
-
         settings = self.settings
         files = (Path(settings[name]) if name in settings else None for name in FILE_OPTIONS[:3])
         return Login.from_settings(settings, tls_identity(*files))

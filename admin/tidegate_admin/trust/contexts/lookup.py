@@ -1,7 +1,5 @@
 """Finds the cluster and the CA's folder that a command means, from its options and the saved contexts."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from dataclasses import replace
@@ -14,6 +12,7 @@ from tidegate_admin.trust.contexts import store
 from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_admin.trust.contexts.running_dev import running_core
 from tidegate_wire.errors import ConfigError
+lazy from tidegate_runtime.learned_addresses import LearnedAddresses
 
 _LOCAL_CA_DIR: Final = Path("pki")
 
@@ -54,8 +53,6 @@ def _with_learned_nodes(context: store.Context) -> str:
     own = store.ContextFile.of_machine().path
     if context.source != own or context.ca_dir is not None:  # the CA's machine updates its context when a node joins
         return context.core
-    from tidegate_runtime.learned_addresses import LearnedAddresses  # noqa: PLC0415 # it loads the logging library
-
     learned = LearnedAddresses(own.parents[2] / "var/lib/tidegate/bridge/core-nodes.json", context.core).entries
     return ",".join(dict.fromkeys([*context.core.split(","), *map(str, learned)]))
 

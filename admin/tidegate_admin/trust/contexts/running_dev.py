@@ -3,8 +3,6 @@
 It writes its core's addresses into a file in its data directory, and holds a lock on that file for as long as it runs.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys
@@ -12,6 +10,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
+lazy import fcntl
 
 DATA_DIR_VARIABLE: Final = "TIDEGATE_DEV_DATA_DIR"
 _ANNOUNCEMENT: Final = "running.json"
@@ -55,8 +54,6 @@ def running_data_dir() -> Path | None:
 @contextmanager
 def announced(data_dir: Path, core: RunningCore) -> Iterator[None]:
     """While the block runs, let `running_core` find the core of the `tidegate dev` that uses this directory."""
-    import fcntl  # noqa: PLC0415 # Windows does not have it
-
     partial = data_dir / f"{_ANNOUNCEMENT}.partial"
     with partial.open("w", encoding="utf-8") as file, _linked(data_dir):
         fcntl.flock(file, fcntl.LOCK_EX)
@@ -91,8 +88,6 @@ def _links() -> Path:
 
 
 def _core_in(data_dir: Path) -> RunningCore | None:
-    import fcntl  # noqa: PLC0415 # as above
-
     with suppress(OSError, ValueError, TypeError), (data_dir / _ANNOUNCEMENT).open(encoding="utf-8") as file:
         try:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)

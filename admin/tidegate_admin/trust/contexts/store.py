@@ -6,8 +6,6 @@
 The files hold paths and no secrets. A running `tidegate dev` is the context `dev`, which is in neither file.
 """
 
-from __future__ import annotations
-
 import difflib
 import os
 import re
@@ -27,6 +25,7 @@ from tidegate_runtime.files import locked_folder, read_text, replace_file
 from tidegate_runtime.hints import as_root, repeat_as_root
 from tidegate_runtime.kafka_client.login import PASSWORD_VARIABLE
 from tidegate_wire.errors import ConfigError, UnreachableError
+lazy from tidegate_runtime.toml_text import with_table, with_values
 
 DEV: Final = "dev"
 CONTEXT_VARIABLE: Final = "TIDEGATE_CONTEXT"
@@ -206,8 +205,6 @@ class ContextFile:
 
 
 def _with_changes(text: str, before: Saved, after: Saved) -> str:
-    from tidegate_runtime.toml_text import with_table, with_values  # noqa: PLC0415 # most commands only read contexts
-
     text = text.removeprefix(_FORMER_HEADER)
     for name in before.contexts.keys() - after.contexts.keys():
         text = with_table(text, "contexts", name, None)
@@ -273,7 +270,7 @@ def complete(core: str | None, given: Mapping[str, str], name: str | None) -> tu
         return None, dict(given)
     try:
         context = find(name)
-    except (ConfigError, UnreachableError):
+    except ConfigError, UnreachableError:
         if core is None or name is not None:
             raise
         return None, dict(given)  # --core works whatever state the contexts are in

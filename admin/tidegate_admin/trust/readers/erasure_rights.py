@@ -4,8 +4,6 @@ Without that right, a restored database would keep erased readings. But the name
 the reader gets the right only if it may read every stream that the records name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from tidegate.kafka_admin import KafkaAdmin

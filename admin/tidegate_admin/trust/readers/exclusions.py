@@ -4,8 +4,6 @@ A wildcard leaves out Tidegate's and Kafka's own streams, and the consumer group
 ACLs have no exceptions, and a deny outranks every allow. So the denies are placed around the names that it may use.
 """
 
-from __future__ import annotations
-
 import string
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final

@@ -1,7 +1,5 @@
 """Finds the logins that can read about other customers' sites, or can read secrets. It does no I/O."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable

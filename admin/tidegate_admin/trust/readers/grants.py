@@ -1,7 +1,5 @@
 """Adds ACLs to a cluster, and keeps the readers' exclusions in line with them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 
 from tidegate.kafka_admin import ApiMissing, KafkaAdmin, RequestRefused

@@ -4,8 +4,6 @@ A bridge sees only new events, and may not read the streams. So the command that
 events for their sites and topics. From then on the bridges keep the copy up to date.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Mapping
 from typing import Final

@@ -1,7 +1,5 @@
 """Works out which logins need a copy of the mappings, and the ACLs for those copies. It does no I/O."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable
 from typing import Final

@@ -4,8 +4,6 @@ Java ignores librdkafka's keys, but kcat exits at a key that only Java knows. Ea
 and a carriage return. Java takes the carriage return for the end of the comment, and kcat does not.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from pathlib import Path

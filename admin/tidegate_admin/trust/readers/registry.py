@@ -3,8 +3,6 @@
 A reader gets a password if the cluster offers a login. Otherwise it gets a certificate from the gateway's CA.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import secrets
@@ -157,7 +155,7 @@ class ReaderRegistry:
             await self._grant(name, everyones, acls)
             paths = await self._issue(login, output)
             await self._try_out(output, acls, inner)
-        except (TidegateError, OSError):
+        except TidegateError, OSError:
             if not before:
                 with suppress(TidegateError):
                     await self._take_away(name)

@@ -1,7 +1,5 @@
 """Says which ACLs a reader gets, and recognizes readers among a cluster's ACLs."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Sequence

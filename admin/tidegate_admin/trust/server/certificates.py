@@ -1,7 +1,5 @@
 """Signs a server's certificates again: if they have expired, as after a restore, or to add host names."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Implements `tidegate pki rotate`: it changes the CA's folder, this server's files and the cluster's site list."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress

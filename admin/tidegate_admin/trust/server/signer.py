@@ -4,8 +4,6 @@ The machine makes its own key, so the CA can sign only once the machine has run 
 process waits where the CA's folder is. It listens on no port: it fetches the machine's application from a bridge.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -4,8 +4,6 @@ A token is `STATEMENT.SECRET`. The CA signs the statement, which is all that a b
 only to the signer and to the new machine, so a bridge that relays their messages can't change them.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import json

@@ -7,8 +7,6 @@ offset change is validated first, then written by the owner (`begin_write`), and
 A coordinator serves one leader epoch of its partition. The next leader starts with an empty one and replays the log.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass

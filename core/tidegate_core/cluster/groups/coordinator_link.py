@@ -6,12 +6,11 @@ coordinator has just moved, librdkafka reads none of them until the next rebalan
 is told to retry.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import structlog
+lazy from kio.schema.offset_fetch.v9.request import OffsetFetchRequestGroup
 
 from tidegate_core.cluster.groups.service import GroupService
 from tidegate_core.cluster.replication.transport.messages import Channel, Forward, Forwarded
@@ -21,9 +20,6 @@ from tidegate_core.protocol.translate import THIS_NODE, read_answer, request_fra
 from tidegate_core.protocol.versions import Api, newest
 from tidegate_wire.identifiers import NodeId
 from tidegate_wire.kafka.messages import ErrorCode
-
-if TYPE_CHECKING:
-    from kio.schema.offset_fetch.v9.request import OffsetFetchRequestGroup
 
 COORDINATOR_WAIT_S: Final = 1.0
 """How long a request waits for a coordinator, and then again for its response.

@@ -12,8 +12,6 @@ Sources: Kafka protocol guide, KIP-62 (rebalance timeout), KIP-134 (initial dela
 (member id required), KIP-559 (protocol in SyncGroup), KIP-814 (skip assignment).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final

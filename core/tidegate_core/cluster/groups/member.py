@@ -1,7 +1,5 @@
 """Tracks the members of one group: their ids, their subscriptions and the protocol that they share."""
 
-from __future__ import annotations
-
 import struct
 from collections import Counter
 from collections.abc import Iterator
@@ -193,6 +191,6 @@ def subscribed_topics(metadata: bytes) -> frozenset[str]:
         for _ in range(count):
             topic, offset = read_string(view, offset)
             topics.append(topic)
-    except (struct.error, MessageError, UnicodeDecodeError):
+    except struct.error, MessageError, UnicodeDecodeError:
         return frozenset()
     return frozenset(topics)

@@ -1,7 +1,5 @@
 """Defines the requests, responses and effects of consumer groups, independent of wire versions."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Final
 

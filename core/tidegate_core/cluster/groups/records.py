@@ -9,8 +9,6 @@ A null value is a tombstone. Only these value versions are written and read. An 
 written in version 3. `consumer/records.py` extends the group's key and value for the groups of KIP-848.
 """
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass
 from functools import lru_cache

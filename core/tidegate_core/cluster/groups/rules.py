@@ -1,7 +1,5 @@
 """Defines the states and the settings that the groups of both protocols share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """Runs the groups that this node coordinates, with a shard for each `__consumer_offsets` partition that it leads."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Final

@@ -7,8 +7,6 @@ A shard serves one leader epoch and is never reloaded. Requests that are waiting
 NOT_COORDINATOR. Their writes take effect if the next coordinator finds them in the log.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence

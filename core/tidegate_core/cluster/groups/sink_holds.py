@@ -1,7 +1,5 @@
 """Finds what the sinks hold, from the groups of all coordinators."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from contextlib import suppress

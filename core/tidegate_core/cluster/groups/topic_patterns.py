@@ -4,8 +4,6 @@ KIP-848 prescribes RE2's syntax, and RE2 never backtracks. Its work is at most t
 the length of the name. Both are limited here, and the event loop runs between slices of that work.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import OrderedDict

@@ -4,8 +4,6 @@ Replicas and leaders are balanced within the topic first, and then across all to
 gets its share of new topics, not all of them.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace

@@ -5,8 +5,6 @@ so that it knows all earlier changes. It only writes records. Each node creates 
 when the committed record reaches it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Forwards requests that only the controller can answer, from any node."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final

@@ -19,8 +19,6 @@ Old single-node clusters wrote topics as {"partitions": 4, "settings": {…}}. S
 name, and has all its replicas on that node.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace

@@ -3,8 +3,6 @@
 `InternalStream.restored` says which records those are. `record_merging.py` decides between a log and a copy.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import zlib

@@ -4,8 +4,6 @@ At intervals the image is saved as a snapshot, and the log before it is deleted.
 that snapshot.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -15,8 +15,6 @@ unless it is older by both. For example, the copy has a mapping from offset 7, w
 This module does no I/O. `later_records.py` reads the logs, and `catch_up.py` appends to them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 

@@ -6,8 +6,6 @@ may bring different images, in any order. No topic is deleted and no retention i
 how an operator undoes those.
 """
 
-from __future__ import annotations
-
 import copy
 import os
 from collections.abc import Iterable, Iterator, Mapping

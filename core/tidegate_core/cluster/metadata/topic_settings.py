@@ -6,8 +6,6 @@ with a warning, and the topic is described with the value in effect. A value is 
 ignoring it could cost data or availability.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple

@@ -10,8 +10,6 @@ id creates it, and syncs the cluster id and the founders' directory ids to disk 
 From then on the metadata log defines the voters. The configured list only says where to look for the cluster.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from typing import Final, Protocol

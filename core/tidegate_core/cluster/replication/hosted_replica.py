@@ -1,7 +1,5 @@
 """Holds the state of each replica on this node, and of the fetch sessions of the followers that copy it."""
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import itertools

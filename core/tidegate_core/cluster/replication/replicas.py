@@ -5,8 +5,6 @@ Every step of a replica ends in `settle`, the only place that applies its `Ready
 and the leader directory. Changes that the layers above need are queued in `changes`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Collection, Iterable, Mapping

@@ -1,7 +1,5 @@
 """Lets a task wait for a signal or a timeout without a new timer for each wait."""
 
-from __future__ import annotations
-
 import asyncio
 
 

@@ -6,8 +6,6 @@ goes through the same steps with a decoy credential, so the response does not re
 Sources: KIP-43, KIP-84, KIP-152, RFC 4616.
 """
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Mapping
 from typing import Any, Final

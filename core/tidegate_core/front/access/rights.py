@@ -4,8 +4,6 @@ Decisions are cached until an ACL changes. An API that is not listed in `NEEDS` 
 topic, a group or the cluster, and `NEEDS` supplies the operation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from fnmatch import fnmatchcase
 from typing import Final, NamedTuple

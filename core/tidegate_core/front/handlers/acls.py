@@ -1,10 +1,12 @@
 """Handles DescribeAcls, CreateAcls and DeleteAcls on the controller (KIP-140, KIP-290)."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address
 from itertools import groupby
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+
+lazy from kio.schema.create_acls.v3.request import AclCreation, CreateAclsRequest
+lazy from kio.schema.delete_acls.v3.request import DeleteAclsFilter, DeleteAclsRequest
+lazy from kio.schema.describe_acls.v3.request import DescribeAclsRequest
 
 from tidegate_core.front.node import Client, Node
 from tidegate_core.protocol.error_codes import ACCEPTED, KafkaError, Refusal, refusal_of
@@ -22,11 +24,6 @@ from tidegate_wire.kafka.acls import (
     ResourceType,
 )
 from tidegate_wire.kafka.messages import ErrorCode
-
-if TYPE_CHECKING:
-    from kio.schema.create_acls.v3.request import AclCreation, CreateAclsRequest
-    from kio.schema.delete_acls.v3.request import DeleteAclsFilter, DeleteAclsRequest
-    from kio.schema.describe_acls.v3.request import DescribeAclsRequest
 
 _USER: Final = "User:"
 

@@ -3,8 +3,6 @@
 Only committed state is reported. If a batch is lost, the partition was rolled back, so it jumps before the answer.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

@@ -1,9 +1,15 @@
 """Handles requests about the cluster and this node: ApiVersions, DescribeCluster, producer ids, DescribeLogDirs."""
 
-from __future__ import annotations
-
 import shutil
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+lazy from kio.schema.allocate_producer_ids.v0.request import AllocateProducerIdsRequest
+lazy from kio.schema.api_versions.v4.request import ApiVersionsRequest
+lazy from kio.schema.broker_registration.v0.request import BrokerRegistrationRequest
+lazy from kio.schema.describe_cluster.v2.request import DescribeClusterRequest
+lazy from kio.schema.describe_log_dirs.v4.request import DescribeLogDirsRequest
+lazy from kio.schema.init_producer_id.v4.request import InitProducerIdRequest
+lazy from kio.schema.unregister_broker.v0.request import UnregisterBrokerRequest
 
 from tidegate_core.front.handlers.metadata import client_addresses, cluster_operations, controller_id, live_addresses
 from tidegate_core.front.node import Client, Node
@@ -14,15 +20,6 @@ from tidegate_runtime.address import Address
 from tidegate_wire.identifiers import NodeId
 from tidegate_wire.kafka.batch_lookup import BRIDGE_CLIENT_ID
 from tidegate_wire.kafka.messages import ErrorCode
-
-if TYPE_CHECKING:
-    from kio.schema.allocate_producer_ids.v0.request import AllocateProducerIdsRequest
-    from kio.schema.api_versions.v4.request import ApiVersionsRequest
-    from kio.schema.broker_registration.v0.request import BrokerRegistrationRequest
-    from kio.schema.describe_cluster.v2.request import DescribeClusterRequest
-    from kio.schema.describe_log_dirs.v4.request import DescribeLogDirsRequest
-    from kio.schema.init_producer_id.v4.request import InitProducerIdRequest
-    from kio.schema.unregister_broker.v0.request import UnregisterBrokerRequest
 
 _BROKERS: Final = 1
 _NO_PRODUCER: Final = -1

@@ -1,13 +1,15 @@
 """Handles DescribeConfigs, AlterConfigs and IncrementalAlterConfigs. Only topic settings can be changed."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping
 from dataclasses import asdict
 from enum import IntEnum
 from importlib.metadata import version
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+
+lazy from kio.schema.alter_configs.v2.request import AlterConfigsRequest
+lazy from kio.schema.describe_configs.v4.request import DescribeConfigsRequest
+lazy from kio.schema.incremental_alter_configs.v1.request import IncrementalAlterConfigsRequest
 
 from tidegate_core.cluster.metadata.assignments import config_of
 from tidegate_core.cluster.metadata.topic_settings import (
@@ -31,11 +33,6 @@ from tidegate_wire.kafka.disk_state import DISK_STATE_SETTING
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.kafka.offset_jumps import JUMPS_SETTING, encode_jumps
 from tidegate_wire.uplink import certificate_expiry
-
-if TYPE_CHECKING:
-    from kio.schema.alter_configs.v2.request import AlterConfigsRequest
-    from kio.schema.describe_configs.v4.request import DescribeConfigsRequest
-    from kio.schema.incremental_alter_configs.v1.request import IncrementalAlterConfigsRequest
 
 _VERSION: Final = version("tidegate")
 """Read at startup, so that it is the running version even after another one is installed."""

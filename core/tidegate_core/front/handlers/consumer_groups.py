@@ -1,10 +1,11 @@
 """Handles the requests of the consumer group protocol (KIP-848): ConsumerGroupHeartbeat and ConsumerGroupDescribe."""
 
-from __future__ import annotations
-
 from datetime import timedelta
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from uuid import UUID
+
+lazy from kio.schema.consumer_group_describe.v1.request import ConsumerGroupDescribeRequest
+lazy from kio.schema.consumer_group_heartbeat.v1.request import ConsumerGroupHeartbeatRequest
 
 from tidegate_core.cluster.groups.consumer.group import ConsumerGroup
 from tidegate_core.cluster.groups.consumer.member import JOIN_EPOCH, ConsumerMember
@@ -16,10 +17,6 @@ from tidegate_core.protocol.error_codes import KafkaError, refusal_of
 from tidegate_core.protocol.translate import Fields, milliseconds
 from tidegate_wire.kafka.acls import ResourceType
 from tidegate_wire.kafka.messages import ErrorCode
-
-if TYPE_CHECKING:
-    from kio.schema.consumer_group_describe.v1.request import ConsumerGroupDescribeRequest
-    from kio.schema.consumer_group_heartbeat.v1.request import ConsumerGroupHeartbeatRequest
 
 TOPICS_MAX: Final = 10_000
 """The most topics that one heartbeat may list."""

@@ -1,10 +1,10 @@
 """Handles Fetch: reads records from partitions, and long-polls if there are too few."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
+
+lazy from kio.schema.fetch.v12.request import FetchRequest
 
 from tidegate_core.front.access.rights import NEEDS, Rights
 from tidegate_core.front.node import Node
@@ -18,10 +18,6 @@ from tidegate_wire.identifiers import Offset
 from tidegate_wire.kafka.acls import ResourceType
 from tidegate_wire.kafka.messages import ErrorCode, RequestHeader
 from tidegate_wire.records.expansion import leading_batches
-
-if TYPE_CHECKING:
-    from kio.schema.fetch.v12.request import FetchRequest
-
 
 _NEEDED: Final = NEEDS[Api.FETCH].topic
 

@@ -1,11 +1,25 @@
 """Handles consumer group requests by translating between Kafka's messages and the group coordinator."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+
+lazy from kio.schema.delete_groups.v2.request import DeleteGroupsRequest
+lazy from kio.schema.describe_groups.v5.request import DescribeGroupsRequest
+lazy from kio.schema.find_coordinator.v4.request import FindCoordinatorRequest
+lazy from kio.schema.heartbeat.v4.request import HeartbeatRequest
+lazy from kio.schema.join_group.v9.request import JoinGroupRequest
+lazy from kio.schema.leave_group.v5.request import LeaveGroupRequest
+lazy from kio.schema.list_groups.v5.request import ListGroupsRequest
+lazy from kio.schema.offset_commit.v9.request import OffsetCommitRequest, OffsetCommitRequestPartition
+lazy from kio.schema.offset_delete.v0.request import OffsetDeleteRequest
+lazy from kio.schema.offset_fetch.v9.request import (
+    OffsetFetchRequest,
+    OffsetFetchRequestGroup,
+    OffsetFetchRequestTopics,
+)
+lazy from kio.schema.sync_group.v5.request import SyncGroupRequest
 
 from tidegate_core.cluster.groups.consumer.group import ConsumerGroup
 from tidegate_core.cluster.groups.consumer.migration import as_classic_member
@@ -31,23 +45,6 @@ from tidegate_runtime.address import Address
 from tidegate_wire.identifiers import NodeId
 from tidegate_wire.kafka.acls import ResourceType
 from tidegate_wire.kafka.messages import ErrorCode
-
-if TYPE_CHECKING:
-    from kio.schema.delete_groups.v2.request import DeleteGroupsRequest
-    from kio.schema.describe_groups.v5.request import DescribeGroupsRequest
-    from kio.schema.find_coordinator.v4.request import FindCoordinatorRequest
-    from kio.schema.heartbeat.v4.request import HeartbeatRequest
-    from kio.schema.join_group.v9.request import JoinGroupRequest
-    from kio.schema.leave_group.v5.request import LeaveGroupRequest
-    from kio.schema.list_groups.v5.request import ListGroupsRequest
-    from kio.schema.offset_commit.v9.request import OffsetCommitRequest, OffsetCommitRequestPartition
-    from kio.schema.offset_delete.v0.request import OffsetDeleteRequest
-    from kio.schema.offset_fetch.v9.request import (
-        OffsetFetchRequest,
-        OffsetFetchRequestGroup,
-        OffsetFetchRequestTopics,
-    )
-    from kio.schema.sync_group.v5.request import SyncGroupRequest
 
 MEMBER_METADATA_BYTES_MAX: Final = 1024 * 1024
 """The most metadata that a member may send in all its protocols.

@@ -1,10 +1,11 @@
 """Handles Metadata and DescribeTopicPartitions from this node's view of the cluster, and auto-creates topics."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from uuid import UUID
+
+lazy from kio.schema.describe_topic_partitions.v0.request import DescribeTopicPartitionsRequest
+lazy from kio.schema.metadata.v12.request import MetadataRequest, MetadataRequestTopic
 
 from tidegate_core.cluster.groups.records import OFFSETS_TOPIC
 from tidegate_core.cluster.metadata.controller import NewTopic
@@ -18,10 +19,6 @@ from tidegate_runtime.address import Address
 from tidegate_wire.identifiers import NodeId
 from tidegate_wire.kafka.acls import ResourceType
 from tidegate_wire.kafka.messages import ErrorCode
-
-if TYPE_CHECKING:
-    from kio.schema.describe_topic_partitions.v0.request import DescribeTopicPartitionsRequest
-    from kio.schema.metadata.v12.request import MetadataRequest, MetadataRequestTopic
 
 ELECTION_WAIT_S: Final = 0.5
 """How long a response waits for a leader election, once per election. An election normally takes less."""

@@ -1,10 +1,12 @@
 """Handles ListOffsets, OffsetForLeaderEpoch and DeleteRecords."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+lazy from kio.schema.delete_records.v2.request import DeleteRecordsRequest
+lazy from kio.schema.list_offsets.v10.request import ListOffsetsRequest
+lazy from kio.schema.offset_for_leader_epoch.v4.request import OffsetForLeaderEpochRequest
 
 from tidegate_core.cluster.metadata.topic_settings import check_not_internal
 from tidegate_core.cluster.replication.placement.quorum import low_watermark
@@ -16,11 +18,6 @@ from tidegate_core.protocol.error_codes import ACCEPTED, KafkaError, refusal_of
 from tidegate_core.protocol.translate import Fields
 from tidegate_wire.identifiers import LeaderEpoch, Offset
 from tidegate_wire.kafka.messages import ErrorCode
-
-if TYPE_CHECKING:
-    from kio.schema.delete_records.v2.request import DeleteRecordsRequest
-    from kio.schema.list_offsets.v10.request import ListOffsetsRequest
-    from kio.schema.offset_for_leader_epoch.v4.request import OffsetForLeaderEpochRequest
 
 LATEST: Final = -1
 EARLIEST: Final = -2

@@ -1,7 +1,5 @@
 """Handles requests from other core nodes (`replication.transport.messages`), on the same port as clients."""
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from typing import Final

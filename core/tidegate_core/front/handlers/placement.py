@@ -3,10 +3,15 @@
 The partition's leader carries out a reassignment. The controller only records its target and its completion.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+
+lazy from kio.schema.alter_partition_reassignments.v1.request import (
+    AlterPartitionReassignmentsRequest,
+    ReassignablePartition,
+)
+lazy from kio.schema.elect_leaders.v2.request import ElectLeadersRequest
+lazy from kio.schema.list_partition_reassignments.v0.request import ListPartitionReassignmentsRequest
 
 from tidegate_core.cluster.metadata.image import Topic
 from tidegate_core.front.node import Client, Node
@@ -16,9 +21,6 @@ from tidegate_core.protocol.translate import Fields
 from tidegate_core.raft.messages import ReplicaKey
 from tidegate_wire.identifiers import NodeId
 from tidegate_wire.kafka.messages import ErrorCode
-
-if TYPE_CHECKING:
-    from kio.schema.elect_leaders.v2.request import ElectLeadersRequest
 
 PREFERRED: Final = 0
 
@@ -91,14 +93,6 @@ def _key(node: Node, topic: str, index: int) -> ReplicaKey:
     if known is None or not 0 <= index < known.partition_count:
         raise KafkaError(ErrorCode.unknown_topic_or_partition, f"there is no partition {index} of a topic {topic!r}")
     return known.key(index)
-
-
-if TYPE_CHECKING:
-    from kio.schema.alter_partition_reassignments.v1.request import (
-        AlterPartitionReassignmentsRequest,
-        ReassignablePartition,
-    )
-    from kio.schema.list_partition_reassignments.v0.request import ListPartitionReassignmentsRequest
 
 
 async def alter_partition_reassignments(

@@ -4,8 +4,6 @@ acks=1 is treated like acks=all, so an acknowledgement always means that the rec
 response.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

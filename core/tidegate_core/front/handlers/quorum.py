@@ -4,10 +4,12 @@ In Kafka only the metadata has a quorum. Here every partition has one, which its
 name. Only the metadata's voters are changed directly. The voters of other partitions follow their reassignments.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+
+lazy from kio.schema.add_raft_voter.v1.request import AddRaftVoterRequest
+lazy from kio.schema.describe_quorum.v2.request import DescribeQuorumRequest
+lazy from kio.schema.remove_raft_voter.v0.request import RemoveRaftVoterRequest
 
 from tidegate_core.cluster.replication.placement.quorum import QuorumState, ReplicaProgress
 from tidegate_core.cluster.replication.placement.quorum import describe_quorum as describe
@@ -20,11 +22,6 @@ from tidegate_core.protocol.translate import Fields
 from tidegate_core.raft.messages import ReplicaKey
 from tidegate_wire.identifiers import NodeId, Offset
 from tidegate_wire.kafka.messages import ErrorCode
-
-if TYPE_CHECKING:
-    from kio.schema.add_raft_voter.v1.request import AddRaftVoterRequest
-    from kio.schema.describe_quorum.v2.request import DescribeQuorumRequest
-    from kio.schema.remove_raft_voter.v0.request import RemoveRaftVoterRequest
 
 _LISTENER: Final = "PLAINTEXT"
 

@@ -1,12 +1,14 @@
 """Handles CreateTopics, DeleteTopics and CreatePartitions on the controller."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterable
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+
+lazy from kio.schema.create_partitions.v3.request import CreatePartitionsRequest
+lazy from kio.schema.create_topics.v7.request import CreatableTopic, CreateTopicsRequest
+lazy from kio.schema.delete_topics.v6.request import DeleteTopicsRequest
 
 from tidegate_core.cluster.metadata.assignments import config_of
 from tidegate_core.cluster.metadata.controller import NewTopic
@@ -19,11 +21,6 @@ from tidegate_core.protocol.translate import Fields
 from tidegate_wire.identifiers import NodeId
 from tidegate_wire.kafka.acls import Operation, ResourceType
 from tidegate_wire.kafka.messages import ErrorCode
-
-if TYPE_CHECKING:
-    from kio.schema.create_partitions.v3.request import CreatePartitionsRequest
-    from kio.schema.create_topics.v7.request import CreatableTopic, CreateTopicsRequest
-    from kio.schema.delete_topics.v6.request import DeleteTopicsRequest
 
 _DEFAULT: Final = -1
 _SOURCE_DYNAMIC_TOPIC: Final = 1

@@ -1,10 +1,11 @@
 """Handles SCRAM credentials on the controller (KIP-554), and refuses SASL requests where no login is expected."""
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+
+lazy from kio.schema.alter_user_scram_credentials.v0.request import AlterUserScramCredentialsRequest
+lazy from kio.schema.describe_user_scram_credentials.v0.request import DescribeUserScramCredentialsRequest
 
 from tidegate_core.front.node import Client, Node
 from tidegate_core.protocol.error_codes import ACCEPTED, KafkaError, refusal_of
@@ -12,10 +13,6 @@ from tidegate_core.protocol.translate import Fields
 from tidegate_wire.kafka.acls import NAME_CHARS_MAX
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.kafka.scram import ITERATIONS_MAX, ITERATIONS_MIN, Credential, Scram
-
-if TYPE_CHECKING:
-    from kio.schema.alter_user_scram_credentials.v0.request import AlterUserScramCredentialsRequest
-    from kio.schema.describe_user_scram_credentials.v0.request import DescribeUserScramCredentialsRequest
 
 SALT_BYTES_MAX: Final = 256
 

@@ -6,8 +6,6 @@ no event needs a second timestamp. The steady clock runs on through restarts of 
 machine is off, because no trustworthy clock can tell for how long that was.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from collections.abc import Mapping

@@ -5,8 +5,6 @@ outlast a reboot. Events are rewritten in the log just before they are put into 
 that is sent again is therefore built from the same bytes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple

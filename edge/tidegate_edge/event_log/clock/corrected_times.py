@@ -1,7 +1,5 @@
 """Corrects the times in an encoded event, and reads such a correction back. It does no I/O."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tidegate_edge.event_log.event import Rows

@@ -1,7 +1,5 @@
 """Backs up an event log into one file, even while the edge runs, and restores such a file."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sqlite3

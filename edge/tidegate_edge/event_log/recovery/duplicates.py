@@ -1,7 +1,5 @@
 """Keeps the count of possible duplicates across restarts, in files beside the event log."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -5,8 +5,6 @@ Both steps handle a few runs at a time, so devices are served meanwhile and no e
 interrupt either step at any point.
 """
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 import sqlite3

@@ -3,8 +3,6 @@
 Nothing in the file is trusted. Invalid cells are skipped, and the caller must check the rows that it receives.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 from collections.abc import Iterator

@@ -7,8 +7,6 @@ A stream halts where it can't be read, or where an event would have to be change
 a loss record on disk. Its events stay for the next start that can write.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from bisect import bisect_right
@@ -16,7 +14,7 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import structlog
 
@@ -41,7 +39,6 @@ _SETTLE_S: Final = 30.0
 _LOOK_INTERVAL_S: Final = 0.1
 """A stream that has reached damage waits at most this long for the answers to its earlier batches, before it halts."""
 
-T = TypeVar("T")
 
 log = structlog.get_logger()
 
@@ -176,7 +173,7 @@ class ReadOnlyLog(EventLog):
         """Raise `EventLogFailed`."""
         raise self._refusal()
 
-    async def change(self, change: Change[T]) -> T:
+    async def change[T](self, change: Change[T]) -> T:
         """Apply a change of the uplink in memory.
 
         Raises:
@@ -200,7 +197,7 @@ class ReadOnlyLog(EventLog):
                 return next(batch.stream for batch in self.batches if batch.cut == change.cut)
         raise self._refusal()
 
-    async def read(
+    async def read[T](
         self, stream: str, first: int, last: int, convert: Callable[[Rows], T], *, rows_max: int, bytes_max: int
     ) -> T | None:
         """See `EventLog`. Damage halts the stream only once the events before it are forwarded."""

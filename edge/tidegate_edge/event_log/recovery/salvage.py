@@ -5,8 +5,6 @@ page, even if the pages that pointed to them are lost. Rows of format 1 have nei
 table is intact.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from collections import defaultdict

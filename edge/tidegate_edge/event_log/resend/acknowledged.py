@@ -1,7 +1,5 @@
 """Loads and stores a stream's receipts and repair, and updates both when the core has acknowledged batches."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Sequence
 from typing import NamedTuple

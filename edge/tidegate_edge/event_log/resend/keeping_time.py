@@ -8,8 +8,6 @@ For example, events are kept for 72 hours. They have been kept for 10 hours when
 confirmation after the outage counts for a third of 72 hours, so their age is then 34 hours, and they stay for 38 more.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 MARKS: Final = 64

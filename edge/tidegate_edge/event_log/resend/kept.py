@@ -9,8 +9,6 @@ head, so the kept events of the head are in a row of their own, with the number 
 state of the stream, and then replaces that state with the row `N`.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from functools import lru_cache

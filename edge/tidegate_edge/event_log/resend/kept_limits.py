@@ -3,8 +3,6 @@
 `keeping_time` and `kept_space` decide that. The log's maintenance deletes the events in steps between commits.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tidegate_edge.event_log.clock.backlog_clock import BacklogClock

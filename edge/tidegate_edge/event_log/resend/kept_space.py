@@ -4,8 +4,6 @@ For example, a disk of 64 GiB has 10 GiB free, and the kept events use 1 GiB. Th
 addition to the 128 MiB of `disk_free_bytes_min`. About 4.5 GiB of those 11 GiB remain, and their share is half of that.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tidegate_edge.event_log.state import LogLimits, LogState, StreamState

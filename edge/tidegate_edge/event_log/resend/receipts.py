@@ -10,8 +10,6 @@ The newest marks change with each batch, so they are stored in the head page. Th
 which is only rewritten when a trail begins or keeps a further mark.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 

@@ -5,8 +5,6 @@ the core still has. Its last step knows how many missing events were kept, and w
 A restart continues with those steps before the stream sends anything. All of this needs a stream without batches.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Defines how far a stream is repaired after a loss in the core. It is a row of `meta`. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 

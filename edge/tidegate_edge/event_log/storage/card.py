@@ -1,7 +1,5 @@
 """Finds out whether a directory is on an SD card or eMMC, and whether a disk that has failed works again."""
 
-from __future__ import annotations
-
 import errno
 import os
 import sqlite3

@@ -1,7 +1,5 @@
 """Wraps one aiosqlite connection, and runs whole functions on its thread."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import sqlite3
@@ -9,7 +7,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from urllib.parse import quote
 
 import aiosqlite
@@ -22,7 +20,6 @@ BUSY_TIMEOUT_S: Final = 1.0
 
 _CACHED_STATEMENTS: Final = 128
 
-T = TypeVar("T")
 
 Statement = tuple[str, Sequence[object]]
 """An SQL statement, and the values of its placeholders."""
@@ -92,7 +89,7 @@ class Database:
             raise EventLogClosed("the event log is closed")
         self._jobs.put((None, job))
 
-    async def run(self, function: Callable[[sqlite3.Connection], T]) -> T:
+    async def run[T](self, function: Callable[[sqlite3.Connection], T]) -> T:
         """Run `function` on the connection's thread, to its end even if the caller is cancelled."""
         outcome: asyncio.Future[T] = self._loop.create_future()
         self.submit(lambda: function(self._sqlite), partial(resolve, outcome))
@@ -119,7 +116,7 @@ class Database:
         done(result, error)
 
 
-def resolve(future: asyncio.Future[T], result: T, error: Exception | None = None) -> None:
+def resolve[T](future: asyncio.Future[T], result: T, error: Exception | None = None) -> None:
     """Pass the result to the caller, if it still waits."""
     if future.done():
         return

@@ -1,7 +1,5 @@
 """Finds out what kind of disk holds a directory. A disk counts as an SD card unless it is known to be none."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path
@@ -43,7 +41,7 @@ def detect_disk(directory: Path, root: Path = Path("/")) -> Disk:
         number = next(one for one in (directory, *directory.parents) if one.exists()).stat().st_dev
         device = root / f"sys/dev/block/{os.major(number)}:{os.minor(number)}"
         return _disk_of(device, root) if device.exists() else _disk_of_mount(directory, root)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return _UNKNOWN
 
 

@@ -5,8 +5,6 @@ almost no space. Each stream's table stays as `format1_N` and holds the stream's
 Its rows produce the same records as before.
 """
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from bisect import bisect_left

@@ -15,8 +15,6 @@ A run of a burst stores only once what its events share, which is half of a smal
     names   JSON: [edge, device, [topic, ...]]
 """
 
-from __future__ import annotations
-
 import json
 import struct
 from collections.abc import Iterable, Iterator, Sequence
@@ -181,7 +179,12 @@ def _of_records(run: bytes, count: int) -> _Columns:
     else:
         times_ms = struct.unpack_from(f">{count}q", run, times_at)
     packet_ids = run[times_at + 8 * count : offsets[0]]
-    return (times_ms, packet_ids, _cut_up(run, offsets[0], map(sub, offsets[1:], offsets)), len(run) - offsets[0])
+    return (
+        times_ms,
+        packet_ids,
+        _cut_up(run, offsets[0], map(sub, offsets[1:], offsets, strict=False)),
+        len(run) - offsets[0],
+    )
 
 
 def _of_burst(run: bytes) -> _Columns:

@@ -4,8 +4,6 @@ sqlite3 releases the GIL several times per statement, and a busy event loop is s
 no stored procedures, but a trigger on a view works like one. Both are temporary, so they are never written to the file.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Sequence
 from typing import Final

@@ -5,8 +5,6 @@ has a copy. Events before `first_kept` have left the backlog. Those from `first_
 the others count as removed, even if their run has not been deleted yet.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Sequence
 from typing import Final

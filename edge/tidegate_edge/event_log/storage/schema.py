@@ -6,8 +6,6 @@ to `queues`, `runs_N` and `notes`. Delivered events that are kept move a full pa
 docs/development/edge-formats.md.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Manages the disk under the event log: free space, the emergency reserve, syncs, the page cache and bytes written."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os
@@ -41,7 +39,7 @@ def written_bytes() -> int | None:
         finally:
             os.close(descriptor)
         return int(words[words.index(b"write_bytes:") + 1])
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

@@ -5,8 +5,6 @@ After a checkpoint the file is overwritten from its start, and current frames ha
 holds no lock on this file, so it is safe to open and close.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 from collections.abc import Iterator
@@ -85,6 +83,6 @@ def hides_commits(database: Path, page_bytes: int) -> bool:
     try:
         with Path(f"{database}-shm").open("rb") as index:
             (valid,) = _INDEX.unpack(index.read(_INDEX.size))
-    except (FileNotFoundError, struct.error):
+    except FileNotFoundError, struct.error:
         return False
     return sum(frame.ends_commit and frame.number > valid for frame in frames(database, page_bytes)) > 1

@@ -4,8 +4,6 @@ A commit costs a block or two however little it holds, so the only way to write 
 is a token bucket. While it has credit, it delays nothing. In debt, the next commit waits until the debt is paid.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from typing import Final, NamedTuple

@@ -9,8 +9,6 @@ A record names a stream and a period, and a site's name can be checked against i
 gets no right to `tidegate.erasures`. The records for its sink are in a stream for that login and that address.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Derives an erasure from a scope and the tables, and a scope from an erasure. The caller opens a long transaction."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Final

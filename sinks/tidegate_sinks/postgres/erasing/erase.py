@@ -4,8 +4,6 @@ The erasure is stored first, so that no sink writes the rows again. The events g
 summaries change in one transaction. So an interrupted erase leaves no wrong summary.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass

@@ -15,8 +15,6 @@ For example, the tables had a site's events up to sequence 500, received at 10:0
 Names are kept as digests, so that an erased site's name is not readable in the record.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections import defaultdict
@@ -113,7 +111,7 @@ class Erasure:
             senders = frozenset(map(str, fields["senders"]))
             erasure = cls(str(fields["site"]), device, start_ms, end_ms, int(fields["time_ms"]), marks, senders)
             return erasure if fields["version"] == _VERSION else None
-        except (ValueError, TypeError, KeyError, OverflowError, RecursionError):
+        except ValueError, TypeError, KeyError, OverflowError, RecursionError:
             return None
 
     def has_time(self, time_ms: int) -> bool:

@@ -8,8 +8,6 @@ the sink's role needs no further right, and earlier versions ignore them. A row'
     address DIGEST            a server, database and name under which a sink has written to these tables
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import Final
 

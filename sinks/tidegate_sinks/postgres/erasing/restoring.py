@@ -5,8 +5,6 @@ a dump that is restored on another server loses the erased readings too. An eras
 copy's address, which the original never had, so it deletes nothing there.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Final

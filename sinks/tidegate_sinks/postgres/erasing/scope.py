@@ -4,8 +4,6 @@ Each row is selected by its own site, device and time, as the views show them. N
 readings, so an interrupted erase is finished by repeating it. Each condition takes `Scope.parameters` as $1 to $4.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Final

@@ -3,8 +3,6 @@
 Each function runs in the caller's transaction.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Counts what an erase would delete, and finds what would make it fail. It changes nothing."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -10,8 +10,6 @@ A sink of all streams must also account for the streams that it does not read ye
 events of all streams are in the core up to that time, and if the core has no unread stream after that is known.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Mapping
 from contextlib import AsyncExitStack

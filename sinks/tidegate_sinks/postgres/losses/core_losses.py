@@ -5,8 +5,6 @@ later. So the count of such a gap is compared with the table. A gap that turns o
 record is not stored again. The view leaves that row out, because it has a source and no sequences.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Stores what is known to be missing: the edges' loss records, and offsets that the core could not deliver."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Mapping

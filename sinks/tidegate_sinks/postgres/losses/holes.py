@@ -5,8 +5,6 @@ partition. If the edge's next event comes after missing offsets and skips number
 only evidence: the view of gaps decides how many of the missing events it explains, because loss records may come later.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ A monitor, or a consumer with `completeness`, makes idle edges report a later ti
 of those times would rewrite two rows or more, though no further event and no further hour would become complete.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import datetime
 from typing import Final, NamedTuple

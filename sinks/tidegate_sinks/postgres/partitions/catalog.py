@@ -1,7 +1,5 @@
 """Reads how one of the sink's tables is partitioned, inside the caller's transaction."""
 
-from __future__ import annotations
-
 import math
 from datetime import date, timedelta
 from typing import Final

@@ -5,8 +5,6 @@ empty ones a week ahead, so a long transaction delays nothing that is needed soo
 PostgreSQL can read them in order, and stop early.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate

@@ -3,8 +3,6 @@
 Every query queues after a request for an exclusive lock. So the sink makes none that it would not get at once.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Final

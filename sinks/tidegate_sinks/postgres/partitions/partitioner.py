@@ -3,8 +3,6 @@
 Rows never depend on it: while it fails, they go to a wider partition, or to the plain table.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Sequence
 from datetime import datetime

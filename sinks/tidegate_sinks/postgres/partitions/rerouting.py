@@ -4,8 +4,6 @@ PostgreSQL chooses a row's partition before the trigger runs, and refuses the ro
 accepts the same row if it is inserted straight into that other partition.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ It matters for few payloads: CBOR that is not a map of names, and SenML with lab
 assumed only if it explains more of what the sink once read from the event than no content type does.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import replace
 from typing import Final, NamedTuple

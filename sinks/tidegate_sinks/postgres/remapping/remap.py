@@ -9,8 +9,6 @@ A value is deleted only for an event that was read again. A summary is computed 
 is in the table of values, or can be read again.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, closing

@@ -4,8 +4,6 @@ The table of values has no index on the event, because every write would pay for
 itself, in a temporary SQLite file that has no name. It needs no privilege, and nothing is left of it after a crash.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple

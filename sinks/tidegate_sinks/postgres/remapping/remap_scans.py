@@ -1,13 +1,11 @@
 """Reads the tables for a remap, in short transactions, and changes nothing."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from itertools import islice
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from tidegate.errors import ConfigError
 from tidegate.mappings import TopicMappings
@@ -96,8 +94,6 @@ _time_key = struct.Struct("!hiq").pack
 _number_at = struct.Struct("!d").unpack_from
 _number_field = struct.Struct("!id").pack
 _digest = lru_cache(maxsize=10_000)(digest)
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -203,7 +199,7 @@ class Scans:
                 positions = [max(keys) for keys in found.values() if len(keys) == limit]
 
 
-def chunks(items: Iterable[T], size: int) -> Iterator[list[T]]:
+def chunks[T](items: Iterable[T], size: int) -> Iterator[list[T]]:
     """Yield the items in lists of at most this size."""
     remaining = iter(items)
     while chunk := list(islice(remaining, size)):

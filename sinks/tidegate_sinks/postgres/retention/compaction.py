@@ -6,8 +6,6 @@ move into the free pages, a few in each transaction. Unlike VACUUM FULL, that ne
 An index whose series all grow at their ends has half-empty pages. It is built again once its partition is past.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -4,8 +4,6 @@ A row moves by a DELETE and an INSERT, with the table's triggers off. That is sa
 DELETE. A foreign key with ON DELETE CASCADE, for example, would delete the user's rows that refer to the moved one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 

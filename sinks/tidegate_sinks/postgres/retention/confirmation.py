@@ -1,7 +1,5 @@
 """Tells an operator's command what a shorter retention deletes, and passes the operator's answer on to the sinks."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from typing import NamedTuple

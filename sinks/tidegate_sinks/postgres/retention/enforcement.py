@@ -1,12 +1,10 @@
 """Applies the retentions of one sink, as `guard` decides, and checks that they work."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
-from typing import Final, TypeAlias
+from typing import Final
 
 import psycopg
 import structlog
@@ -27,8 +25,8 @@ from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.turns import turn
 from tidegate_sinks.postgres.values.spans import STORE_FUTURE_SUMMARIES
 
-Step: TypeAlias = Callable[[Connection], Awaitable[None]]
-Attempt: TypeAlias = Callable[[Step, str], Awaitable[bool | None]]
+type Step = Callable[[Connection], Awaitable[None]]
+type Attempt = Callable[[Step, str], Awaitable[bool | None]]
 """Runs a step, logs its failure under a name, and returns whether it succeeded."""
 
 _REASON_CHARS_MAX: Final = 200

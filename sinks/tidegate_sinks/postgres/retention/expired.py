@@ -1,7 +1,5 @@
 """Reads the time from which a retention counts, and finds the rows that it deletes. The caller opens a transaction."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from psycopg import errors

@@ -8,8 +8,6 @@ the deletes.
 inserts into the partition's range fail.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from datetime import UTC, datetime
@@ -79,7 +77,7 @@ class Expiry:
         for attempts_left in reversed(range(_ATTEMPTS)):
             try:
                 await self._drop(connection, schema, partition, cutoff)
-            except (errors.LockNotAvailable, errors.DeadlockDetected):
+            except errors.LockNotAvailable, errors.DeadlockDetected:
                 if not attempts_left:
                     self._is_locked = True
                     raise

@@ -10,8 +10,6 @@ are deleted up to the cutoff. The same goes for any partition if something in th
 A time that ends in `_s` is a Unix time, and one that ends in `_day` counts days since 1970.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime, timedelta
 from typing import Final, NamedTuple

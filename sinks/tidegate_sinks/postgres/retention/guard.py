@@ -9,13 +9,11 @@ No deletion rests on one clock. Ages count from `Clock.agreed_s`. If the server'
 the newest event was still received on Monday, so no row gets any older.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from tidegate.sink_report import RETENTION_FAILS, RETENTION_WAITS, SinkNotice
 from tidegate_sinks.postgres.partitions.layout import DAY_S, Partition
@@ -24,7 +22,7 @@ from tidegate_sinks.postgres.settings import PostgresSettings
 
 KINDS: Final = {"events": "raw events", "values": "values", "hourly": "hourly summaries"}
 """What has a retention. The key begins the name of its setting."""
-Days: TypeAlias = dict[str, float | None]
+type Days = dict[str, float | None]
 """A retention for each kind. None keeps all rows."""
 
 ANSWER_VALID_S: Final = DAY_S

@@ -5,8 +5,6 @@ state that belongs to its rows, the sink's role needs no further right, and earl
 lack that table, so nothing is kept for them.
 """
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, fields

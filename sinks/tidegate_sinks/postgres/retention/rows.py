@@ -1,7 +1,5 @@
 """Deletes expired rows, a few thousand in each transaction."""
 
-from __future__ import annotations
-
 import math
 from typing import Final, NamedTuple
 

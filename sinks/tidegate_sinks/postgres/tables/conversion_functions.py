@@ -11,8 +11,6 @@ call of `convert` takes one of three steps, and the catalog tells it which is ne
 The first step rehearses the third. If a partitioned table can't do all that the table does, the table stays plain.
 """
 
-from __future__ import annotations
-
 from textwrap import indent
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The SQL that defines the sink's tables and views. `Schema.statement` fills in the names."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from tidegate.sensors.sender import WITHOUT_SOURCE

@@ -4,8 +4,6 @@ The tables stay at an earlier version if the sink's role may not alter them, or 
 sink then leaves out what they lack. Other modules ask for a feature, and never compare the version.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 VERSION: Final = 7

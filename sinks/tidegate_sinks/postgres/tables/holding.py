@@ -14,8 +14,6 @@ late value changes one span. The view adds the time before the first point and a
 Each function takes SQL expressions or aliases, and returns a template for `Schema.statement`.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tidegate_sinks.postgres.tables.packs import values_in_hour

@@ -11,8 +11,6 @@ Retention waits until an hour is closed. A user's DELETE can't wait, so a trigge
 Each function takes SQL expressions, and returns a template for `Schema.statement`.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tidegate_sinks.postgres.tables.locks import HOURS_LOCK

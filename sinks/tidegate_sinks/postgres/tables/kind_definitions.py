@@ -5,8 +5,6 @@ condition on the time applies before any point is read. Each such list, and each
 `without_jit` takes only one row.
 """
 
-from __future__ import annotations
-
 from typing import Final, Literal
 
 from tidegate_sinks.postgres.tables.holding import (

@@ -8,8 +8,6 @@ One transaction runs `BEGIN_SWITCH`, replaces the sink's functions and views, an
 if the tables already have the layout of the `Schema`.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tidegate_sinks.postgres.tables.hourly import KEEPING_TRIGGER, add_keeping_trigger

@@ -1,7 +1,5 @@
 """The keys of the advisory locks that the sinks of one table share. `Schema.statement` fills in the name."""
 
-from __future__ import annotations
-
 from typing import Final
 
 UPKEEP_LOCK: Final = "hashtext('tidegate sink: upkeep'), hashtext({events_name})"

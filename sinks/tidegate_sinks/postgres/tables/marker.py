@@ -5,8 +5,6 @@ another file than before, then it was emptied, dropped or replaced. So deleting 
 and moving all rows to a new table raise no alarm.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tidegate import Event

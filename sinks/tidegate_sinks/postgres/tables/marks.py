@@ -16,8 +16,6 @@ Each function takes SQL expressions, and returns a template for `Schema.statemen
 which has an edge, a stream and the series' `ids`. `tidegate.counters` has the rule for steps in Python.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tidegate.counters import (

@@ -10,8 +10,6 @@ PostgreSQL can't turn a condition on a value's time into one on its pack's hour.
 Each function takes SQL expressions, and returns a template for `Schema.statement`.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final, Literal
 

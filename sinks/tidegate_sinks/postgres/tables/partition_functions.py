@@ -3,8 +3,6 @@
 They run with the rights of the tables' owner, so a sink whose role may not create tables can call them too.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tidegate_sinks.postgres.tables.hourly import KEEPING_TRIGGER

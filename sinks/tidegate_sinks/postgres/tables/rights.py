@@ -8,8 +8,6 @@ inherited from a relation that shows each role only some rows, because the new v
 A role that could read every table can also read each new table. Otherwise its `pg_dump` would fail after an upgrade.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from tidegate_sinks.postgres.tables.definitions import ADDED_TABLES, PRIVILEGES, VIEWS

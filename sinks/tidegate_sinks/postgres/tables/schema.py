@@ -1,7 +1,5 @@
 """Names, creates and checks the sink's tables and views."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

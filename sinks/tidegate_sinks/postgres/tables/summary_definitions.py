@@ -5,8 +5,6 @@ summaries nor spans. They list the hours that they change, and triggers do that 
 view computes those hours from their values, until the module `closing` stores them.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tidegate_sinks.postgres.tables.holding import (

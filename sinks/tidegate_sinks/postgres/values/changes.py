@@ -1,9 +1,7 @@
 """Lists the hours that a writer changes, inside its transaction. The module `hourly` explains that list."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
-from typing import Final, TypeAlias
+from typing import Final
 
 from tidegate_sinks.postgres.database import Connection
 from tidegate_sinks.postgres.rows import EncodedArray, bigint_array
@@ -12,7 +10,7 @@ from tidegate_sinks.postgres.tables.locks import HOURS_LOCK
 from tidegate_sinks.postgres.tables.packs import unpack
 from tidegate_sinks.postgres.tables.schema import Schema
 
-Hours: TypeAlias = Collection[tuple[int, int]]
+type Hours = Collection[tuple[int, int]]
 """Distinct pairs of a series' id and an hour, which counts from 1970."""
 
 HOUR_NUMBER: Final = "floor(extract(epoch FROM event_time) / 3600)::bigint"

@@ -7,8 +7,6 @@ The table of values has no index on the event. The search covers the series of t
 any reading of the event gives: by the released rules, by today's, or under a mapping that a sink has used.
 """
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence

@@ -5,8 +5,6 @@ A sensor may publish under several client ids, or with several spellings of its 
 It compares the `parts` of a sender with those of the stored names, and the match with the newest value is the *host*.
 """
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence

@@ -4,8 +4,6 @@ A value shows that its meaning is in force from that meaning's start up to the v
 contradict this are replaced. So a corrected entry applies from the next value on, to the whole period of that entry.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple

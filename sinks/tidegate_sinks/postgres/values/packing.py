@@ -4,8 +4,6 @@ The only record of progress is which values are still rows. So a database that i
 and a crash loses nothing. Each pass takes the oldest day of every series, which frees the table's pages in their order.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from typing import Final

@@ -7,8 +7,6 @@ another mapping, or the limits on series have changed. Mixed history needs atten
 Each function runs in the caller's transaction.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field

@@ -15,8 +15,6 @@ All of that is stored in the rows, and changes only under a lock on the edge. Wh
 the rows in each transaction. So a rollback, a restore or another sink can't mislead it.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections import defaultdict

@@ -5,8 +5,6 @@ ids keep a new sensor out. Tables 2 had no reserve. If large topics got their se
 limit instead, so that the upgrade takes no room from a site.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field

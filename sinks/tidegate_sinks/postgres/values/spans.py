@@ -4,8 +4,6 @@ Closing an hour stores its summary, its span and its marks. The modules `hourly`
 Each transaction holds the upkeep's lock, so only one connection stores spans or breaks.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Computes summaries anew, and forgets those of deleted series, inside the caller's transaction."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from itertools import pairwise

@@ -6,8 +6,6 @@ value that was inserted is listed as changed. An event that was read differently
 Rows are locked in the order of their keys, so that several sinks don't deadlock.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain

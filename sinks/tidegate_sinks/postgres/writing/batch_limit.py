@@ -3,8 +3,6 @@
 The work of a transaction grows with its values, which neither the number of events nor their size limits.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from typing import Final

@@ -4,8 +4,6 @@ If a user's trigger may change or drop rows, the values come from the rows that 
 rows, so it finds the same values and does not add them again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator, Sequence

@@ -5,8 +5,6 @@ from a device's buffer: it has an earlier time of its own than the stored event.
 same, so the stored event holds its place only for a while, and only if both times are plausible.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import Final

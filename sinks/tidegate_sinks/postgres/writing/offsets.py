@@ -5,8 +5,6 @@ filtered, set aside or deleted since, and it also exists for tables that a relea
 Of an erased site, a row without an edge has only the event's checksum, in the column of the sequence.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

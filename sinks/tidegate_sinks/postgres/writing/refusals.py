@@ -6,8 +6,6 @@ column needs a number, is about the row's content. And a key that is taken in a 
 of a stored row too.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Awaitable, Callable, Sequence
@@ -86,7 +84,7 @@ class Refusals:
             await connection.execute(parse, as_arrays(RowEncoder(with_json=False).encode([event])))  # the control
             try:
                 await connection.execute(parse, as_arrays(RowEncoder().encode([event])))
-            except (psycopg.DataError, errors.ProgramLimitExceeded, errors.StatementTooComplex):
+            except psycopg.DataError, errors.ProgramLimitExceeded, errors.StatementTooComplex:
                 return False
         return True
 

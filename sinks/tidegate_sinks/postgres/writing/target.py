@@ -9,14 +9,12 @@ A batch with too many values takes several transactions, as `BatchLimit` decides
 aside if `Refusals` finds that it is to blame.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from itertools import filterfalse
-from typing import Final, TypeVar
+from typing import Final
 
 import psycopg
 import structlog
@@ -89,7 +87,6 @@ _TAKE_REJECTED: Final = f"DELETE FROM {{rejected}} WHERE id = $1::text RETURNING
 _UPDATE_REASON: Final = "UPDATE {rejected} SET reason = $2::text WHERE id = $1::text"
 _UPGRADE_HINT: Final = "have the tables' owner run the SQL that `tidegate sink postgres schema --writer ROLE` prints"
 
-T = TypeVar("T")
 Reconcile = Callable[[PostgresSettings, str], Awaitable[Sequence[SinkNotice]]]
 """Compares the erasures of the tables that have this identity with the core's, and returns what needs attention."""
 
@@ -430,7 +427,7 @@ class PostgresTarget:
 
     # --- for an operator's commands
 
-    async def repair(self, action: Callable[[Connection, Schema], Awaitable[T]]) -> T:
+    async def repair[T](self, action: Callable[[Connection, Schema], Awaitable[T]]) -> T:
         """Create what is missing, and run one of the functions of the module `repair`."""
         async with self._database.connection() as connection:
             await self._prepare_once(connection)

@@ -1,7 +1,5 @@
 """Reads how much room this machine's daily backups take."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tidegate_admin.observe.state.model import BackupsView

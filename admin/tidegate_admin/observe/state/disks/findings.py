@@ -1,7 +1,5 @@
 """Words the disks that will be full, and the sinks that have paused for lack of room. It does no I/O."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from typing import Final, NamedTuple

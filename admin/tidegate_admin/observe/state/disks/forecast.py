@@ -1,7 +1,5 @@
 """Computes when one disk is full at given rates, and which retention fits. It does no I/O. Times are in days."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections import defaultdict

@@ -1,10 +1,8 @@
 """Reports the nodes whose disks are full, and decides which other findings such a disk explains."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from tidegate_admin.observe.state.finding import Finding
 from tidegate_admin.observe.state.model import NodeView, Snapshot
@@ -14,9 +12,7 @@ from tidegate_runtime import causes
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.kafka.disk_state import DISK_STATE_SETTING, FULL_BELOW_BYTES, FULL_DISK_REMEDY, DiskState
 from tidegate_wire.uplink.event import BRIDGES_STREAM, EDGES_STREAM
-
-if TYPE_CHECKING:
-    from tidegate.kafka_admin import KafkaAdmin
+lazy from tidegate.kafka_admin import KafkaAdmin
 
 DISK_FULL: Final = "disk full"
 """The kind of the finding."""

@@ -4,8 +4,6 @@ A sink grows by its bytes per event, at the rate at which events arrive at the c
 while it catches up, pauses or restarts.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Describes the core's streams, consumer groups and nodes."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from tidegate.damage import Damage

@@ -1,7 +1,5 @@
 """Defines how healthy a component is, and the alerts about it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final

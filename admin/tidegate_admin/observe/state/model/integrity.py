@@ -1,7 +1,5 @@
 """Describes which events have arrived, which are lost, and which are being resent."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from tidegate.watermarks.lost_periods import LostPeriod, UnknownPeriod

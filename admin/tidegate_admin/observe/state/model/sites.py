@@ -1,7 +1,5 @@
 """Describes the sites, with their edges, devices and commands, and the bridges that serve them."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterable, Mapping, Set
 from dataclasses import dataclass, field

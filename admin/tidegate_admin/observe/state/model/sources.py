@@ -1,7 +1,5 @@
 """Describes the monitor's connection to the core, and the age of what it has read."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 

@@ -1,7 +1,5 @@
 """Keeps the record of which sinks' databases the last backup has, while sinks come and go."""
 
-from __future__ import annotations
-
 import tomllib
 from contextlib import suppress
 from dataclasses import replace

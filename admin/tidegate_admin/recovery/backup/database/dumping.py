@@ -1,7 +1,5 @@
 """Dumps the sinks' local databases into a new backup. A database that can't be dumped does not stop the backup."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

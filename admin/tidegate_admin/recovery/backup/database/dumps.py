@@ -6,8 +6,6 @@ BACKUP/database-N/roles.sql       the output of `pg_dumpall --roles-only`
 BACKUP/database-N/protected       an empty file, added if the next dump lacks many of this one's rows
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Iterator, Mapping, Sequence

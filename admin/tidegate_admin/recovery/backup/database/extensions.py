@@ -8,8 +8,6 @@ The record shows what the old server had, but not what a load needs, and backups
 new server is also probed: it is asked to load each library, and to create the extension in another database.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

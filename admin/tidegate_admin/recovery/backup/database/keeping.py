@@ -1,7 +1,5 @@
 """Adds the database dumps to a new backup, and deletes and protects older dumps as `room.py` decides."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterable, Sequence
 from pathlib import Path
@@ -16,6 +14,7 @@ from tidegate_admin.recovery.backup.folder import PARTIAL_SUFFIX
 from tidegate_admin.recovery.backup.last import Coverage
 from tidegate_runtime.disks.room import room_bytes
 from tidegate_runtime.files import replace_file
+lazy from tidegate_admin.recovery.backup.database.dumping import dump_databases
 
 
 class FolderDumps:
@@ -45,8 +44,6 @@ class FolderDumps:
     def write(self, layout: ServerLayout, staging: Path, copies_bytes: Sequence[int], keep: int) -> list[str]:
         """Dump the databases into a backup that has everything else. Return the sinks whose database it then has."""
         if sinks := sinks_to_cover(layout):
-            from tidegate_admin.recovery.backup.database.dumping import dump_databases  # noqa: PLC0415 # it needs psycopg
-
             self._budget_bytes = room.budget_bytes(
                 room_bytes=room_bytes(staging), dumps=self._dumps, copies_bytes=copies_bytes, keep=keep
             )

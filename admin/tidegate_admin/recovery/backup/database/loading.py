@@ -1,7 +1,5 @@
 """Restores a dump into this machine's PostgreSQL. It deletes nothing, and changes no role that exists."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Finds PostgreSQL's own programs, and runs them with one login to one database."""
 
-from __future__ import annotations
-
 import json
 import os
 import pwd

@@ -1,10 +1,8 @@
 """Restores the databases of a backup, with the rest of the server or by themselves."""
 
-from __future__ import annotations
-
 import shlex
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
 from tidegate_admin.install.server.layout import ServerLayout
 from tidegate_admin.install.server.progress import OnProgress, RestoreStep, ServiceStarted
@@ -17,9 +15,7 @@ from tidegate_admin.recovery.backup.folder import ServerBackup, finished_backups
 from tidegate_admin.units import size
 from tidegate_runtime.hints import as_root
 from tidegate_wire.errors import RefusedError, TidegateError
-
-if TYPE_CHECKING:
-    from tidegate_admin.recovery.backup.database.loading import Load
+lazy from tidegate_admin.recovery.backup.database.loading import Load, plan_load
 
 
 @dataclass(slots=True)
@@ -37,8 +33,6 @@ class Databases:
         installed += sorted(set(backup.manifest.dumped_sinks).difference(installed))
         if not installed:
             return plan
-        from tidegate_admin.recovery.backup.database.loading import plan_load  # noqa: PLC0415 # it needs psycopg
-
         for dump in dumps_for(backup):
             is_older = dump.path.parent not in backup.with_newer()
             if not (sinks := sinks_to_load(dump.record.sinks, is_older=is_older, waiting=installed, covered=covered)):

@@ -19,16 +19,11 @@ For example, `--keep` is 3, and 50 GB may still be written. The folder has two b
 The functions take dumps oldest first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from tidegate_admin.recovery.backup.database.row_counts import lost_rows
-
-if TYPE_CHECKING:
-    from tidegate_admin.recovery.backup.database.dumps import Dump
+lazy from tidegate_admin.recovery.backup.database.dumps import Dump
 
 
 def total_bytes(dumps: Sequence[Dump]) -> int:

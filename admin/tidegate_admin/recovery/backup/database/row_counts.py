@@ -14,8 +14,6 @@ For example, the retention is 3 days, and Monday's rows have expired:
 The total has grown, but 100 of the 240 rows that should still be there are missing. More than a tenth counts as a loss.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Final, TypedDict
 

@@ -8,8 +8,6 @@ For example, Monday's, Thursday's and Friday's backups have a dump, and Tuesday'
 in the order Wednesday, Thursday, Friday, Monday, so Thursday's dump is used.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple

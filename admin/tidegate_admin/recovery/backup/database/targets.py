@@ -1,7 +1,5 @@
 """Finds the database that an installed sink writes to, and the most privileged login to it."""
 
-from __future__ import annotations
-
 import os
 import socket
 import time

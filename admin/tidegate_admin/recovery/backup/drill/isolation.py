@@ -1,7 +1,5 @@
 """Keeps a drill from the network and from changing the backup. It makes namespaces, or else checks its container."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Gives the drill a PostgreSQL server of its own for each dump, and describes what the sinks' tables then hold."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,6 @@
 """The drill's own process. It restores the backup, starts the services, and reports each step as a line of JSON."""
 
-# ruff: noqa: PLC0415 # only a backup with a database needs psycopg
-from __future__ import annotations
+# only a backup with a database needs psycopg
 
 import json
 import os
@@ -27,6 +26,7 @@ from tidegate_admin.units import number_of, utc
 from tidegate_runtime.container import is_container
 from tidegate_runtime.hints import as_root
 from tidegate_wire.errors import IntegrityError, RefusedError, TidegateError
+lazy from tidegate_admin.recovery.backup.drill.postgres import describe_tables, start_servers
 
 _START_TIMEOUT_S: Final = 600.0
 _COPY_TIMEOUT_S: Final = 6 * 3600.0
@@ -50,8 +50,6 @@ def _rehearse(backup: ServerBackup, ca_key: Path | None, other_keys: list[Path],
     sandbox = Sandbox(Path.cwd(), backup)
     sandbox.enter()
     if with_database and (dumps := dumps_for(backup)):
-        from tidegate_admin.recovery.backup.drill.postgres import start_servers
-
         start_servers(sandbox, dumps)
     restored = restore_server(
         sandbox.layout,
@@ -72,8 +70,6 @@ def _rehearse(backup: ServerBackup, ca_key: Path | None, other_keys: list[Path],
     for service in restored.services:
         _try_service(sandbox, service, restored, backup.manifest.host)
         if str(service.name) in restored.loaded_sinks:
-            from tidegate_admin.recovery.backup.drill.postgres import describe_tables
-
             for line in describe_tables(sandbox.layout, str(service.name)):
                 _report(line)
     if with_database and (failed := set(backup.manifest.failed_sinks).intersection(sinks_to_cover(sandbox.layout))):

@@ -1,7 +1,5 @@
 """Runs the drill's process in isolation, passes on what it reports, and deletes all that it has written."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

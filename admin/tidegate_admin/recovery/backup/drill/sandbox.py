@@ -1,7 +1,5 @@
 """Prepares the drill's namespaces, and makes the restored settings refer to nothing outside of its folder."""
 
-from __future__ import annotations
-
 import os
 import re
 import socket
@@ -76,7 +74,7 @@ class Sandbox:
         try:
             model = self.layout.installation(file.stem).model
             values = tomllib.loads(text := decode_text(entry.content, source=entry.name))
-        except (ValueError, ConfigError):  # it is no service's file, or the restore is going to report it
+        except ValueError, ConfigError:  # it is no service's file, or the restore is going to report it
             return entry
         if is_container() and file.stem == "core":
             check_hosts(Address.parse(values[name]).host for name in ("advertise", "join") if values.get(name))

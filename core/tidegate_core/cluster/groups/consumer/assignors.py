@@ -3,8 +3,6 @@
 An assignor is a pure function. When it is given its own result, it returns that result again.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple

@@ -3,8 +3,6 @@
 Each begins with its version. A later version only appends fields, so the fields that are not needed here are skipped.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple

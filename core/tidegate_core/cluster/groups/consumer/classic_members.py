@@ -5,8 +5,6 @@ revoke or to take. Its JoinGroup reports what it owns and returns its member epo
 returns its partitions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from tidegate_core.cluster.groups.consumer.classic_format import Subscription, encode_assignment, read_subscription

@@ -11,8 +11,6 @@ only when every earlier change is committed. So no partition has two owners, als
 `heartbeats` and `classic_members` translate the requests of the two protocols into calls of this class.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Serves ConsumerGroupHeartbeat, with which a member joins a group, learns its partitions, and leaves."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Describes one member of a KIP-848 group: what it has said about itself, and which partitions it has."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, fields
 from functools import cached_property

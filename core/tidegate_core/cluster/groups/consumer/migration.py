@@ -4,8 +4,6 @@ A classic group is converted when the first member of the new protocol joins. It
 member has left and the others have reached their targets. Committed offsets are not affected.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from tidegate_core.cluster.groups.consumer.classic_format import (

@@ -1,7 +1,5 @@
 """Identifies partitions by topic id, as KIP-848 does, and converts them from and to topic names."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from uuid import UUID
 

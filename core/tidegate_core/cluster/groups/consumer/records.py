@@ -11,8 +11,6 @@ coordinate the partition's other groups (ADR 0039).
 The classic record's generation is the group epoch at the time of writing.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ None of this is stored on disk. A leader announces each change at once, and send
 unreachable.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Collection, Iterable

@@ -1,7 +1,5 @@
 """Announces which partitions this node leads, and which of their replicas are in sync."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 
 from tidegate_core.cluster.replication.election.leader_directory import Announcer, LeaderDirectory

@@ -9,8 +9,6 @@ with a non-zero mark. So a slot without its mark is a torn write, and a complete
 record stores its position in its group, which shows where the last group begins.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import struct

@@ -3,8 +3,6 @@
 No message leaves before the state that it depends on is in the vote store.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterable, Mapping

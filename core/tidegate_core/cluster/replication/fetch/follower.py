@@ -3,8 +3,6 @@
 Fetched records are appended and synced before the next request reports them, so a fetch offset is an acknowledgement.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from random import Random

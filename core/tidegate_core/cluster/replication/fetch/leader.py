@@ -9,8 +9,6 @@ briefly, so that one fetch and one sync cover all records that arrive meanwhile.
 little more than it would on two nodes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from typing import Final

@@ -7,8 +7,6 @@ A reassignment changes one voter at a time (KIP-853). First the new replicas cat
 ones leave. A leader that has to leave transfers leadership before it is removed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 A leader counts as alive while it answers fetches, and a follower while it sends them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import shutil

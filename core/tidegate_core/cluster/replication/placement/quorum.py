@@ -4,8 +4,6 @@ The controller changes one voter at a time (KIP-853). Every node already follows
 to be fully caught up. `leader_balancer` finishes the work after a change.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -4,8 +4,6 @@ Nothing is created or deleted based on metadata that may be stale: until the nod
 serves what it has. A directory is never deleted just because the metadata does not mention it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from typing import Final

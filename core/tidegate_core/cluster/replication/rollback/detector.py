@@ -1,7 +1,5 @@
 """Handles the discovery that this node's disk, or another node's, was rolled back (ADR 0023)."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Decides whether a new leader's log can lack committed records, so that its offsets must jump (ADR 0055)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tidegate_core.log.identity import METADATA_TOPIC

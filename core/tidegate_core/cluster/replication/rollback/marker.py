@@ -10,8 +10,6 @@ It also records the last feature level of each other node, which is needed while
 every few seconds while its content changes, and at shutdown. The format is JSON, version 1.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
@@ -65,7 +63,7 @@ class RollbackMarker:
             }
             self.feature_levels = {NodeId(int(node)): int(level) for node, level in sealed["feature_levels"]}
             self.is_broken = changed_ns(self._mark(self._turn)) != sealed["changed_ns"]
-        except (OSError, ValueError, KeyError, TypeError):
+        except OSError, ValueError, KeyError, TypeError:
             self.is_broken = True
 
     def renew(self, committed: Mapping[ReplicaKey, Committed], feature_levels: Mapping[NodeId, int]) -> None:

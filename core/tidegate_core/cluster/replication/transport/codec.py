@@ -4,8 +4,6 @@
 field, for clarity.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from typing import Any, Final

@@ -1,17 +1,13 @@
 """Reads and writes the fields of peer messages: numbers, strings, lists and replica keys."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Sequence
 from functools import lru_cache
-from typing import Final, TypeVar
+from typing import Final
 from uuid import UUID
 
 from tidegate_core.raft.messages import ReplicaKey
 from tidegate_wire.kafka.messages import MessageError
-
-T = TypeVar("T")
 
 _INT8: Final = struct.Struct(">b")
 _INT16: Final = struct.Struct(">h")
@@ -77,7 +73,7 @@ class FieldWriter:
         else:
             self.data(value.encode())
 
-    def each(self, values: Sequence[T], write: Callable[[T], None]) -> None:
+    def each[T](self, values: Sequence[T], write: Callable[[T], None]) -> None:
         """Write a length-prefixed list."""
         self.int32(len(values))
         for value in values:
@@ -158,7 +154,7 @@ class FieldReader:
             raise MessageError("a required string is null")
         return text
 
-    def each(self, read: Callable[[], T]) -> tuple[T, ...]:
+    def each[T](self, read: Callable[[], T]) -> tuple[T, ...]:
         """Read a length-prefixed list."""
         count = self.int32()
         if not 0 <= count <= len(self._frame) - self._at:

@@ -3,8 +3,6 @@
 They use the clients' port, in Kafka frames with the private API key `PEER_API`. `codec` encodes them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum

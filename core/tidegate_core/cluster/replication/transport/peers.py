@@ -4,8 +4,6 @@ The client id of every request names its sender (`PeerName`) and its intended re
 earlier ones on the connection, and a node never votes in place of another whose address it has taken over.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from collections import Counter
