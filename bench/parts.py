@@ -14,7 +14,7 @@ from tests.support.processes import TidegatePart
 from tidegate_devtools.local import topology
 from tidegate_devtools.local.topology import STREAM
 
-EAGER = ("--reconnect-delay-max-s", "0.2")
+EAGER = ("--reconnect-delay-s-max", "0.2")
 """The reconnect option, under the name that every version of the edge knows."""
 
 POLL_INTERVAL_S = 0.1

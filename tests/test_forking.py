@@ -22,7 +22,9 @@ def is_forked(part):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("words", [["init", "edge"], ["core"], ["passwd", "passwords", "änn"]], ids=lambda one: one[0])
+@pytest.mark.parametrize(
+    "words", [["init", "edge"], ["core"], ["device", "password-file", "passwords", "änn"]], ids=lambda one: one[0]
+)
 def test_a_command_has_the_same_output_exit_code_and_files(tmp_path, words):
     def outcome(program, folder):
         folder.mkdir()

@@ -51,7 +51,7 @@ class InProcessRig:
 
     @contextlib.asynccontextmanager
     async def edge(self, port=None, card="card", **settings):
-        usual = {"uplink": f"mqtt://127.0.0.1:{port or self.port}", "reconnect_delay_max_s": 0.1}
+        usual = {"uplink": f"mqtt://127.0.0.1:{port or self.port}", "reconnect_delay_s_max": 0.1}
         data_dir = self.stage.directory / card
         agent = Agent(EdgeSettings(id=EDGE, listen="127.0.0.1:0", data_dir=data_dir, **usual | settings))
         try:

@@ -76,7 +76,7 @@ def test_each_event_arrives_once_and_in_order_across_the_switch(tmp_path, is_edg
     edge_version = parts_of(V0_3_0.python_path()) if is_edge_old else nullcontext()
     names, payloads = ("pump", "edge-1/pump", "kühler"), [b"%d" % number for number in range(600)]
     limits = [] if is_edge_old else ["--batch-bytes-max=8000", "--records-bytes-max=8000"]
-    options = {"edge": ["--reconnect-delay-max-s=0.2", "--default-partition-by=device"], "bridge": limits}
+    options = {"edge": ["--reconnect-delay-s-max=0.2", "--default-partition-by=device"], "bridge": limits}
     (tmp_path / "run").mkdir()
 
     def publish(some):

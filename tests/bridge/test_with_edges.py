@@ -215,7 +215,7 @@ async def test_two_edges_with_one_id_are_named_everywhere_and_a_restart_is_not(s
             await until(lambda edge=edge: edge.uplink.is_up)
     assert site.said("edge_twin") == []
     # Each edge disconnects the other, so a handshake ends only once the backoff has grown beyond its duration.
-    async with site.edge(reconnect_delay_max_s=10), site.edge(card="copy", reconnect_delay_max_s=10):
+    async with site.edge(reconnect_delay_s_max=10), site.edge(card="copy", reconnect_delay_s_max=10):
         await until(lambda: len(site.said("uplink.twin")) == 2)
         await site.until_read(EDGES_STREAM, lambda values: any(StatusReport.decode(v).twin_address for v in values))
     (said,) = site.said("edge_twin")
@@ -347,7 +347,7 @@ async def test_the_pause_grows_after_connections_that_end_soon_after_their_welco
     chance = SimpleNamespace(uniform=lambda _, most: longest_s.append(most) or 0, random=lambda: 0.5)
     monkeypatch.setattr(uplink, "random", chance)
     await site.bridge()
-    async with site.edge(reconnect_delay_max_s=3) as edge:
+    async with site.edge(reconnect_delay_s_max=3) as edge:
         for count in range(1, 5):
             await until(lambda: edge.uplink.is_up)
             edge.uplink._lost("a test")

@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 @pytest.fixture
 def parts(tmp_path):
-    with Gateway(tmp_path, options={"edge": ["--reconnect-delay-max-s", "0.2"]}) as gateway:
+    with Gateway(tmp_path, options={"edge": ["--reconnect-delay-s-max", "0.2"]}) as gateway:
         yield gateway
 
 

@@ -38,7 +38,7 @@ def reports(gateway, **facts):
 def config(gateway, verb, text, *options):
     file = gateway.directory / "fleet.toml"
     file.write_text(text)
-    options += ("--hold-s", "0.1") if verb == "apply" else ()
+    options += ("--hold", "0.1") if verb == "apply" else ()
     result = tidegate("config", verb, str(file), "--core", gateway.address("core"), *options, timeout_s=TIMEOUT_S)
     assert result.returncode not in (1, 2), result.stderr
     return result.returncode, result.stdout.splitlines()

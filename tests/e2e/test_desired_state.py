@@ -36,7 +36,7 @@ def gateway(tmp_path_factory):
         core = ["--core", gateway.nodes[0], *tls_options(gateway.admin)]
         wait_until(lambda: in_process("site", "desired", *core).exit_code == 0, PATIENCE_S, "the streams exist")
         (file := gateway.directory / "fleet.toml").write_text(FLEET)
-        operate(gateway, "config", "apply", str(file), "--all", "--hold-s", "0.1", with_core=True)
+        operate(gateway, "config", "apply", str(file), "--all", "--hold", "0.1", with_core=True)
         operate(gateway, "device", "add", "meter", "--label", "link=lte", "--certificate", with_core=True)
         yield gateway
 
@@ -100,7 +100,7 @@ def test_a_login_that_may_only_send_commands_changes_a_site_and_the_gateway_leav
     anna = ["--core", gateway.nodes[0], *tls_options(gateway.authority.identity("anna"))]
     (file := tmp_path / "fleet.toml").write_text("[all]\nkeepalive_s = 77\n")
     wait_until(lambda: is_online(gateway, "mill"), PATIENCE_S, "the site has reported after its restart")
-    done = in_process("config", "apply", str(file), "--site", "mill", "--hold-s", "0.1", *anna)
+    done = in_process("config", "apply", str(file), "--site", "mill", "--hold", "0.1", *anna)
     assert (done.exit_code, ": applied" in done.stdout) == (0, True), done.stderr
     assert "replaced later don't get this" in caplog.text + done.stderr
     words = "Edge mill lacks its desired settings (newer)"

@@ -486,7 +486,9 @@ def parts_die(operator):
     kill = "kill -9 $(cat tidegate-core.pid); rm tidegate-core.pid"
     fleet.must(kill, "core-4")
     operator.publish()
-    operator.look("tidegate quorum describe", lambda told: "core-4.example.com:9092  does not answer" in told, "server")
+    operator.look(
+        "tidegate server quorum describe", lambda told: "core-4.example.com:9092  does not answer" in told, "server"
+    )
     dead = seen(lacks_a_replica)
     operator.is_woken("a node is down, so partitions lack a replica", well, dead.lasting(60))
     day = [well.lasting(10), silent.lasting(20), well.lasting(10), dead.lasting(1)]

@@ -159,7 +159,7 @@ def test_the_pages_work_as_printed(operator):
     operator.check("tidegate device sync plant-7", 0, "plant-7: applied")
 
     settings = manual("sites/configure", "Change one site")
-    operator.type_page(settings.replace("--site plant-7", "--site plant-7 --hold-s 1"), ["fleet.toml"])
+    operator.type_page(settings.replace("--site plant-7", "--site plant-7 --hold 1"), ["fleet.toml"])
 
     stored = [*Path("pki").rglob("*.json"), *Path("plant-7").glob("*.json"), *Path("core").glob("tidegate.*/*.log")]
     contents = b"".join(file.read_bytes() for file in stored)

@@ -91,7 +91,7 @@ def test_the_table_equals_the_ledger_after_every_process_was_killed(tmp_path):
         parts = {
             name: stack.enter_context(TidegatePart(words, tmp_path, name=name)) for name, words in commands.items()
         }
-        options = ("--ledger", str(ledger), "--reconnect-seconds-max", "1")
+        options = ("--ledger", str(ledger), "--reconnect-delay-s-max", "1")
         simulator = parts["simulator"] = stack.enter_context(
             Process(topology.fleet(edges, *options, devices=8, rate_hz=10, seconds=0), tmp_path / "sim.log")
         )

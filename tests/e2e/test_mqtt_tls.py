@@ -35,7 +35,7 @@ def gateway(tmp_path: Path) -> Iterator[Gateway]:
 
 def start_edge(gateway: Gateway, identity: TlsIdentity | None, uplink: str = "") -> str:
     """Return where the edge listens for devices with certificates, or for all if it has none itself."""
-    site, options = gateway.add_site("oslo-3"), ["--reconnect-delay-max-s", "0.3"]
+    site, options = gateway.add_site("oslo-3"), ["--reconnect-delay-s-max", "0.3"]
     if identity is None:
         site.start(*options)
         return gateway.address("oslo-3")

@@ -74,7 +74,7 @@ def test_an_earlier_site_keeps_its_ports_until_desired_configuration_moves_it(ga
         plant.must(*plant.edge_join(gateway.old_token))
         assert checked() == [server.ports["uplink"], server.ports["join"]]
         file.write_text(f'[all]\nuplink = "mqtts://localhost:{gateway.port}"\nproxy = "{gateway.url}"\n')
-        server.must("config", "apply", file, "--site", "plant-0", "--hold-s=1")
+        server.must("config", "apply", file, "--site", "plant-0", "--hold=1")
         wait_until(lambda: checked() == [gateway.port] * 2, PATIENCE_S, "the site uses only the shared port")
 
 
@@ -104,7 +104,7 @@ def test_the_edge_adapts_to_the_idle_timeout_and_its_long_poll_does_not_fail(gat
 def test_a_desired_configuration_with_a_wrong_proxy_is_rolled_back(gateway):
     file = gateway.server.home / "fleet.toml"
     file.write_text(f'[all]\nproxy = "http://plant:wrong {PASSWORD}@{gateway.proxy}"\n')
-    done = gateway.server.run("config", "apply", file, "--site", "plant-1", "--hold-s=1", "--trial-s=5")
+    done = gateway.server.run("config", "apply", file, "--site", "plant-1", "--hold=1", "--trial=5")
     printed = done.stdout + done.stderr
     assert "went back from version" in printed
     assert "rejects the login" in printed

@@ -25,7 +25,7 @@ def wait_for_report(gateway, **fields):
 def test_events_arrive_once_over_lost_acks_and_an_upgrade(tmp_path, release, old):
     events, today = [b"event %d" % number for number in range(600)], version("tidegate")
     with (
-        Gateway(tmp_path, options={"edge": ["--reconnect-delay-max-s", "0.2"]}) as gateway,
+        Gateway(tmp_path, options={"edge": ["--reconnect-delay-s-max", "0.2"]}) as gateway,
         Device(gateway.ports["edge"], "pump-7") as device,
     ):
         relay = gateway.site.add_relay()

@@ -43,7 +43,7 @@ def read(cluster):
 @every_release()
 def test_every_event_is_there_once_and_keeps_its_offset_through_each_step(tmp_path, release):
     today, numbers, done, seen = version("tidegate"), itertools.count(1), threading.Event(), []
-    options = {"edge": ["--reconnect-delay-max-s", "0.2"], "bridge": ["--stream-partitions", "1"]}
+    options = {"edge": ["--reconnect-delay-s-max", "0.2"], "bridge": ["--stream-partitions", "1"]}
     gateway = Gateway(tmp_path, options=options)
 
     def publish():

@@ -224,7 +224,7 @@ def test_a_bridge_that_reaches_no_core_is_not_reported_as_running(tmp_path, monk
 
 def test_a_join_that_fails_leaves_nothing(gateway, tmp_path):
     server, used = gateway
-    fresh, expired = server.token("plant-2"), server.token("plant-3", "--hours", "0")
+    fresh, expired = server.token("plant-2"), server.token("plant-3", "--expires", "0h")
     with Machine(tmp_path) as plant:
         with socket.create_server(("127.0.0.1", plant.ports["devices"])):
             assert f"port {plant.ports['devices']}, which is in use" in plant.run(*plant.edge_join(fresh)).stderr

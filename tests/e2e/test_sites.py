@@ -179,7 +179,7 @@ def test_a_cluster_without_roles_stays_open_with_a_warning_but_not_to_an_edge(tm
     ) as core:
         at = core.wait_ready(PATIENCE_S)["listen"]
         assert "core_is_open" in core.output()
-        assert tidegate("quorum", "describe", "--core", at, *reader, timeout_s=PATIENCE_S).returncode == 0
+        assert tidegate("server", "quorum", "describe", "--core", at, *reader, timeout_s=PATIENCE_S).returncode == 0
         assert "does not allow it" in tidegate("tail", "events", "--core", at, *edge, timeout_s=PATIENCE_S).stderr
 
 

@@ -32,7 +32,7 @@ def test_an_alarm_and_the_newest_values_pass_the_backlog(tmp_path):
         gateway.start("core", "bridge", "edge")
         core, sim = gateway.address("core"), f"sim --target mqtt://{gateway.address('edge')}"
         wait_until(lambda: gateway.read(EDGES_STREAM), PATIENCE_S, "the edge reports")
-        run(f"config apply {fleet} --all --hold-s 1 --core {core}")
+        run(f"config apply {fleet} --all --hold 1 --core {core}")
         run(f"{sim} --topic machine/{{device}} --devices 3 --rate 1000 --seconds 3")
         run(f"{sim} --topic alarm/{{device}} --name siren --devices 1 --rate 1 --seconds 1")
         assert "alarm/siren-0001" in run(f"tail alarms --core {core} --from earliest --count 1")

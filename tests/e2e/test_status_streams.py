@@ -13,7 +13,7 @@ from tidegate_wire.uplink.event import BATCHES_STREAM, BRIDGES_STREAM, EDGES_STR
 
 DEVICES = 3
 OPTIONS: dict[Any, list[str]] = {
-    "edge": ["--presence-interval-s", "0.3", "--reconnect-delay-max-s", "0.5"],
+    "edge": ["--presence-interval-s", "0.3", "--reconnect-delay-s-max", "0.5"],
     "bridge": ["--bridge-id", "bridge-a"],
 }
 

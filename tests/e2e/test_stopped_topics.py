@@ -24,7 +24,7 @@ def run(gateway, *words):
 
 def apply(gateway, settings, *options):
     (file := gateway.directory / "fleet.toml").write_text(f"[all]\n{settings}")
-    return run(gateway, "config", "apply", str(file), "--all", "--hold-s=0.1", *options)
+    return run(gateway, "config", "apply", str(file), "--all", "--hold=0.1", *options)
 
 
 def test_a_typo_in_one_entry_stops_the_rollout_and_a_rollback_is_checked_too(gateway):

@@ -34,7 +34,7 @@ def test_a_log_of_format_3_opens_whole_and_versions_work_together(tmp_path, old_
     config, payloads = tmp_path / "edge.toml", [b"event %d" % number for number in range(600)]
     config.write_text(STREAMS)
     (tmp_path / "run").mkdir()
-    options = ["--reconnect-delay-max-s", "0.2", "--config", str(config)]
+    options = ["--reconnect-delay-s-max", "0.2", "--config", str(config)]
     gateway = Gateway(tmp_path / "run", options={"edge": options})
 
     def publish(some):

@@ -78,7 +78,7 @@ def edge_settings(tmp_path: Path, uplink_port: int, **fields: Any) -> EdgeSettin
         "uplink": f"mqtt://127.0.0.1:{uplink_port}",
         "data_dir": tmp_path / "data",
         "disk_free_bytes_min": 0,
-        "reconnect_delay_max_s": 0.2,
+        "reconnect_delay_s_max": 0.2,
         "ready_file": tmp_path / "ready.json",
     }
     return EdgeSettings.model_validate(values | fields)

@@ -19,7 +19,7 @@ OBSERVED_S = 1.5
 
 @contextmanager
 def limited_gateway(directory: Path, *options: str) -> Iterator[tuple[Gateway, Relay]]:
-    with Gateway(directory, options={"edge": ["--reconnect-delay-max-s", "0.5", *options]}) as gateway:
+    with Gateway(directory, options={"edge": ["--reconnect-delay-s-max", "0.5", *options]}) as gateway:
         relay = gateway.site.add_relay()
         gateway.start("core", "bridge", "edge")
         yield gateway, relay

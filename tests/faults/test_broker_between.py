@@ -16,7 +16,7 @@ from tests.support.waiting import wait_until
 from tidegate_devtools.local.amqtt_broker import amqtt_broker
 
 BRIDGES: tuple[str, ...] = ("bridge", "bridge-2")
-QUICK = ["--keepalive-s", "2", "--reconnect-delay-max-s", "0.5"]
+QUICK = ["--keepalive-s", "2", "--reconnect-delay-s-max", "0.5"]
 
 
 @pytest.mark.slow

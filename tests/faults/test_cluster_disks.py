@@ -279,7 +279,7 @@ def test_a_bit_that_flips_in_an_old_segment_is_found_and_repaired_though_nobody_
     fault = "a bit flipped in an old segment that no client reads, on a running node"
     cluster = Cluster(tmp_path)
     for plan in cluster.plans.values():
-        plan.options += ["--scrub-bytes-per-second", str(SCRUBBED_BYTES_PER_S)]
+        plan.options += ["--scrub-bytes-per-s", str(SCRUBBED_BYTES_PER_S)]
     with trial(fault, cluster) as under:
         cluster.create_topic(OLD_TOPIC, 1, segment_bytes="16384")
         write_segments(cluster.bootstrap)
@@ -313,7 +313,7 @@ def test_flips_on_a_minority_of_a_partitions_copies_are_repaired_and_nothing_is_
     fault = "bits flipped in the logs of running nodes, in one replica of a partition at a time"
     cluster = Cluster(tmp_path)
     for plan in cluster.plans.values():
-        plan.options += ["--scrub-bytes-per-second", str(SCRUBBED_BYTES_PER_S)]
+        plan.options += ["--scrub-bytes-per-s", str(SCRUBBED_BYTES_PER_S)]
     with trial(fault, cluster) as under:
         for _ in range(flips * rounds(1)):
             damaged: dict[Path, int] = {}

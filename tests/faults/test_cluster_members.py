@@ -71,7 +71,7 @@ def test_a_new_node_takes_the_vote_and_the_partitions_of_one_that_never_comes_ba
             under.recovered(under.hit(), led)
             cluster.replace(gone, new)
             assert f"node {gone} does not answer" in tidegate(cluster, "cluster", "health", code=3)
-            assert f"node {new} is now a voter" in tidegate(cluster, "node", "drain", str(gone))
+            assert f"node {new} is now a voter" in tidegate(cluster, "server", "remove", str(gone))
             under.healed()
             other = chance.choice([node_id for node_id in cluster.node_ids if node_id != new])
             cluster.kill(other)  # with the votes of the beginning, nobody could be elected now
@@ -84,14 +84,14 @@ def test_a_new_node_takes_the_vote_and_the_partitions_of_one_that_never_comes_ba
 
 @pytest.mark.timeout(400)
 def test_a_node_is_added_the_controller_drained_and_all_restarted_by_the_commands(tmp_path: Path) -> None:
-    with trial("node add, node drain, cluster restart", Cluster(tmp_path), rate_hz=5) as under:
+    with trial("server rebalance, server remove, cluster restart", Cluster(tmp_path), rate_hz=5) as under:
         cluster = under.cluster
-        assert "nothing was moved" in tidegate(cluster, "node", "drain", "1", code=4)
+        assert "nothing was moved" in tidegate(cluster, "server", "remove", "1", code=4)
         cluster.add(4)
-        tidegate(cluster, "node", "add", "4")
+        tidegate(cluster, "server", "rebalance", "4")
         leaving = cluster.controller()
         assert any(4 in part.replicas for part in cluster.view(leaving, TOPIC).partitions.values())
-        tidegate(cluster, "node", "drain", str(leaving))
+        tidegate(cluster, "server", "remove", str(leaving))
         cluster.stop(leaving)
         cluster.node_ids = cluster.running()
         assert "exited with code 7" in tidegate(cluster, "cluster", "restart", "--command", "exit 7", code=4)

@@ -17,7 +17,7 @@ FROZEN_S = 10.0
 def test_a_part_that_freezes_for_ten_seconds_makes_nothing_lost_or_doubled(tmp_path: Path, victim: str) -> None:
     """The edge gives its connection up meanwhile, and the bridge its requests, so that all is sent twice."""
     options: dict[str, list[str]] = {
-        "edge": ["--keepalive-s", "2", "--reconnect-delay-max-s", "0.5"],
+        "edge": ["--keepalive-s", "2", "--reconnect-delay-s-max", "0.5"],
         "bridge": ["--request-timeout-ms", "2000", "--retry-ms", "3000"],
     }
     with Gateway(tmp_path, options=options) as gateway:

@@ -28,7 +28,7 @@ STILL_WITHIN_S = 10.0
 @contextmanager
 def edge_on_small_disk(directory: Path, *options: str) -> Iterator[tuple[Gateway, SmallDisk, Relay]]:
     with small_disk(directory, EDGE_DISK_BYTES) as disk:
-        edge = ["--disk-free-bytes-min", "0", "--reconnect-delay-max-s", "0.5", *options]
+        edge = ["--disk-free-bytes-min", "0", "--reconnect-delay-s-max", "0.5", *options]
         with Gateway(directory, options={"edge": edge}, data_dirs={"edge": disk.path / "edge"}) as gateway:
             relay = gateway.site.add_relay()
             gateway.start("core", "bridge", "edge")
@@ -73,7 +73,7 @@ def test_an_edge_whose_backlog_fills_its_disk_goes_on_when_the_uplink_is_back(tm
     with edge_on_small_disk(tmp_path) as (gateway, disk, relay):
         relay.cut()
         (disk.path / "somebody-elses").write_bytes(bytes(disk.free_bytes - _MIB))
-        fleet = gateway.start_fleet(devices=20, rate_hz=500.0, arguments=("--flash-events", "60000"))
+        fleet = gateway.start_fleet(devices=20, rate_hz=500.0, arguments=("--flash-events-max", "60000"))
         edge = gateway.part("edge")
         edge.wait_for_log("event_log.appends_wait", 60)
         assert disk.free_bytes < EDGE_DISK_BYTES / 4
@@ -113,7 +113,7 @@ def test_an_edge_killed_while_its_disk_is_full_loses_nothing(tmp_path: Path) -> 
 def test_a_core_with_a_full_disk_refuses_and_serves_reads_and_goes_on_when_there_is_room(
     tmp_path: Path, restarts: bool
 ) -> None:
-    options = {"edge": ["--reconnect-delay-max-s", "0.5"], "bridge": ["--retry-ms", "500"]}
+    options = {"edge": ["--reconnect-delay-s-max", "0.5"], "bridge": ["--retry-ms", "500"]}
     with small_disk(tmp_path, CORE_DISK_BYTES) as disk, Gateway(tmp_path, options=options) as gateway:
         gateway.data_dirs["core"] = disk.path / "core"
         gateway.start("core", "bridge", "edge")

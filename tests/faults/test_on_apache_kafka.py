@@ -245,9 +245,9 @@ def test_commands_for_the_built_in_core_say_so_and_the_others_are_right(kafka):
     report = wait_for_health(kafka, lambda problems: not problems)
     addresses = [str(node.address) for node in kafka.nodes.values()]
     assert [(one["address"], one["votes"]) for one in report["nodes"]] == [(address, True) for address in addresses]
-    quorum = json.loads(tidegate(kafka, "quorum describe --json").stdout)
+    quorum = json.loads(tidegate(kafka, "server quorum describe --json").stdout)
     assert [one["answers"] for one in quorum["replicas"]] == [True, True, True]
-    for line in ("node add 1", "node drain 1", "quorum add 1", "quorum remove 1"):
+    for line in ("server rebalance 1", "server remove 1", "server quorum add 1", "server quorum remove 1"):
         result = tidegate(kafka, line)
         assert (result.exit_code, "for the built-in core only" in result.stderr) == (4, True), result.output
     result = in_process("cluster", "backup", str(kafka.directory / "copy"), f"--data-dir={kafka.directory}/kafka-1")

@@ -19,7 +19,7 @@ OTHER_STREAM = "vibration"
 OTHER_TOPIC = "vibration/pump-7"
 
 EDGE_CONFIG = f"""
-reconnect_delay_max_s = 0.5
+reconnect_delay_s_max = 0.5
 [[streams]]
 name = "{OTHER_STREAM}"
 topics = ["vibration/#"]

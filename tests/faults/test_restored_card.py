@@ -15,7 +15,7 @@ from tests.support.device import Device
 from tests.support.gateway import DEFAULT_STREAM, Gateway
 from tests.support.waiting import wait_until
 
-QUICK = ["--keepalive-s", "1", "--reconnect-delay-max-s", "0.2"]
+QUICK = ["--keepalive-s", "1", "--reconnect-delay-s-max", "0.2"]
 LOG_NAME = "event-log.db"
 
 

@@ -17,7 +17,7 @@ ROUNDS = 2
 @pytest.mark.slow
 def test_parts_that_are_stopped_and_started_under_load_lose_and_double_nothing(tmp_path: Path) -> None:
     chance = seeded()
-    with Gateway(tmp_path, options={"edge": ["--reconnect-delay-max-s", "0.5"]}) as gateway:
+    with Gateway(tmp_path, options={"edge": ["--reconnect-delay-s-max", "0.5"]}) as gateway:
         gateway.start("core", "bridge", "edge")
         fleet = gateway.start_fleet(devices=10, rate_hz=50.0)
         wait_until(lambda: gateway.acknowledged() > 0, 20, "the fleet publishes")
@@ -37,7 +37,7 @@ def test_parts_that_are_stopped_and_started_under_load_lose_and_double_nothing(t
 @pytest.mark.slow
 def test_parts_that_are_stopped_all_at_once_under_load_lose_nothing(tmp_path: Path) -> None:
     """What an operator's `systemctl stop` does: in no order, and nobody has anyone left to talk to."""
-    with Gateway(tmp_path, options={"edge": ["--reconnect-delay-max-s", "0.5"]}) as gateway:
+    with Gateway(tmp_path, options={"edge": ["--reconnect-delay-s-max", "0.5"]}) as gateway:
         gateway.start("core", "bridge", "edge")
         fleet = gateway.start_fleet(devices=10, rate_hz=100.0)
         wait_until(lambda: gateway.acknowledged() > 100, 20, "the fleet publishes")

@@ -14,7 +14,7 @@ from tests.support.waiting import wait_until
 
 DEVICES = 10
 RATE_HZ = 50.0
-QUICK = ["--keepalive-s", "1", "--reconnect-delay-max-s", "1"]
+QUICK = ["--keepalive-s", "1", "--reconnect-delay-s-max", "1"]
 """So that a silent cut is noticed, and healed, within a test's time."""
 
 

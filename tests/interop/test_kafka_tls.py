@@ -147,7 +147,7 @@ def test_each_command_that_reads_does_so_in_tls(cluster: Cluster, authority: Aut
     for arguments, shown in (
         (["tail", "events", "--from", "earliest", "--count", "1"], "a value"),
         (["verify", "--ledger", str(tmp_path / "ledger.jsonl")], "published"),
-        (["quorum", "describe"], "leads"),
+        (["server", "quorum", "describe"], "leads"),
     ):
         done = tidegate(*arguments, *core, *tls_options(identity))
         assert done.returncode == 0, done.stderr
@@ -157,9 +157,9 @@ def test_each_command_that_reads_does_so_in_tls(cluster: Cluster, authority: Aut
         result = in_process(*screenshot, *core, *tls_options(identity))
     assert result.exit_code == 0, result.stderr
     assert "events" in picture.read_text(encoding="utf-8")
-    refused = tidegate("quorum", "describe", *core, "--timeout", "3")
+    refused = tidegate("server", "quorum", "describe", *core, "--timeout", "3")
     assert refused.returncode == 3
-    half = tidegate("quorum", "describe", *core, "--tls-key", str(identity.key))
+    half = tidegate("server", "quorum", "describe", *core, "--tls-key", str(identity.key))
     assert half.returncode == 2
     assert "tls_certificate, tls_key and tls_authorities go together" in half.stderr
 

@@ -707,10 +707,10 @@ def the_cluster_loses_its_site_list(gateway):
 def a_bridge_is_taken_away(gateway):
     gateway.start("spare", *gateway.bridge, "--listen", "127.0.0.1:0", "--bridge-id", "spare")
     wait_until(lambda: "spare" in gateway.do("version", "--all", *gateway.as_admin), TIMEOUT_S, "it reports")
-    assert tidegate("bridge", "forget", "spare", *gateway.as_admin).returncode == 4
+    assert tidegate("server", "remove", "spare", *gateway.as_admin).returncode == 4
     gateway.parts["spare"].terminate()
     yield bool
-    gateway.do("bridge", "forget", "spare", *gateway.as_admin)
+    gateway.do("server", "remove", "spare", *gateway.as_admin)
     del gateway.targets["spare"]
 
 

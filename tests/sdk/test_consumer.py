@@ -320,7 +320,7 @@ def flip_a_bit(directory: Path, near: bytes) -> None:
 @pytest.mark.slow
 async def test_a_flipped_bit_of_an_only_copy_costs_its_batch_and_is_named(tmp_path: Path) -> None:
     arguments = ["core", "--node-id", "1", "--listen", "127.0.0.1:0", "--data-dir", str(tmp_path / "data")]
-    with TidegatePart([*arguments, "--scrub-bytes-per-second", "0"], tmp_path) as part:  # so that the read finds it
+    with TidegatePart([*arguments, "--scrub-bytes-per-s", "0"], tmp_path) as part:  # so that the read finds it
         core = Core(part.wait_ready()["listen"])
         stream = core.new_stream(partitions=1)
         for _ in range(2):

@@ -16,7 +16,7 @@ NO_WRITES = "1 partitions have fewer in-sync replicas than min.insync.replicas, 
 
 
 def observed(*, leader=1, in_sync=ALL, listed=ALL, answering=ALL):
-    part = PartitionInfo(partition=0, leader=leader, leader_epoch=0, replicas=ALL, in_step=in_sync)
+    part = PartitionInfo(partition=0, leader=leader, leader_epoch=0, replicas=ALL, in_sync=in_sync)
     topics = {"events": TopicInfo(name="events", internal=False, partitions=(part,))}
     nodes = {node: Address("kafka", 9090 + node) for node in listed}
     cluster = ClusterInfo(cluster_id="c", controller=listed[0], nodes=nodes, topics=topics)

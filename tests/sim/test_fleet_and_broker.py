@@ -125,7 +125,7 @@ def sim_settings(tmp_path: Path, broker: Broker, **changes: Any) -> SimSettings:
         "seconds": 2,
         "ledger": tmp_path / "ledger.jsonl",
         "status_file": tmp_path / "status.json",
-        "reconnect_seconds_max": 0.5,
+        "reconnect_delay_s_max": 0.5,
     }
     return SimSettings.model_validate(values | changes)
 
@@ -171,7 +171,14 @@ async def test_ledger_is_what_a_subscriber_receives(tmp_path: Path, broker: Brok
 @pytest.mark.parametrize("qos", [1, 2])
 async def test_power_and_radio_losses_lose_nothing_and_keep_the_order(tmp_path: Path, broker: Broker, qos: int) -> None:
     settings = sim_settings(
-        tmp_path, broker, qos=qos, seconds=3, power_loss_every=0.5, power_off_seconds=0.05, disconnect_every=0.5, seed=7
+        tmp_path,
+        broker,
+        qos=qos,
+        seconds=3,
+        power_loss_interval_s=0.5,
+        power_off_s=0.05,
+        disconnect_interval_s=0.5,
+        seed=7,
     )
     with subscriber(broker) as subscribed:
         await run(settings)
@@ -265,8 +272,8 @@ async def test_without_a_broker_the_flash_fills_and_samples_are_counted_not_numb
             "devices": 2,
             "rate": 100,
             "seconds": 0.5,
-            "drain_seconds": 0,
-            "flash_events": 20,
+            "drain_s": 0,
+            "flash_events_max": 20,
             "ledger": tmp_path / "ledger.jsonl",
             "status_file": tmp_path / "status.json",
         }

@@ -56,10 +56,10 @@ async def test_the_endpoint_gets_every_event_in_order_and_once_in_qos_2(tmp_path
             "qos": qos,
             "mqtt_version": version,
             "ledger": tmp_path / "ledger.jsonl",
-            "power_loss_every": 0.7,
-            "power_off_seconds": 0.05,
-            "disconnect_every": 0.7,
-            "reconnect_seconds_max": 0.5,
+            "power_loss_interval_s": 0.7,
+            "power_off_s": 0.05,
+            "disconnect_interval_s": 0.7,
+            "reconnect_delay_s_max": 0.5,
         }
     )
     try:

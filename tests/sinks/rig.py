@@ -83,7 +83,7 @@ async def patiently(call, *arguments, attempts=100):
 @contextmanager
 def running_core(directory, listen="127.0.0.1:0"):
     arguments = topology.core_node(1, listen, directory / "data")
-    arguments += ["--group-initial-delay-ms", "0", "--group-session-timeout-min-ms", "1000"]
+    arguments += ["--group-initial-delay-ms", "0", "--group-session-timeout-ms-min", "1000"]
     with TidegatePart(arguments, directory) as part:
         yield Core(part.wait_ready()["listen"])
 

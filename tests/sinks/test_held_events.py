@@ -37,7 +37,7 @@ class Aging:
         self.directory, self.clock, self.days = directory, JumpingClock(directory / "clock"), 0
         # Nothing is compacted, because under libfaketime a compaction's pauses last as long as the days that passed.
         (config := directory / "core.toml").write_text(f'[topic_defaults]\n"min.compaction.lag.ms" = "{2**50}"\n')
-        options = ["--group-initial-delay-ms=0", "--group-session-timeout-min-ms=1000", f"--config={config}"]
+        options = ["--group-initial-delay-ms=0", "--group-session-timeout-ms-min=1000", f"--config={config}"]
         self.cluster = Cluster(directory, size, options=options)
         for plan in self.cluster.plans.values():
             plan.env = self.clock.env | {"FAKETIME_DONT_FAKE_MONOTONIC": "0", "FAKETIME_DISABLE_SHM": "1"}

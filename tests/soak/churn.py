@@ -90,4 +90,4 @@ class Churn:
         if "core" in self._gateway.running:
             server = self._gateway.server
             server.run("status")
-            server.run("command", "send", "flapping", "valve", "open", "--expires-s=20", "--wait=0")
+            server.run("command", "send", "flapping", "valve", "open", "--expires=20s", "--wait=0")

@@ -234,7 +234,7 @@ class Gateway(ExitStack):
         ledger = self._ledgers[name] = self.directory / f"ledger-{name}.jsonl"
         load = {"devices": devices, "rate_hz": rate_hz, "seconds": seconds}
         command = topology.fleet([self.address(site)], "--name", name, **load)
-        command += ["--ledger", str(ledger), "--reconnect-seconds-max", "1", *arguments]
+        command += ["--ledger", str(ledger), "--reconnect-delay-s-max", "1", *arguments]
         return self.enter_context(Process(command, self.directory / f"sim-{name}.log"))
 
     def end_fleet(self, fleet, name="d"):

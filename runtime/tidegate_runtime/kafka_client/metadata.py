@@ -24,13 +24,8 @@ class PartitionInfo:
     leader_epoch: int
     """The leader epoch, or -1 if the cluster does not report it."""
     replicas: tuple[int, ...]
-    in_step: tuple[int, ...]
-    """The released name of `in_sync`, which the constructor still takes."""
-
-    @property
-    def in_sync(self) -> tuple[int, ...]:
-        """The in-sync replicas (Kafka's ISR)."""
-        return self.in_step
+    in_sync: tuple[int, ...]
+    """The in-sync replicas (Kafka's ISR)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -138,7 +133,7 @@ def _read_topic(topic: Any) -> TopicInfo:
                 leader=node_or_none(part.leader_id),
                 leader_epoch=part.leader_epoch,
                 replicas=part.replica_nodes,
-                in_step=part.isr_nodes,
+                in_sync=part.isr_nodes,
             )
             for part in partitions
         ),

@@ -167,7 +167,7 @@ def test_an_offline_site_upgrades_when_it_returns_unless_the_rollout_has_ended(f
 def test_apt_gets_the_proxy_of_the_desired_configuration_and_status_shows_why_a_site_waits(fleet, tmp_path):
     def apply(text):
         (file := tmp_path / "fleet.toml").write_text(f"[sites.a]\n{text}\n")
-        options = ("--site", "a", "--hold-s", "1", "--wait", str(WAIT_S), *fleet.core)
+        options = ("--site", "a", "--hold", "1", "--wait", str(WAIT_S), *fleet.core)
         assert in_process("config", "apply", str(file), *options).exit_code == 0
 
     with tinyproxy(tmp_path) as proxy:

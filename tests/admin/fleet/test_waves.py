@@ -119,7 +119,7 @@ def test_a_typo_stops_at_the_first_site_is_reported_once_and_can_be_meant_and_un
             device.connect()
             device.publish_acknowledged([b"1"])
     (file := tmp_path / "fleet.toml").write_text('[all]\nforward = ["sensor/#"]\n')
-    apply, cause = ("config", "apply", str(file), "--all", "--hold-s=0.1"), "forward does not match sensors/pump"
+    apply, cause = ("config", "apply", str(file), "--all", "--hold=0.1"), "forward does not match sensors/pump"
     code, printed = run(*apply)
     assert (code, printed.count(cause), printed.count("the rollout stopped at")) == (4, 1, 2), printed
     _, status = run("status", "--all")

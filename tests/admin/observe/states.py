@@ -16,7 +16,7 @@ STREAM = "events"
 
 
 def topic(name: str, partitions: int, in_sync=(1, 2, 3), **changes: Any) -> TopicInfo:
-    fields: dict[str, Any] = {"leader": 1, "leader_epoch": 3, "replicas": (1, 2, 3), "in_step": in_sync} | changes
+    fields: dict[str, Any] = {"leader": 1, "leader_epoch": 3, "replicas": (1, 2, 3), "in_sync": in_sync} | changes
     infos = tuple(PartitionInfo(partition=index, **fields) for index in range(partitions))
     return TopicInfo(name=name, internal=False, partitions=infos)
 

@@ -37,7 +37,7 @@ def impatient(monkeypatch: pytest.MonkeyPatch, repeats_count_at_once: None) -> N
 
 @contextmanager
 def _gateway(directory: Path, *options: str) -> Iterator[tuple[Gateway, Relay]]:
-    edge = ["--reconnect-delay-max-s", "0.5", "--presence-interval-s", "1", *options]
+    edge = ["--reconnect-delay-s-max", "0.5", "--presence-interval-s", "1", *options]
     with Gateway(directory, options={"edge": edge}) as gateway:
         relay = gateway.site.add_relay()
         gateway.start("core", "bridge", "edge")

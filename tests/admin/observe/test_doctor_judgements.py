@@ -325,7 +325,7 @@ def test_what_answers_to_a_connect(answer: MqttAnswer, verdict: CheckResult, exi
 def cluster(
     *, leader: int | None, in_sync: tuple[int, ...], controller: int | None = 1, there: tuple[int, ...] = (1, 2)
 ) -> CoreReach:
-    partition = PartitionInfo(partition=0, leader=leader, leader_epoch=1, replicas=(1, 2), in_step=in_sync)
+    partition = PartitionInfo(partition=0, leader=leader, leader_epoch=1, replicas=(1, 2), in_sync=in_sync)
     nodes = {node: Address("a", node) for node in there}
     topics = {"events": TopicInfo(name="events", internal=False, partitions=(partition,))}
     info = ClusterInfo(cluster_id="c", controller=controller, nodes=nodes, topics=topics)

@@ -118,7 +118,7 @@ def test_only_a_stream_with_a_limit_that_kafka_does_not_apply_loses_records(rete
     records = RetentionRecords()
     records.retentions_ms[RetentionKey("events", "a", "operator")] = retention_ms
     partitions = tuple(
-        PartitionInfo(partition=n, leader=1, leader_epoch=0, replicas=(1,), in_step=(1,)) for n in (0, 1)
+        PartitionInfo(partition=n, leader=1, leader_epoch=0, replicas=(1,), in_sync=(1,)) for n in (0, 1)
     )
     topics = {"events": TopicInfo(name="events", internal=False, partitions=partitions, topic_id="a")}
     found = retained_streams(topics, {"events": {"retention.ms": "-1"} | settings}, records)

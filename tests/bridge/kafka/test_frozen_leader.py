@@ -34,6 +34,6 @@ def test_a_bridge_leaves_a_frozen_leader_and_the_operator_is_told_of_it(tmp_path
         cluster.create_topic("events", 1)
         cluster.wait_in_sync("events", 1)
         frozen = asyncio.run(freeze_the_leader())
-        described = tidegate("quorum", "describe", "--core", cluster.bootstrap, timeout_s=60)
+        described = tidegate("server", "quorum", "describe", "--core", cluster.bootstrap, timeout_s=60)
         silent = [int(line.split()[0]) for line in described.stdout.splitlines() if line.endswith("does not answer")]
         assert silent == [frozen], described

@@ -151,7 +151,7 @@ def test_a_missing_package_is_one_line_that_says_what_to_install(command: str) -
 @pytest.mark.parametrize("package", ["aiosqlite", "re2"])
 def test_a_local_gateway_names_a_components_missing_package_before_it_starts(tmp_path, command, package):
     (tmp_path / f"{package}.py").write_text(f"raise ModuleNotFoundError(name={package!r})")
-    words = [sys.executable, "-c", "import tidegate.cli; tidegate.cli.main()", command]
+    words = [sys.executable, "-c", "from tidegate_cli.commands import main; main()", command]
     env = os.environ | {"PYTHONPATH": str(tmp_path), "XDG_STATE_HOME": str(tmp_path)}
     result = subprocess.run(words, env=env, capture_output=True, text=True, check=False)
     assert (result.returncode, result.stderr.count("\n")) == (2, 1), result.stderr
@@ -177,7 +177,7 @@ def test_characters_that_stdout_cannot_encode_are_escaped_as_in_json(encoding, p
 
 def test_a_missing_kafka_client_is_said_by_the_command_and_by_the_import() -> None:
     hide = "import sys\nsys.modules['confluent_kafka'] = None\n"
-    command = [sys.executable, "-c", hide + "import tidegate.cli\ntidegate.cli.main()"]
+    command = [sys.executable, "-c", hide + "from tidegate_cli.commands import main\nmain()"]
     result = subprocess.run(
         [*command, "tail", "telemetry", "--core", "127.0.0.1:1"], capture_output=True, text=True, check=False
     )

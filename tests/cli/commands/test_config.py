@@ -212,7 +212,7 @@ def test_a_list_given_several_times_has_all_its_items(tmp_path):
 
 @pytest.mark.slow
 def test_a_command_looks_at_every_core_that_it_is_given():
-    result = tidegate("quorum", "describe", "--core", "127.0.0.1:first", "--core", "127.0.0.1:second")
+    result = tidegate("server", "quorum", "describe", "--core", "127.0.0.1:first", "--core", "127.0.0.1:second")
     assert result.returncode == 2
     assert "first" in result.stderr
 

@@ -50,10 +50,10 @@ COMMANDS = {
     "doctor": "doctor",
     "cluster health": "cluster health",
     "cluster restart": "cluster restart",
-    "node add": "node add 1",
-    "node drain": "node drain 1",
-    "quorum describe": "quorum describe",
-    "quorum remove": "quorum remove 1",
+    "server rebalance": "server rebalance 1",
+    "server remove": "server remove 1",
+    "server quorum describe": "server quorum describe",
+    "server quorum remove": "server quorum remove 1",
     "user list": "user list",
     "user add": "user add ben --password-file password",
     "acl list": "acl list",
@@ -85,7 +85,7 @@ RIGHTS = {  # what the hint grants where it is not the right to describe the clu
     "--role commander": ("command send", "command list", "config diff", "config apply", "Gateway"),
     "--role monitor": ("tui",),
     "--allow read --stream tidegate.bridges --stream tidegate.edges": ("version",),
-    "--allow alter --cluster": ("user add", "acl add", "quorum remove"),
+    "--allow alter --cluster": ("user add", "acl add", "server quorum remove"),
     "--allow read,delete,describe-configs,alter-configs --stream events": ("site remove",),
 }
 
@@ -259,7 +259,7 @@ def run_with_extras(cluster, extras, names):
 
 def test_the_extra_in_a_hint_is_enough_for_its_command(cluster):
     names = ["tail", "tui", "verify", "command list", "config diff", "version", "doctor", "cluster health"]
-    names += ["quorum describe", "user list", "acl list"]
+    names += ["server quorum describe", "user list", "acl list"]
     by_extras = {}
     for name, (exit_code, output) in run_with_extras(cluster, [], names).items():
         assert exit_code == 2, output

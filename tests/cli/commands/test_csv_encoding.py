@@ -21,6 +21,6 @@ def test_a_list_from_polish_excel_needs_its_encoding(tmp_path):
         sites = server.must("site", "list").stdout
         assert ("city=Łódź" in sites, "city=大阪" in sites) == (True, True)
         devices = "site;device;password;deny\r\na;pump;Zażółć-gęślą;piec/łuk/#\r\n"
-        read(devices, "site", "devices")
+        read(devices, "device", "issue")
         read(devices, "device", "add", "--wait", "0", "--from")
         assert "piec/łuk/#" in server.must("device", "list", "a").stdout

@@ -1,4 +1,4 @@
-"""Tests `tidegate passwd` as a process, and that mosquitto accepts the passwords that it sets."""
+"""Tests `tidegate device password-file` as a process, and that mosquitto accepts the passwords that it sets."""
 
 import os
 import subprocess
@@ -17,7 +17,7 @@ USAGE = 2
 
 
 def set_password(file: Path, user: str, password: str) -> None:
-    result = tidegate("passwd", str(file), user, "--password-stdin", typed=f"{password}\n")
+    result = tidegate("device", "password-file", str(file), user, "--password-stdin", typed=f"{password}\n")
     assert (result.returncode, result.stderr) == (0, f"{user} has a new password in {file}\n")
 
 
@@ -53,7 +53,9 @@ def test_a_new_file_is_its_owners_and_an_old_one_stays_as_it_was(tmp_path: Path)
 @pytest.mark.peer("tmux")
 def test_the_password_is_asked_for_twice_and_not_shown(tmp_path: Path) -> None:
     file = tmp_path / "passwords"
-    with Terminal([sys.executable, "-m", "tidegate", "passwd", str(file), "ann"], tmp_path, os.environ) as terminal:
+    with Terminal(
+        [sys.executable, "-m", "tidegate", "device", "password-file", str(file), "ann"], tmp_path, os.environ
+    ) as terminal:
         terminal.wait_for("Password:")
         terminal.press("secret", "Enter")
         terminal.wait_for("Repeat for confirmation:")
@@ -64,6 +66,6 @@ def test_the_password_is_asked_for_twice_and_not_shown(tmp_path: Path) -> None:
 
 
 def test_an_empty_password_is_refused(tmp_path: Path) -> None:
-    result = tidegate("passwd", str(tmp_path / "passwords"), "ann", "--password-stdin", typed="\n")
+    result = tidegate("device", "password-file", str(tmp_path / "passwords"), "ann", "--password-stdin", typed="\n")
     assert (result.returncode, result.stderr.splitlines()[0]) == (USAGE, "error: an empty password lets everybody in")
     assert list(tmp_path.iterdir()) == []

@@ -71,7 +71,7 @@ def test_keys_are_for_their_owner_alone(pki: Path) -> None:
 def test_nothing_is_written_over_unless_it_is_renewed(pki: Path) -> None:
     issue = ["pki", "issue", "core-1", "--dir", str(pki)]
     assert tidegate(*issue, "--renew").returncode == USAGE  # there is nothing yet
-    assert tidegate(*issue, "--host", "10.0.0.1", "--days", "10").returncode == 0
+    assert tidegate(*issue, "--host", "10.0.0.1", "--expires", "10d").returncode == 0
     before = {file: file.read_bytes() for file in pki.iterdir()}
     for command in (issue, ["pki", "init", str(pki)]):
         again = tidegate(*command)
@@ -88,7 +88,7 @@ def test_nothing_is_written_over_unless_it_is_renewed(pki: Path) -> None:
 
 @pytest.mark.slow
 def test_it_shows_whose_a_certificate_is_by_whom_and_until_when(pki: Path) -> None:
-    tidegate("pki", "issue", "core-1", "--dir", str(pki), "--host", "10.0.0.1", "--days", "10")
+    tidegate("pki", "issue", "core-1", "--dir", str(pki), "--host", "10.0.0.1", "--expires", "10d")
     shown = tidegate("pki", "show", str(pki / "core-1.crt"))
     name, hosts, issuer, valid = shown.stdout.splitlines()
     assert (name, hosts, issuer) == ("name    core-1", "hosts   10.0.0.1", "issuer  Tidegate authority")

@@ -47,7 +47,9 @@ async def running_cluster(directory: Path, size: int = 3, **settings: Any) -> As
     """Nodes 1 to `size`, which all vote on the metadata, in this process."""
     ports = dict(zip(range(1, size + 1), free_ports(size), strict=True))
     nodes = ClusterNodes(
-        directory, ports, {"election_timeout_ms": 500, "heartbeat_ms": 100, "shutdown_timeout_s": 0.5} | settings
+        directory,
+        ports,
+        {"election_timeout_ms": 500, "heartbeat_interval_ms": 100, "shutdown_timeout_s": 0.5} | settings,
     )
     try:
         async with asyncio.TaskGroup() as starting:

@@ -70,7 +70,7 @@ async def test_two_members_share_a_generation(tmp_path: Path) -> None:
 
 async def test_a_member_whose_connection_is_gone_is_removed_in_the_end(tmp_path: Path) -> None:
     async with (
-        running_core(tmp_path, group_initial_delay_ms=0, group_session_timeout_min_ms=100) as address,
+        running_core(tmp_path, group_initial_delay_ms=0, group_session_timeout_ms_min=100) as address,
         RawClient.connect(address) as stays,
     ):
         await coordinated(stays)
