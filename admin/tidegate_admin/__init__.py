@@ -4,6 +4,7 @@ observe/    status and doctor
 trust/      the CA, certificates, readers' logins, and contexts
 fleet/      sites, device accounts, desired configuration, and rollouts
 recovery/   backups, restores, and the move to another cluster
+machine/    the entry point that the sites' installers run
 install/    services under systemd and in containers, and their upgrades
 cluster/    streams, consumer groups, nodes and ACLs
 mappings/   the mappings, and a preview of how a payload is read
@@ -12,12 +13,10 @@ settings/   a component's settings and their sources
 
 from tidegate_runtime.moved_modules import keep_old_paths
 
-# These are the paths of 0.5.0. An edge's installer also runs `machine.remote_upgrades` in every later version.
-# A module that has left its package takes two steps: `machine.backup`, `install.backup`, `recovery.backup`.
+# These are the paths of 0.5.0.
 keep_old_paths(
     __name__,
     {
-        "machine": "install",
         "install.backup": "recovery.backup",
         "install.doctor": "observe.doctor",
         "install.server.lost_data": "recovery.lost_data",

@@ -4,7 +4,6 @@ The package tidegate-edge runs this when it is installed by hand, and the instal
 """
 
 import subprocess
-import sys
 from importlib.metadata import distribution
 from pathlib import Path
 from typing import Final
@@ -14,6 +13,8 @@ from tidegate_admin.install.installation import shipped
 from tidegate_edge.upgrade import installer
 from tidegate_runtime.files import replace_file
 
+_SYSTEM_PYTHON: Final = "/usr/bin/python3"
+"""What tidegate-upgrade.service runs. It can't use the package's own Python, because an upgrade removes that."""
 _UNITS: Final = ("tidegate-upgrade.service", "tidegate-upgrade.path")
 _SETTINGS: Final = """\
 # Settings for `tidegate site upgrade`. They can be changed only on this machine.
@@ -37,8 +38,8 @@ def set_up() -> None:
     Raises:
         RefusedError, OSError, CalledProcessError: the previous installer stays.
     """
-    source, python = Path(installer.__file__), Path(sys.executable).resolve()  # the system's, outside the package
-    subprocess.run([python, "-I", source, "--check"], check=True)
+    source = Path(installer.__file__)
+    subprocess.run([_SYSTEM_PYTHON, "-I", source, "--check"], check=True)
     for folder in (installer.HOME, installer.SETTINGS.parent):
         folder.mkdir(exist_ok=True)
     if not installer.SETTINGS.exists():
@@ -50,13 +51,8 @@ def set_up() -> None:
         installer.PROGRAM.unlink()
         return
     for unit in units:
-        text = (shipped("systemd") / unit.name).read_text(encoding="utf-8").replace("/usr/bin/python3", str(python))
-        replace_file(unit, text.encode(), mode=0o644)
+        replace_file(unit, (shipped("systemd") / unit.name).read_bytes(), mode=0o644)
     if Path("/usr/bin/systemctl").exists():
         systemd.systemctl("enable", *_UNITS)
     if systemd.is_booted(Path("/")):
         systemd.systemctl("start", "tidegate-upgrade.path")
-
-
-if __name__ == "__main__":
-    set_up()
