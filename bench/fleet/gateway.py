@@ -24,7 +24,7 @@ from tests.support.processes import Process, TidegatePart
 from tests.support.waiting import wait_until
 
 from bench.apache_kafka import SERVER_OPTIONS, require_java
-from bench.fleet.key_exchange import only_x25519
+from bench.fleet.key_exchange import edge_context
 from bench.parts import resident_mib
 from tidegate_admin.fleet.sites.registry import SiteRegistry
 from tidegate_admin.trust.ca.authority import read_authority
@@ -37,7 +37,8 @@ from tidegate_runtime.enrolment import SITES_STREAM
 from tidegate_runtime.enrolment.lasting_keys import lasting_key
 from tidegate_runtime.enrolment.signing import PublicKey, Signer, Statement, fingerprint, new_key, pem
 from tidegate_runtime.enrolment.site_list import SiteRecord
-from tidegate_runtime.tls.identity import TlsIdentity, unverified_context
+from tidegate_runtime.tls.identity import TlsIdentity
+from tidegate_runtime.tls.key_in_memory import load_from_memory
 from tidegate_wire.uplink.event import HEADER_EDGE, HEADER_SEQUENCE
 
 VARIANTS = {
@@ -78,10 +79,8 @@ class Joins:
         """Return the site's record, and a TLS context with its certificate."""
         key, ends = new_key(), self._starts + timedelta(days=365)
         certificate = self._site_signer.certify(site, key.public_key(), starts=self._starts, ends=ends, role="edge")
-        context = unverified_context()
-        with os.fdopen(os.memfd_create(site), "wb", buffering=0) as file:
-            file.write(pem(certificate) + pem(key))
-            context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
+        context = edge_context()
+        load_from_memory(context, pem(certificate) + pem(key))
         return self.record(site, key.public_key()), context
 
 
@@ -130,8 +129,7 @@ class FleetGateway:
             bridge.wait_ready(START_S_MAX)
         self.empty_mib = {name: resident_mib(self.pids[name]) for name in self.bridge_ports}
         if identity and sites:
-            with only_x25519(directory):
-                self._enrol(sites)
+            self._enrol(sites)
 
     @property
     def uplinks(self) -> dict[str, str]:
@@ -272,7 +270,7 @@ class FleetGateway:
         with ThreadPoolExecutor(2) as pool:  # OpenSSL loads a certificate without holding the interpreter's lock.
             joined = dict(zip(sites, pool.map(Joins(self.pki).join, sites), strict=True))
         self.contexts = {site: context for site, (_, context) in joined.items()}
-        self.anonymous = unverified_context()
+        self.anonymous = edge_context()
         self.list_sites({site: record for site, (record, _) in joined.items()})
 
     def list_sites(self, records: Mapping[str, str]) -> None:

@@ -16,11 +16,10 @@ from bench.fleet import FIRST_SOURCE, SERVED_S_MAX
 from bench.fleet.certificate_checks import CertificateChecks, Habits
 from bench.fleet.edge import Edge
 from bench.fleet.gateway import FleetGateway, Joins
-from bench.fleet.key_exchange import only_x25519
+from bench.fleet.key_exchange import edge_context
 from bench.fleet.link import Route
 from bench.fleet.loop import CHECK_INTERVAL_S, Loop
 from bench.fleet.tally import Tally
-from tidegate_runtime.tls.identity import unverified_context
 from tidegate_wire.uplink.bridge_list import ranked
 from tidegate_wire.uplink.messages import Feature
 
@@ -79,9 +78,8 @@ class _Share:
     def join(self) -> dict[str, str]:
         """Give each site a certificate, and return its record for the site list."""
         joins = Joins(self._plan.pki)
-        with only_x25519(self._plan.directory):
-            joined = {name: joins.join(name) for name in self._plan.numbers}
-            self._anonymous = unverified_context()
+        joined = {name: joins.join(name) for name in self._plan.numbers}
+        self._anonymous = edge_context()
         self._contexts = {name: context for name, (_, context) in joined.items()}
         return {name: record for name, (record, _) in joined.items()}
 

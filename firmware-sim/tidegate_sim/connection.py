@@ -13,7 +13,6 @@ from typing import Final, Protocol, cast
 
 from tidegate_runtime.address import MqttUrl
 from tidegate_runtime.backoff import Backoff
-from tidegate_runtime.tasks import closing_timeout
 from tidegate_runtime.tls.identity import tls_failure
 from tidegate_sim.device import Transmission
 from tidegate_sim.errors import UnexpectedAcknowledgementError
@@ -292,7 +291,7 @@ class _Connection(asyncio.Protocol):
         self._transport.close()
         self._end("the fleet ended")
         try:
-            async with closing_timeout(1.0):
+            async with asyncio.timeout(1.0):
                 await self._closed.wait()
         except TimeoutError:
             self._transport.abort()

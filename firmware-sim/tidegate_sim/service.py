@@ -22,6 +22,7 @@ from tidegate_sim.signals import Trace, bundled_traces, read_trace
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.extras import install_command
 from tidegate_wire.mqtt.packets import ProtocolVersion
+lazy from tidegate_sim.sparkplug_node import SparkplugLink
 
 CYCLE_S: Final = 0.005
 """How often what happened is committed: each time one write to ledger and flash for all devices. An event waits for at
@@ -130,13 +131,12 @@ def _make_links(settings: SimSettings, setups: list[DeviceSetup], network: Netwo
     targets = [MqttUrl.parse(url) for url in settings.target]
     if (group := settings.sparkplug_group) is not None:
         try:
-            from tidegate_sim.sparkplug_node import SparkplugLink  # noqa: PLC0415 # protobuf is optional
+            return [
+                SparkplugLink(network, index=index, setup=setup, group=group, target=targets[index % len(targets)])
+                for index, setup in enumerate(setups)
+            ]
         except ModuleNotFoundError as error:
             raise ConfigError("Sparkplug nodes need protobuf", hint=install_command("sparkplug")) from error
-        return [
-            SparkplugLink(network, index=index, setup=setup, group=group, target=targets[index % len(targets)])
-            for index, setup in enumerate(setups)
-        ]
     return [
         DeviceLink(
             network,

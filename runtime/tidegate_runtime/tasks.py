@@ -8,7 +8,7 @@ Every task is started by one of three functions, which differ in what happens if
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterable
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from functools import partial
@@ -118,15 +118,22 @@ def spawn_for_client(
     return task
 
 
-def spawn_awaited[T](coroutine: Coroutine[Any, Any, T], *, name: str | None = None) -> asyncio.Task[T]:
-    """Start a task whose result or error the caller takes. If the caller no longer needs it, both are discarded."""
-    task = _start(coroutine, name)
+def spawn_awaited[T](
+    coroutine: Coroutine[Any, Any, T], *, name: str | None = None, eager_start: bool = False
+) -> asyncio.Task[T]:
+    """Start a task whose result or error the caller takes. If the caller no longer needs it, both are discarded.
+
+    With `eager_start`, the task runs until its first wait before this function returns.
+    """
+    task = _start(coroutine, name, eager_start=eager_start)
     task.add_done_callback(_failure_of)
     return task
 
 
-def _start[T](coroutine: Coroutine[Any, Any, T], name: str | None) -> asyncio.Task[T]:
-    return asyncio.create_task(coroutine, name=name or getattr(coroutine, "__qualname__", None))
+def _start[T](coroutine: Coroutine[Any, Any, T], name: str | None, *, eager_start: bool = False) -> asyncio.Task[T]:
+    return asyncio.create_task(
+        coroutine, name=name or getattr(coroutine, "__qualname__", None), eager_start=eager_start
+    )
 
 
 def _failure_of(task: asyncio.Task[Any]) -> BaseException | None:
@@ -139,43 +146,6 @@ def _failure_of(task: asyncio.Task[Any]) -> BaseException | None:
 def _log_failure(event: str, task: asyncio.Task[Any], error: BaseException) -> None:
     trace = None if isinstance(error, TidegateError) else error
     _log.error(event, task=task.get_name(), reason=str(error) or repr(error), exc_info=trace)
-
-
-def begin(coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
-    """Start a coroutine immediately, and make it a task only if it has to wait, like `eager_start` in Python 3.12.
-
-    Until its first wait it runs in the caller's task, so it must not set a timeout, and its exceptions are raised here.
-    The caller takes the error of the task, as with `spawn_awaited`.
-    """
-    try:
-        awaited = coroutine.send(None)
-    except StopIteration:
-        return None
-    return spawn_awaited(_StartedCoroutine(coroutine, awaited))
-
-
-class _StartedCoroutine(Coroutine[Any, Any, None]):
-    """Wraps a started coroutine for a task: it first yields what the coroutine is waiting for, and then delegates."""
-
-    def __init__(self, coroutine: Coroutine[Any, Any, None], awaited: asyncio.Future[Any] | None) -> None:
-        self._coroutine = coroutine
-        self._awaited = awaited
-
-    def send(self, value: Any) -> Any:
-        awaited, self._awaited = self._awaited, None
-        return self._coroutine.send(value) if awaited is None else awaited
-
-    def throw(self, *error: Any) -> Any:
-        awaited, self._awaited = self._awaited, None
-        if awaited is not None:  # the task was cancelled before its first step
-            awaited.cancel()
-        return self._coroutine.throw(*error)
-
-    def close(self) -> None:
-        self._coroutine.close()
-
-    def __await__(self) -> Generator[Any]:
-        raise TypeError("it is for a task to run")
 
 
 async def cancel_and_wait(tasks: Iterable[asyncio.Future[Any]]) -> None:
@@ -195,20 +165,3 @@ async def first_of(*coroutines: Coroutine[Any, Any, None]) -> None:
         await cancel_and_wait(tasks)
     for task in done:
         task.result()
-
-
-@asynccontextmanager
-async def closing_timeout(delay_s: float) -> AsyncIterator[None]:
-    """An `asyncio.timeout` for clean-up code in a task that has been cancelled.
-
-    In such a task, Python before 3.11.3 raises CancelledError instead of TimeoutError, which skips the rest of the
-    clean-up. Debian 12 and the Raspberry Pi OS based on it have 3.11.2.
-    """
-    timeout = asyncio.timeout(delay_s)
-    try:
-        async with timeout:
-            yield
-    except asyncio.CancelledError as error:
-        if timeout.expired():
-            raise TimeoutError from error
-        raise

@@ -19,7 +19,6 @@ import psutil
 
 from tests.containers.images import ROOT, TARGETS, built_image, has_current_source
 from tests.support.commits import packages
-from tests.support.netns import set_namespace
 from tests.support.peers import require_peer
 from tests.support.waiting import wait_until
 
@@ -144,11 +143,11 @@ class Engine:
     def inside(self):
         """Move this thread to the network of the engine's host. Use `ADDRESS` there, because `NAMES` don't resolve."""
         with Path("/proc/thread-self/ns/net").open() as home, Path(f"/proc/{self._pid}/ns/net").open() as target:
-            set_namespace(target.fileno())
+            os.setns(target, os.CLONE_NEWNET)
             try:
                 yield
             finally:
-                set_namespace(home.fileno())
+                os.setns(home, os.CLONE_NEWNET)
 
     def make_images(self, debian, targets=TARGETS):
         """Give a release's images the names that `make images` gives. Kept ones also get the changed modules."""

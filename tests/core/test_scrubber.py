@@ -204,7 +204,6 @@ async def test_it_gets_to_an_end_on_a_node_that_is_always_busy(
     assert scrub.scrubber.stats.bytes_checked == partition.log.size_bytes
 
 
-@pytest.mark.skipif(not hasattr(os, "RWF_NOWAIT"), reason="this Python was built without RWF_NOWAIT")
 def test_what_was_not_cached_is_not_cached_after_it_was_read(tmp_path: Path) -> None:
     path = tmp_path / "file"
     path.write_bytes(os.urandom(PIECE_BYTES))
@@ -212,7 +211,7 @@ def test_what_was_not_cached_is_not_cached_after_it_was_read(tmp_path: Path) -> 
     try:
         os.fsync(descriptor)
         try:
-            os.preadv(descriptor, [bytearray(1)], 0, os.RWF_NOWAIT)
+            scrubber_module.read_cached(descriptor, 1, 0)
         except OSError:
             pytest.skip("this file system does not say what it caches")
         assert read_uncached(descriptor, PIECE_BYTES, 0) == path.read_bytes()

@@ -7,6 +7,8 @@ import shutil
 import signal
 from contextlib import suppress
 
+from tidegate_devtools.local.pidfd import pidfd_open, pidfd_send_signal
+
 TWO_STREAMS = "--set=bridge.streams=events,alarms"
 
 
@@ -22,14 +24,14 @@ def add_server(gateway, machine, role, *options):
 def added(operator, stack, role, *options):
     """Return a token, and a descriptor that becomes readable when its signer exits."""
     done = operator.must("server", "add", role, "--host", "127.0.0.1", *options)
-    signer = os.pidfd_open(int(re.search(r"process (\d+)", done.stderr)[1]))
+    signer = pidfd_open(int(re.search(r"process (\d+)", done.stderr)[1]))
     stack.callback(end, signer)
     return done.stdout.split()[-1], signer
 
 
 def end(process):
     with suppress(ProcessLookupError):
-        signal.pidfd_send_signal(process, signal.SIGKILL)
+        pidfd_send_signal(process, signal.SIGKILL)
     os.close(process)
 
 

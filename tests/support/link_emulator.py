@@ -9,7 +9,6 @@ standard library.
 """
 
 import contextlib
-import ctypes
 import fcntl
 import heapq
 import json
@@ -26,7 +25,6 @@ from typing import Final
 DEVICE: Final = "net0"
 MTU_BYTES: Final = 1400
 
-CLONE_NEWNET: Final = 0x40000000
 
 _TUNSETIFF: Final = 0x400454CA
 _IFF_TUN: Final = 0x0001
@@ -138,8 +136,7 @@ def _write(device: int, packet: bytes) -> None:
 def open_device(namespace: str) -> int:
     """A TUN device in a namespace; this process stays there until the next call."""
     target = os.open(f"/run/netns/{namespace}", os.O_RDONLY | os.O_CLOEXEC)
-    if ctypes.CDLL(None, use_errno=True).setns(target, CLONE_NEWNET) != 0:
-        raise OSError(ctypes.get_errno(), f"can't enter {namespace}")
+    os.setns(target, os.CLONE_NEWNET)
     os.close(target)
     device = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
     fcntl.ioctl(device, _TUNSETIFF, struct.pack("16sH", DEVICE.encode(), _IFF_TUN | _IFF_NO_PI))

@@ -5,7 +5,6 @@ machine's own network is not touched. Needs root, iproute2 and nftables.
 """
 
 import contextlib
-import ctypes
 import itertools
 import json
 import os
@@ -175,22 +174,15 @@ def namespace_of_thread(name: str) -> Iterator[None]:
     try:
         target = os.open(f"/run/netns/{name}", os.O_RDONLY | os.O_CLOEXEC)
         try:
-            set_namespace(target)
+            os.setns(target, os.CLONE_NEWNET)
         finally:
             os.close(target)
         try:
             yield
         finally:
-            set_namespace(home)
+            os.setns(home, os.CLONE_NEWNET)
     finally:
         os.close(home)
-
-
-def set_namespace(descriptor: int) -> None:
-    """setns(2), which the standard library has from Python 3.12 on."""
-    if ctypes.CDLL(None, use_errno=True).setns(descriptor, link_emulator.CLONE_NEWNET) != 0:
-        number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number))
 
 
 def _run(*command: str) -> None:

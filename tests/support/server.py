@@ -18,6 +18,7 @@ from tests.support.homes import private_home
 from tests.support.machines import is_quoted, steps_of
 from tests.support.markdown import programs_of
 from tests.support.ports import free_ports
+from tidegate_devtools.local.pidfd import pidfd_open, pidfd_send_signal
 
 PATIENCE_S = 240
 
@@ -47,8 +48,8 @@ class Machine:
         """Kill the services, and wait until they have released their ports."""
         for file in self.root.glob("*.pid"):
             with suppress(ProcessLookupError):
-                process = os.pidfd_open(int(file.read_text()))
-                signal.pidfd_send_signal(process, signal.SIGKILL)
+                process = pidfd_open(int(file.read_text()))
+                pidfd_send_signal(process, signal.SIGKILL)
                 select.select([process], [], [], PATIENCE_S)
                 os.close(process)
             file.unlink()

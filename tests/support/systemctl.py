@@ -15,6 +15,7 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).parents[2]))  # this script runs with -I
 from tests.support.forking.client import fork
+from tidegate_devtools.local.pidfd import pidfd_open, pidfd_send_signal
 
 PATIENCE_S = 300
 
@@ -22,14 +23,14 @@ PATIENCE_S = 300
 def running_pid(root, unit):
     with suppress(FileNotFoundError, ProcessLookupError):
         pid = int((root / f"{unit}.pid").read_text())
-        return 0 if select.select([os.pidfd_open(pid)], [], [], 0)[0] else pid
+        return 0 if select.select([pidfd_open(pid)], [], [], 0)[0] else pid
     return 0
 
 
 def stop(root, unit):
     if pid := running_pid(root, unit):
-        process = os.pidfd_open(pid)
-        signal.pidfd_send_signal(process, signal.SIGTERM)
+        process = pidfd_open(pid)
+        pidfd_send_signal(process, signal.SIGTERM)
         assert select.select([process], [], [], PATIENCE_S)[0], f"{unit} does not end"
     (root / f"{unit}.pid").unlink(missing_ok=True)
 
@@ -64,7 +65,7 @@ def start(root, unit):
         forked = fork(words, environment, streams, outlives_caller=True)
         pid = (forked or subprocess.Popen(words, env=environment, stdout=log, stderr=log)).pid
         (root / f"{unit}.pid").write_text(str(pid))
-        reports = statuses(notices, os.pidfd_open(pid), root / f"{unit}.status")
+        reports = statuses(notices, pidfd_open(pid), root / f"{unit}.status")
         assert b"ready" in reports, f"{unit} does not start"
         if not os.fork():  # a child takes the later reports
             os.closerange(0, 3)

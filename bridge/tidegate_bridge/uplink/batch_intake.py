@@ -25,7 +25,6 @@ from tidegate_bridge.uplink.rollback_fence import RollbackFence
 from tidegate_bridge.uplink.unanswered import Notice, Unanswered, key_of
 from tidegate_bridge.uplink.verifier import Verifier
 from tidegate_bridge.uplink.waiting_room import HeldBatch, WaitingRoom
-from tidegate_runtime.tasks import closing_timeout
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.uplink.busy import NO_ROOM, STILL_WAITING, Busy
@@ -156,7 +155,7 @@ class BatchIntake:
         """Stop accepting messages, and wait a limited time for the batches in flight."""
         self._draining = True
         with contextlib.suppress(TimeoutError):
-            async with closing_timeout(SHUTDOWN_MS / 1000):
+            async with asyncio.timeout(SHUTDOWN_MS / 1000):
                 await self._window.empty()
 
     def receive(self, edge: str, payload: bytes, done: Done) -> None:

@@ -58,7 +58,7 @@ from tidegate_bridge.uplink.stream_finder import StreamFinder
 from tidegate_bridge.uplink.unanswered import Unanswered
 from tidegate_bridge.uplink.verifier import Verifier
 from tidegate_runtime.kafka_client.rights import principal
-from tidegate_runtime.tasks import cancel_and_wait, closing_timeout, spawn
+from tidegate_runtime.tasks import cancel_and_wait, spawn
 from tidegate_runtime.tls.certificates import Certificate
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.uplink.bridge_report import BridgeProcess
@@ -350,7 +350,7 @@ class UplinkService:
         self._report_intake.pacing.flush()
         self.own_reports.put_offline()
         with contextlib.suppress(TimeoutError):
-            async with closing_timeout(GOODBYE_S):
+            async with asyncio.timeout(GOODBYE_S):
                 await asyncio.gather(
                     self._edge_reports.writer.flush(),
                     self.own_reports.writer.flush(),

@@ -34,7 +34,7 @@ from tidegate_broker.storage.journal import Kept
 from tidegate_runtime.address import Address
 from tidegate_runtime.boot_clock import BootClock
 from tidegate_runtime.listeners import stop_listening
-from tidegate_runtime.tasks import closing_timeout, spawn_for_client
+from tidegate_runtime.tasks import spawn_for_client
 from tidegate_runtime.tls.acceptor import Guest, Queueing, TlsAcceptor
 from tidegate_runtime.tls.certificates import Certificate
 from tidegate_runtime.tls.identity import ServerTls, peer_certificate
@@ -281,7 +281,7 @@ class MqttEndpoint:
         self._server.journal.save_clock()
         await self._commits.finish_pages(_CLOSE_TIMEOUT_S)
         with contextlib.suppress(TimeoutError):
-            async with closing_timeout(deadline_s - loop.time()):
+            async with asyncio.timeout(deadline_s - loop.time()):
                 await self._all_gone.wait()
         for protocol in list(self._protocols):
             protocol.abort()

@@ -11,7 +11,6 @@ from typer.core import TyperCommand
 
 from tidegate_admin.components import Component
 from tidegate_cli.commands.framework import command_group
-from tidegate_cli.commands.loading import compiled_on_use
 from tidegate_cli.commands.platforms import PORTABLE, require_linux
 from tidegate_wire.errors import ConfigError
 lazy from tidegate_cli.commands import component_command
@@ -93,5 +92,4 @@ def add_component_command(
 def _runner(component: Component, called: Sequence[str] = ()) -> Callable[..., None]:
     require_linux(component.words)
     os.environ.setdefault("PYDANTIC_DISABLE_PLUGINS", "1")  # otherwise pydantic reads every package's metadata
-    with compiled_on_use():
-        return component_command.make(component, called)
+    return component_command.make(component, called)

@@ -1,6 +1,6 @@
 """Asks the operator before a command revokes an edge that has events to send."""
 
-# ruff: noqa: PLC0415 # `tidegate --help` must not load a Kafka client
+# `tidegate --help` must not load a Kafka client
 
 from functools import partial
 from pathlib import Path
@@ -12,6 +12,7 @@ from tidegate_cli.commands.tls_options import ask_core, find_cluster
 from tidegate_wire.errors import TidegateError
 lazy from tidegate_admin.fleet.sites.backlog import ask_backlog
 lazy from tidegate_admin.fleet.sites.registry import SiteRegistry
+lazy from tidegate_admin.fleet.sites.removal import cluster_of_site
 
 
 def confirm_removal(
@@ -23,11 +24,10 @@ def confirm_removal(
     has_edge = registry.may_have_edge(name)
     try:
         with extra_required("site remove", "admin"):
-            from tidegate_admin.fleet.sites import backlog, removal
-        address, login = find_cluster(core, login)
-        address = removal.cluster_of_site(address, login, directory, is_given=bool(core), needed_by="reading it")
-        ask = partial(backlog.ask_backlog, name=name, core=address, login=login.resolve(), has_edge=has_edge)
-        risk = ask_core(address, login, ask)
+            address, login = find_cluster(core, login)
+            address = cluster_of_site(address, login, directory, is_given=bool(core), needed_by="reading it")
+            ask = partial(ask_backlog, name=name, core=address, login=login.resolve(), has_edge=has_edge)
+            risk = ask_core(address, login, ask)
     except TidegateError as error:
         risk = f"its backlog is unknown: {error.problem}" if has_edge else ""
     if risk:

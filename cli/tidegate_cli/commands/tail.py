@@ -9,6 +9,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
+from importlib import import_module
 from typing import Annotated, Any, Literal, cast
 
 import typer
@@ -67,8 +68,7 @@ def tail(
     """Print the events of a stream as they come."""
     stop_when_reader_leaves()
     start = _parse_start(begin)
-    import tidegate.consumer  # noqa: F401, PLC0415 # a missing client is said here, in one line
-
+    import_module("tidegate.consumer")  # a missing extra is reported now, before any task starts
     resolved = login.resolve()
     run_until_stopped(
         _tail(stream, core, start, count, timeout, login=resolved, as_json=as_json, skip_unreadable=skip_unreadable)

@@ -7,6 +7,7 @@ import subprocess
 import sys
 from dataclasses import dataclass
 from enum import StrEnum
+from importlib import import_module
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -30,6 +31,7 @@ lazy from tidegate_cli.commands.tui_operations import CommandOperations
 lazy from tidegate_runtime.kafka_client.rights import grant_hint, principal
 lazy from tidegate_tui.app import MonitorApp, write_screenshot
 lazy from tidegate_tui.navigation import SCREENS
+lazy from tidegate_tui.web import WebSettings, serve
 lazy from tidegate_wire.kafka.acls import Operation
 
 HELP = """\b
@@ -92,8 +94,7 @@ def tui(
     _check_core(core)
     if web is not None and screenshot is not None:
         raise ConfigError("--web and --screenshot can't be used together", hint="leave one of them out")
-    import tidegate_tui.app  # noqa: F401, PLC0415 # what is missing is said here, in one line
-
+    import_module("tidegate_tui.app")  # a missing extra is reported now, before the terminal changes
     requested = _Options(
         core=core,
         write=write,
@@ -238,9 +239,9 @@ def _web_address(text: str) -> Address:
 
 async def _serve(listen: Address, command: str) -> None:
     with extra_required("tui --web", "web"):
-        from tidegate_tui.web import WebSettings, serve  # noqa: PLC0415 # an extra of its own
+        settings = WebSettings(listen=listen, command=command, title="Tidegate")
 
     def ready(url: str) -> None:
         say(f"the monitor is at {url} (Ctrl-C stops it)")
 
-    await serve(WebSettings(listen=listen, command=command, title="Tidegate"), ready)
+    await serve(settings, ready)

@@ -445,7 +445,7 @@ class Connection(asyncio.BufferedProtocol):
             return
         size_bytes = sum(map(len, buffers))
         if size_bytes <= JOINED_BYTES_MAX and self._can_write.is_set():
-            self._transport.write(b"".join(buffers))  # from Python 3.12, writelines spins on an empty last buffer
+            self._transport.write(b"".join(buffers))  # writelines spins on an empty last buffer
             return
         self._context.answers.take(size_bytes)
         try:

@@ -25,6 +25,9 @@ from tidegate_runtime.tasks import spawn
 from tidegate_wire.identifiers import Offset
 from tidegate_wire.records import HEADER_BYTES, BatchError, BatchHeader
 
+_libc: Final = ctypes.CDLL(None, use_errno=True)
+_RWF_NOWAIT: Final = 8
+
 ROUND_PAUSE_S: Final = 10.0
 """The pause between two passes, so that small logs are not read constantly."""
 
@@ -167,7 +170,7 @@ def _read_last_in_turn() -> None:
     """Lower this thread's I/O priority, if the disk's scheduler supports priorities."""
     number = IOPRIO_SET.get(platform.machine())
     if number is not None:
-        ctypes.CDLL(None).syscall(number, 1, 0, LAST_IN_TURN)  # applies to the calling thread
+        _libc.syscall(number, 1, 0, LAST_IN_TURN)  # applies to the calling thread
 
 
 @dataclass(slots=True, kw_only=True)
@@ -257,25 +260,36 @@ class SegmentCheck:
         return damaged_at(self.path, position, what)
 
 
+def read_cached(descriptor: int, size: int, position: int) -> bytes:
+    """Read as far as the page cache has the file. This calls libc, as conda-forge's Python has no `os.RWF_NOWAIT`.
+
+    Raises:
+        BlockingIOError: the first page is not cached.
+    """
+    buffer = ctypes.create_string_buffer(size)
+    vector = (ctypes.c_size_t * 2)(ctypes.addressof(buffer), size)  # struct iovec
+    count = _libc.preadv2(descriptor, vector, 1, ctypes.c_long(position), _RWF_NOWAIT)
+    if count < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return ctypes.string_at(buffer, count)
+
+
 def read_uncached(descriptor: int, size: int, position: int) -> bytes:
     """Read without evicting anything from the page cache. Pages that were not cached before are dropped again.
 
     Raises:
         OSError: the file can't be read.
     """
-    if not hasattr(os, "RWF_NOWAIT"):  # a Python built for old kernels
-        return os.pread(descriptor, size, position)
-    buffer = bytearray(size)
     try:
-        cached = os.preadv(descriptor, [buffer], position, os.RWF_NOWAIT)
+        cached = read_cached(descriptor, size, position)
     except BlockingIOError:
-        cached = 0
+        cached = b""
     except OSError as error:
         if error.errno != errno.EOPNOTSUPP:
             raise
         return os.pread(descriptor, size, position)  # a file system that can't tell what it caches
-    if cached == size:
-        return bytes(buffer)
+    if len(cached) == size:
+        return cached
     data = os.pread(descriptor, size, position)
-    os.posix_fadvise(descriptor, position + cached, size - cached, os.POSIX_FADV_DONTNEED)
+    os.posix_fadvise(descriptor, position + len(cached), size - len(cached), os.POSIX_FADV_DONTNEED)
     return data

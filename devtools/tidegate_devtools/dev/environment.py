@@ -35,7 +35,7 @@ from tidegate_devtools.local.core_access import CoreAccess
 from tidegate_devtools.local.narrator import TROUBLE, WATER, Narrator
 from tidegate_devtools.local.processes import die_with, end_all, own_age_s, own_identity
 from tidegate_devtools.local.topology import STREAM
-from tidegate_runtime.tasks import closing_timeout, first_of
+from tidegate_runtime.tasks import first_of
 from tidegate_wire.errors import ConfigError
 lazy from tidegate.mappings import TopicMapping
 lazy from tidegate_admin.mappings.toml_file import read_toml
@@ -121,7 +121,7 @@ async def run_monitor(core: CoreAccess) -> None:
         except asyncio.CancelledError:
             process.terminate()
             try:
-                async with closing_timeout(STOP_TIMEOUT_S):
+                async with asyncio.timeout(STOP_TIMEOUT_S):
                     await process.wait()
             except TimeoutError:
                 process.kill()

@@ -27,6 +27,7 @@ from tidegate_devtools.dev.data_dir import DataDir
 from tidegate_devtools.local.core_access import CoreAccess
 from tidegate_devtools.local.processes import READY_TIMEOUT_S, TIDEGATE, Process
 from tidegate_wire.errors import ConfigError
+lazy from tidegate_admin.recovery.backup.database.programs import as_user, find_program
 
 DATABASE: Final = "sensors"
 
@@ -46,9 +47,6 @@ class Postgres:
     """
 
     def __init__(self, data_dir: DataDir, *, is_reset: bool) -> None:
-        with extra_required("dev --postgres", "sink-postgres"):
-            from tidegate_admin.recovery.backup.database.programs import as_user, find_program  # noqa: PLC0415 # it needs the extra
-
         self._data_dir = data_dir
         self._folder = data_dir.path / "postgres"
         self._descriptor = -1
@@ -56,7 +54,8 @@ class Postgres:
         with suppress(OSError, ValueError):
             version = 0 if is_reset else int((self._folder / "PG_VERSION").read_text(encoding="ascii"))
         self.is_new = not version
-        self._programs = find_program("initdb", version).resolve().parent
+        with extra_required("dev --postgres", "sink-postgres"):
+            self._programs = find_program("initdb", version).resolve().parent
         self._role = _own_name()
         self._user = {} if os.geteuid() else as_user(_user_for_root())
         # Variables such as PGHOSTADDR or PGSERVICE would lead the sink to another of the user's databases.

@@ -17,7 +17,6 @@ from tidegate_devtools.local.core_access import CoreAccess
 from tidegate_devtools.local.topology import Names
 from tidegate_runtime.kafka_client.stream_creation import create_topic_request, read_created
 from tidegate_runtime.kafka_client.topic_settings import StreamOptions
-from tidegate_runtime.tasks import closing_timeout
 from tidegate_wire.errors import RefusedError, TidegateError, UnreachableError
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.uplink.event import BRIDGES_STREAM, EDGES_STREAM, partition_for
@@ -83,7 +82,7 @@ async def clean_up(
 
 async def _failure_of(step: Callable[[], Awaitable[None]]) -> str:
     try:
-        async with closing_timeout(CLEAN_UP_TIMEOUT_S):
+        async with asyncio.timeout(CLEAN_UP_TIMEOUT_S):
             await step()
     except TimeoutError:
         return f"there was no answer within {CLEAN_UP_TIMEOUT_S:.0f} s"

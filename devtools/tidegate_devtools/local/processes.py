@@ -23,8 +23,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self
 
+from tidegate_devtools.local.pidfd import pidfd_open, pidfd_send_signal
 from tidegate_runtime.address import Address, MqttUrl
-from tidegate_runtime.tasks import closing_timeout
 from tidegate_wire.errors import UnreachableError
 
 TIDEGATE: Final = (sys.executable, "-m", "tidegate")
@@ -43,24 +43,11 @@ LOG_TAIL_BYTES: Final = 16_384
 
 _POLL_INTERVAL_S: Final = 0.02
 _PR_SET_PDEATHSIG: Final = 1
-_PIDFD_SEND_SIGNAL: Final = 424
-_PIDFD_OPEN: Final = 434
-_libc = ctypes.CDLL(None, use_errno=True)
+_libc = ctypes.CDLL(None)
 
 
 class ComponentFailedError(UnreachableError):
     """A component did not start, or exited unexpectedly. The message shows the end of its log."""
-
-
-def _system_call(number: int, *arguments: int) -> int:
-    """Make a system call by its number on x86, Arm and RISC-V.
-
-    Some Python builds, such as conda's, lack pidfd support.
-    """
-    result: int = _libc.syscall(*map(ctypes.c_long, (number, *arguments)))
-    if result < 0:
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-    return result
 
 
 def die_with(parent: int, number: signal.Signals = signal.SIGKILL) -> None:
@@ -154,7 +141,7 @@ class Process:
         popen = self._popen
         if popen.poll() is None:
             try:
-                handle = _system_call(_PIDFD_OPEN, popen.pid, 0)
+                handle = pidfd_open(popen.pid)
             except ProcessLookupError:  # a thread in `wait_ready` has just seen it end
                 return popen.wait()
             loop, gone = asyncio.get_running_loop(), asyncio.Event()
@@ -172,7 +159,7 @@ class Process:
             return
         self.send_signal(self.stop_signal)
         try:
-            async with closing_timeout(STOP_TIMEOUT_S):
+            async with asyncio.timeout(STOP_TIMEOUT_S):
                 await self.ended()
         except TimeoutError:
             self.kill()
@@ -353,7 +340,7 @@ def wait_for_end(process: ProcessIdentity, timeout_s: float) -> None:
 
 def _open(process: ProcessIdentity) -> int | None:
     try:
-        handle = _system_call(_PIDFD_OPEN, process.pid, 0)
+        handle = pidfd_open(process.pid)
     except ProcessLookupError:
         return None
     if is_running(process):
@@ -365,7 +352,7 @@ def _open(process: ProcessIdentity) -> int | None:
 def _signal(handles: Iterable[int], number: signal.Signals) -> None:
     for handle in handles:
         try:
-            _system_call(_PIDFD_SEND_SIGNAL, handle, number, 0, 0)
+            pidfd_send_signal(handle, number)
         except ProcessLookupError:
             continue
 

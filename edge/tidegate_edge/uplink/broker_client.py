@@ -17,7 +17,6 @@ from tidegate_edge.uplink.link import QUICK_PING_S, FastPings, Liveness, TcpStat
 from tidegate_runtime.address import Address
 from tidegate_runtime.failures import detached
 from tidegate_runtime.proxy import ProxyError, ProxyUrl, connection_failure, dial
-from tidegate_runtime.tasks import closing_timeout
 from tidegate_runtime.tls.identity import (
     CA_NOT_TRUSTED,
     CA_RETIRED,
@@ -212,7 +211,7 @@ class BrokerClient(asyncio.BufferedProtocol):
                 self._is_open = False
                 self._write(encode(Disconnect(), self.version))
                 with suppress(TimeoutError):
-                    async with closing_timeout(timeout_s):
+                    async with asyncio.timeout(timeout_s):
                         await self._gone.wait()
         finally:
             self.abort()

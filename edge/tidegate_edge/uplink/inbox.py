@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import structlog
 
-from tidegate_runtime.tasks import begin, cancel_and_wait, spawn_awaited
+from tidegate_runtime.tasks import cancel_and_wait, spawn_awaited
 
 INBOX_MAX: Final = 1_024
 """The most messages from the broker that wait to be handled.
@@ -60,9 +60,12 @@ class Inbox:
     def begin(self, coroutine: Coroutine[Any, Any, None]) -> None:
         """Start an operation on the log.
 
-        While the uplink keeps up, the log answers from memory, and no task is needed.
+        While the uplink keeps up, the log answers from memory, and the operation ends within this call.
         """
-        if (task := begin(coroutine)) is not None:
+        task = spawn_awaited(coroutine, eager_start=True)
+        if task.done():
+            task.result()
+        else:
             self._watch(task)
 
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:

@@ -263,7 +263,7 @@ class KafkaConnection(asyncio.BufferedProtocol):
 
     def _flush(self) -> None:
         if self._unsent and not self.closed:
-            self._transport.write(b"".join(self._unsent))  # since Python 3.12, writelines spins on an empty buffer
+            self._transport.write(b"".join(self._unsent))  # writelines spins on an empty buffer
         self._unsent = []
 
     @property

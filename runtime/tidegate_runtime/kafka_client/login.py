@@ -8,12 +8,10 @@ import os
 import re
 import shlex
 import ssl
-import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from tempfile import TemporaryDirectory, TemporaryFile
 from typing import Any, Final
 from urllib.parse import quote_plus
 
@@ -28,6 +26,7 @@ from tidegate_runtime.kafka_client.client_files import (
 from tidegate_runtime.tls.certificates import Certificate, pem_blocks
 from tidegate_runtime.tls.identity import TlsIdentity
 from tidegate_wire.errors import ConfigError
+lazy from tidegate_runtime.tls.key_in_memory import load_from_memory
 
 PROTOCOLS: Final = ("PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL")
 MECHANISMS: Final = ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", "OAUTHBEARER")
@@ -235,28 +234,13 @@ class Login:
                 else:
                     context.load_verify_locations(cadata=self.believed.certificates())
                 if self.shown is not None:
-                    _load_identity(context, self.shown)
+                    pem = self.shown.certificates() + self.shown.key()
+                    load_from_memory(context, pem.encode(), self.shown.key_password)
             except ssl.SSLError as error:
                 reason = error.reason or "is ssl.key.password right?"
                 raise ConfigError(f"a certificate or key for the core can't be used: {reason}") from error
         context.check_hostname = self.checks_hostname
         return context
-
-
-def _load_identity(context: ssl.SSLContext, store: KeyStore) -> None:
-    """Load the key through a file, because Python's ssl loads keys only from files. On Linux it stays in memory."""
-    pem = store.certificates() + store.key()
-    if sys.platform == "linux":
-        has_memfd = hasattr(os, "memfd_create")  # not in a Python built for old kernels
-        with os.fdopen(os.memfd_create("identity"), "w") if has_memfd else TemporaryFile("w", dir="/dev/shm") as file:
-            file.write(pem)
-            file.flush()
-            context.load_cert_chain(f"/proc/self/fd/{file.fileno()}", password=store.key_password)
-    else:
-        with TemporaryDirectory(prefix="tidegate-") as private:
-            path = Path(private, "identity.pem")
-            path.write_bytes(pem.encode())
-            context.load_cert_chain(path, password=store.key_password)
 
 
 def bootstrap_servers(client_properties: Path) -> list[str]:

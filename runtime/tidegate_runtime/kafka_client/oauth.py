@@ -139,7 +139,7 @@ def _post(login: Login, client_id: str, secret: str) -> tuple[int, dict[str, Any
     form = {"grant_type": "client_credentials"} | ({"scope": login.scope} if login.scope else {})
     basic = b64encode(f"{client_id}:{secret}".encode()).decode()
     headers = {"Authorization": f"Basic {basic}", "Accept": "application/json"}
-    # Not urllib's default context: from Python 3.13 on it rejects many private CAs that curl and Java accept.
+    # Not urllib's default context: it rejects many private CAs that curl and Java accept.
     context = TlsTrust().client_context() if login.token_url.startswith("https:") else None
     opener = http.OpenerDirector()  # follows no redirects, so the secret goes only to the configured URL
     for handler in (http.ProxyHandler(), http.HTTPHandler(), http.HTTPSHandler(context=context)):

@@ -53,14 +53,12 @@ class Deadline:
     @asynccontextmanager
     async def enforced(self) -> AsyncIterator[None]:
         """Cancel the block at the deadline, and raise `UnreachableError`."""
-        task = asyncio.current_task()
-        assert task is not None
-        cancellations, timer = task.cancelling(), asyncio.timeout(self.left_s)
+        timer = asyncio.timeout(self.left_s)
         try:
             async with timer as self._timer:
                 yield
-        except TimeoutError, asyncio.CancelledError:  # in a cancelled task, Python before 3.11.3 raises the latter
-            if timer.expired() and task.cancelling() <= cancellations:
+        except TimeoutError:
+            if timer.expired():
                 raise self.error() from None
             raise
         finally:

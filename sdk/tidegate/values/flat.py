@@ -5,6 +5,7 @@ This is only a shortcut. It gives exactly what `Reader` gives, or else leaves th
 """
 
 from collections.abc import Iterable
+from functools import cached_property
 from itertools import repeat
 from typing import Any, Final
 
@@ -23,31 +24,25 @@ _EVENT_TIME_MS_END: Final = TIME_MS_END - SKEW_MS_MAX
 _ALL_GOOD: Final[Iterable[Quality]] = repeat("good")
 
 
-class _LazyValues:
-    """Builds `FlatValues.values` on first use. In Python 3.11, `cached_property` takes a lock, which is slow."""
-
-    def __get__(self, found: FlatValues | None, _owner: object) -> Any:
-        if found is None:
-            return self
-        values: list[Value] = []
-        time_ms, numbers = found.time_ms, found.numbers
-        for name, raw in found.members.items():
-            values.append(new(Value, (name, numbers[len(values)], time_ms, "good", raw, None, None)))
-        found.values = values
-        return values
-
-
 class FlatValues(PayloadValues):
     """Good values with one time and no unit, as columns. A reader that takes the columns saves a `Value` for each."""
 
     is_json = True
-    values = _LazyValues()
 
     def __init__(self, members: dict[str, Any], numbers: list[float | None], time_ms: int) -> None:
         self.members = members
         """The raw values by their names."""
         self.numbers = numbers
         self.time_ms = time_ms
+
+    @cached_property
+    def values(self) -> list[Value]:  # type: ignore[override] # it can be set too
+        """The values, which are built on first use."""
+        time_ms = self.time_ms
+        return [
+            new(Value, (name, number, time_ms, "good", raw, None, None))
+            for (name, raw), number in zip(self.members.items(), self.numbers, strict=True)
+        ]
 
     def raw_items(self) -> Iterable[tuple[str, Any]]:
         """Return the name and the raw value of each value."""

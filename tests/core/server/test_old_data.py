@@ -23,7 +23,6 @@ CLUSTER_ID = "r0o8rI9STeOeEU8nW_BtBQ"
 @pytest.fixture
 def data(tmp_path: Path) -> Path:
     with tarfile.open(OLD) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # from Python 3.11.4 on
         archive.extractall(tmp_path)
     return tmp_path / "data"
 

@@ -142,8 +142,8 @@ def _take_streams(descriptors):
 
 def _enter(folder, *namespaces):
     for kind, descriptor in zip(NAMESPACES, namespaces, strict=True):
-        if os.fstat(descriptor).st_ino != Path("/proc/self/ns", kind).stat().st_ino and _libc.setns(descriptor, 0):
-            raise OSError(ctypes.get_errno(), f"the caller's {kind} namespace can't be entered")
+        if os.fstat(descriptor).st_ino != Path("/proc/self/ns", kind).stat().st_ino:
+            os.setns(descriptor)
     os.fchdir(folder)
 
 

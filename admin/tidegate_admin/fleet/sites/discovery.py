@@ -5,7 +5,7 @@ names that the folder has given out, so that no machine takes one. With any kind
 learn which sites have device passwords.
 """
 
-# ruff: noqa: PLC0415 # without a reusable token, no command loads cryptography for this
+# without a reusable token, no command loads cryptography for this
 
 import os
 import time
@@ -19,8 +19,10 @@ from tidegate_admin.notices import Notice
 from tidegate_admin.trust.ca.folder import CaFolder
 from tidegate_admin.trust.ca.inventory import Inventory, file_version
 from tidegate_wire.errors import TidegateError
+lazy from tidegate_admin.fleet.desired.publishing import publish_folder
 lazy from tidegate_admin.fleet.sites.adoption import adopt_from_cluster, unreserved_names
 lazy from tidegate_admin.fleet.sites.registry import SiteRegistry
+lazy from tidegate_admin.trust.contexts.login import LoginOptions
 lazy from tidegate_runtime.enrolment.site_list import StoredSiteList
 
 
@@ -41,10 +43,10 @@ def expected_labels(directory: Path) -> list[Labels]:
     if not _has_tokens(directory):
         return []
     try:
-        from tidegate_runtime.enrolment.site_list import StoredSiteList
+        listed = StoredSiteList(CaFolder(directory).site_list)
     except ModuleNotFoundError:
         return []
-    return [parse_labels(one.labels) for one in StoredSiteList(CaFolder(directory).site_list).valid_tokens(time.time())]
+    return [parse_labels(one.labels) for one in listed.valid_tokens(time.time())]
 
 
 @contextmanager
@@ -66,13 +68,10 @@ def labels_published(
     yield
     if os.access(file, os.F_OK) and file_version(file) != before:
         try:
-            from tidegate_admin.fleet.desired.publishing import publish_folder
-            from tidegate_admin.trust.contexts.login import LoginOptions
+            notify(publish_folder(directory, login=LoginOptions({}, context_name)))
         except ModuleNotFoundError as error:
             if Inventory(directory).has_desired_state():
                 notify([Notice("warning", f"sites don't get what is declared for their new labels yet: {error}")])
-        else:
-            notify(publish_folder(directory, login=LoginOptions({}, context_name)))
 
 
 def reserve_names(directory: Path) -> list[Notice]:

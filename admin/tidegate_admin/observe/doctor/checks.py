@@ -68,6 +68,7 @@ from tidegate_runtime.tls.identity import TlsIdentity, TlsTrust
 from tidegate_wire.errors import ConfigError, RefusedError, TidegateError
 from tidegate_wire.extras import install_command
 from tidegate_wire.uplink.topics import client_id
+lazy from tidegate_admin.observe.doctor.core import judge_core, judge_core_address, measure_core
 lazy from tidegate_edge.configuration.accounts import StoredAccounts
 lazy from tidegate_edge.event_log.settings import LogSettings
 lazy from tidegate_edge.former_defaults import describe_site_commits
@@ -297,10 +298,9 @@ def _stored_accounts(plan: Plan) -> StoredAccounts | None:
     if plan.data_dir is None or plan.settings.get("central_accounts") is False or not os.access(plan.data_dir, os.X_OK):
         return None
     try:
-        from tidegate_edge.configuration.accounts import StoredAccounts  # noqa: PLC0415 # only an edge has its packages
+        return StoredAccounts.read(plan.data_dir)
     except ModuleNotFoundError:  # the version check has reported it
         return None
-    return StoredAccounts.read(plan.data_dir)
 
 
 def _central_accounts(plan: Plan) -> list[Finding]:
@@ -426,9 +426,8 @@ def _running_further(plan: Plan, reached: Callable[[Address], Address], *, uplin
 
 def _core(core: str, plan: Plan) -> list[Finding]:
     try:
-        # Imported here because it needs kio, which is not installed on an edge.
-        from tidegate_admin.observe.doctor.core import judge_core, judge_core_address, measure_core  # noqa: PLC0415
-    except ModuleNotFoundError as error:
+        return judge_core(asyncio.run(measure_core(core, plan.login(), component=plan.component)))
+    except ModuleNotFoundError as error:  # an edge has no kio
         package = (error.name or "").partition(".")[0]
         if package.startswith("tidegate"):
             raise
@@ -436,8 +435,6 @@ def _core(core: str, plan: Plan) -> list[Finding]:
         if plan.component == "edge":  # an edge does not talk to the core, so its installation is complete
             return [skipped(f"core {core}", missing, remedy)]
         return [failed(f"core {core}", f"it can't be checked, because {missing}", remedy, EXIT_SETTINGS)]
-    try:
-        return judge_core(asyncio.run(measure_core(core, plan.login(), component=plan.component)))
     except (ConfigError, RefusedError) as error:
         return [
             failed(

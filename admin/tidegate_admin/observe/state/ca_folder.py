@@ -13,6 +13,8 @@ from tidegate_admin.trust.ca.revocations import Membership, memberships, revoked
 from tidegate_runtime.desired.account_history import AccountHistory
 from tidegate_runtime.tls.identity import read_certificate
 from tidegate_wire.errors import ConfigError
+lazy from tidegate_admin.trust.ca.lost_joins import joins_in_doubt
+lazy from tidegate_runtime.enrolment.site_list import StoredSiteList
 
 
 class _Memberships(Mapping[str, Membership]):
@@ -54,11 +56,9 @@ class _JoinsInDoubt(Set[str]):
 
     def _still_open(self) -> frozenset[str]:
         try:
-            from tidegate_admin.trust.ca.lost_joins import joins_in_doubt  # noqa: PLC0415 # these need `cryptography`
-            from tidegate_runtime.enrolment.site_list import StoredSiteList  # noqa: PLC0415
-        except ModuleNotFoundError:
+            return frozenset(joins_in_doubt(self._folder, StoredSiteList(self._folder.site_list)))
+        except ModuleNotFoundError:  # it needs cryptography
             return frozenset()
-        return frozenset(joins_in_doubt(self._folder, StoredSiteList(self._folder.site_list)))
 
     def __contains__(self, site: object) -> bool:
         return site in self._sites

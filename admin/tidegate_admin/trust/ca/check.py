@@ -1,13 +1,13 @@
 """Checks the CA's folder for damaged files, and for a rotation that has not finished."""
 
-# ruff: noqa: PLC0415 # a machine without the CA's folder needs no extra `pki`
+# a machine without the CA's folder needs no extra `pki`
 
 from pathlib import Path
 
 from tidegate_admin.trust.ca.bridge_addresses import BridgeAddresses
 from tidegate_admin.trust.ca.folder import CaFolder
 from tidegate_admin.trust.ca.inventory import Inventory
-lazy from tidegate_admin.trust.ca.rotation import FolderRotation
+lazy from tidegate_admin.trust.ca.rotation import FolderRotation, State
 
 
 def check_folder(directory: Path) -> None:
@@ -29,8 +29,7 @@ def is_retiring(directory: Path) -> bool:
     if not CaFolder(directory).rotations.exists():
         return False
     try:
-        from tidegate_admin.trust.ca.rotation import FolderRotation, State
+        rotation = FolderRotation(directory)
     except ModuleNotFoundError:
         return False
-    rotation = FolderRotation(directory)
     return rotation.state is State.RETIRING or rotation.has_new_key

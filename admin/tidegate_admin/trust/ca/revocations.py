@@ -1,6 +1,9 @@
-"""Reads from the CA's folder when sites joined and were revoked."""
+"""Reads from the CA's folder when sites joined and were revoked.
 
-# ruff: noqa: PLC0415 # the monitor needs no extra `pki`; without it, a revoked site is only reported as offline
+The monitor needs no extra `pki`. Without it, a revoked site is only reported as offline.
+"""
+
+# the monitor needs no extra `pki`; without it, a revoked site is only reported as offline
 
 import time
 from contextlib import suppress
@@ -9,6 +12,9 @@ from typing import Final, NamedTuple
 
 from tidegate_admin.trust.ca.folder import CaFolder
 from tidegate_wire.errors import ConfigError
+lazy from tidegate_admin.trust.ca.authority import CLOCK_SLACK
+lazy from tidegate_runtime.enrolment.site_list import REVOCATIONS, SiteRecord, StoredSiteList, read_revocations
+lazy from tidegate_runtime.tls.identity import read_certificate
 
 REVOCATION_MS: Final = 30_000
 """A site that was still online this long after its revocation has joined again."""
@@ -17,11 +23,9 @@ REVOCATION_MS: Final = 30_000
 def revoked_ms(directory: Path, *, only_locked_out: bool = False) -> dict[str, int]:
     """Return when each name was last revoked. Raises `ConfigError` if the site list can't be read."""
     try:
-        from tidegate_admin.trust.ca.authority import CLOCK_SLACK
-        from tidegate_runtime.enrolment.site_list import StoredSiteList, read_revocations
+        until_s = read_revocations(file := CaFolder(directory).site_list).until_s
     except ModuleNotFoundError:
         return {}
-    until_s = read_revocations(file := CaFolder(directory).site_list).until_s
     listed = StoredSiteList(file) if only_locked_out and until_s else None
     slack_s = round(CLOCK_SLACK.total_seconds())  # revocations are backdated, like certificates
     return {
@@ -55,14 +59,12 @@ class Membership(NamedTuple):
 
 def memberships(directory: Path) -> dict[str, Membership]:
     """Return the sites that have joined or were revoked. Raises `ConfigError` if the site list can't be read."""
+    folder = CaFolder(directory)
     try:
-        from tidegate_admin.trust.ca.authority import CLOCK_SLACK
-        from tidegate_runtime.enrolment.site_list import REVOCATIONS, SiteRecord, StoredSiteList
-        from tidegate_runtime.tls.identity import read_certificate
+        listed = StoredSiteList(folder.site_list)
     except ModuleNotFoundError:
         return {}
-    folder, slack_s = CaFolder(directory), round(CLOCK_SLACK.total_seconds())
-    listed = StoredSiteList(folder.site_list)
+    slack_s = round(CLOCK_SLACK.total_seconds())
 
     def is_site(name: str) -> bool:
         if name in listed.joined or name in listed.removed or folder.has_site(name):
