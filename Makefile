@@ -82,9 +82,9 @@ test-containers: $(VENV)/installed
 test-docker: $(VENV)/installed
 	TIDEGATE_TEST_ENGINE=docker $(PYTEST) -m "not (long or arm64)" tests/containers --ignore tests/containers/test_chart.py
 
-# The previous release's SDK tests and the examples of its manual, on this code. RELEASE chooses another one.
+# The latest release's tests of the documented SDK, and the programs of its manual, on this code.
 test-previous: $(VENV)/installed
-	$(BIN)/python -m tests.compatibility.previous_release $(RELEASE)
+	$(BIN)/python -m tests.compatibility.previous_release
 
 # The tests that are too long for every commit. `make test-machines` runs those that boot machines.
 test-long: $(VENV)/installed
@@ -194,7 +194,7 @@ bench: $(VENV)/installed $(if $(filter puback,$(or $(ONLY),puback)),build/nats/n
 # Generates the pages on settings, commands and metrics, and builds the manual as a site that needs no server or network.
 # A broken link, or a page that no index lists, fails the build.
 docs: $(VENV)/installed
-	$(BIN)/python -m tidegate.cli.reference docs/reference
+	$(BIN)/python -m tidegate_cli.commands.reference docs/reference
 	$(BIN)/python -m tidegate_devtools.alert_rules docs/prometheus/alerts.yml
 	rm -rf build/docs
 	$(BIN)/sphinx-build --quiet --fail-on-warning docs build/docs

@@ -6,7 +6,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Annotated, NamedTuple
 
-from pydantic import AfterValidator, AliasChoices, BaseModel, ConfigDict, Field, model_validator
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, model_validator
 
 from tidegate_core.errors import InvalidLogConfig
 from tidegate_core.log.config import LogConfig
@@ -198,7 +198,6 @@ class CoreSettings(BaseModel):
     heartbeat_interval_ms: int = Field(
         default=250,
         ge=10,
-        validation_alias=AliasChoices("heartbeat_interval_ms", "heartbeat_ms"),
         description="How long a follower's fetch waits for records. At most a third of the election timeout.",
     )
     watchdog: bool = Field(
@@ -233,7 +232,6 @@ class CoreSettings(BaseModel):
     scrub_bytes_per_s: int = Field(
         default=4 * MIB,
         ge=0,
-        validation_alias=AliasChoices("scrub_bytes_per_s", "scrub_bytes_per_second"),
         description=(
             "How fast this node rereads its logs to find corruption. The default covers 10 GB in 40 minutes. 0 "
             "disables it."
@@ -299,13 +297,11 @@ class CoreSettings(BaseModel):
     group_session_timeout_ms_min: int = Field(
         default=6_000,
         ge=1,
-        validation_alias=AliasChoices("group_session_timeout_ms_min", "group_session_timeout_min_ms"),
         description="The shortest session timeout a member may ask for, as in Kafka.",
     )
     group_session_timeout_ms_max: int = Field(
         default=1_800_000,
         ge=1,
-        validation_alias=AliasChoices("group_session_timeout_ms_max", "group_session_timeout_max_ms"),
         description="The longest session timeout a member may ask for, as in Kafka.",
     )
     group_consumer_heartbeat_interval_ms: int = Field(
@@ -327,12 +323,6 @@ class CoreSettings(BaseModel):
             "unless its coordinator holds more than half of groups_max."
         ),
     )
-
-    # Former names.
-    heartbeat_ms = property(lambda self: self.heartbeat_interval_ms)
-    scrub_bytes_per_second = property(lambda self: self.scrub_bytes_per_s)
-    group_session_timeout_min_ms = property(lambda self: self.group_session_timeout_ms_min)
-    group_session_timeout_max_ms = property(lambda self: self.group_session_timeout_ms_max)
 
     @property
     def tls_identity(self) -> TlsIdentity | None:

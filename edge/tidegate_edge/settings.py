@@ -4,7 +4,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final, Self
 
-from pydantic import AliasChoices, BaseModel, ConfigDict, Field, field_validator, model_validator
+from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
 
 from tidegate_broker.limits import EndpointLimits
 from tidegate_edge.devices.acl_file import Dialect
@@ -181,21 +181,18 @@ class EdgeSettings(LogSettings, UplinkSettings):
         default=604_800,
         ge=0,
         le=0xFFFF_FFFF,
-        validation_alias=AliasChoices("session_expiry_s_max", "session_expiry_max_s"),
         description="The longest time that a session is kept after its client disconnects",
     )
     device_keepalive_s_max: int = Field(
         default=3_600,
         ge=1,
         le=65_535,
-        validation_alias=AliasChoices("device_keepalive_s_max", "device_keepalive_max_s"),
         description="The keep-alive assigned to MQTT 5 clients that ask for a longer one, or for none",
     )
     in_flight_messages_max: int = Field(
         default=100,
         ge=1,
         le=10_000,
-        validation_alias=AliasChoices("in_flight_messages_max", "inflight_messages_max"),
         description="The most unacknowledged QoS 1 and 2 messages sent to one subscriber",
     )
     queue_messages_max: int = Field(
@@ -211,7 +208,6 @@ class EdgeSettings(LogSettings, UplinkSettings):
     queue_total_bytes_max: int = Field(
         default=32 * _MIB,
         ge=1,
-        validation_alias=AliasChoices("queue_total_bytes_max", "queue_bytes_total_max"),
         description="The most bytes queued for all subscribers together",
     )
     queue_qos0_messages: bool = Field(

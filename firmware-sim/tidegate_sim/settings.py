@@ -4,7 +4,7 @@ import math
 from pathlib import Path
 from typing import Annotated, Final, Literal, Self
 
-from pydantic import AfterValidator, AliasChoices, BaseModel, ConfigDict, Field, model_validator
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, model_validator
 
 from tidegate_runtime.address import MqttUrl
 from tidegate_runtime.tls.identity import TlsIdentity
@@ -48,7 +48,6 @@ class SimSettings(BaseModel):
     drain_s: float = Field(
         30.0,
         ge=0,
-        validation_alias=AliasChoices("drain_s", "drain_seconds"),
         description="How long to wait afterwards for outstanding acknowledgements, reconnecting if needed.",
     )
     ledger: Path | None = Field(
@@ -97,53 +96,38 @@ class SimSettings(BaseModel):
         16_384,
         ge=1,
         le=FLASH_EVENTS_LIMIT,
-        validation_alias=AliasChoices("flash_events_max", "flash_events"),
         description="The most unacknowledged events that a device stores. A full device skips samples.",
     )
     keepalive_s: int = Field(
         30,
         ge=1,
         le=65_535,
-        validation_alias=AliasChoices("keepalive_s", "keep_alive_seconds"),
         description="The MQTT keep-alive.",
     )
     reconnect_delay_s_max: float = Field(
         5.0,
         gt=0,
-        validation_alias=AliasChoices("reconnect_delay_s_max", "reconnect_seconds_max"),
         description="The longest pause before a new attempt to connect; the pause is random (full jitter).",
     )
     power_loss_interval_s: float | None = Field(
         None,
         gt=0,
-        validation_alias=AliasChoices("power_loss_interval_s", "power_loss_every"),
         description="Let each device lose power at random, once in so many seconds on average.",
     )
     power_off_s: float = Field(
         0.5,
         ge=0,
-        validation_alias=AliasChoices("power_off_s", "power_off_seconds"),
         description="How long a device without power stays off.",
     )
     disconnect_interval_s: float | None = Field(
         None,
         gt=0,
-        validation_alias=AliasChoices("disconnect_interval_s", "disconnect_every"),
         description="Let each device's radio drop its connection, once in so many seconds on average.",
     )
     seed: int = Field(0, description="The random seed for signals, clocks, power losses and disconnects.")
     status_file: Path | None = Field(None, description="Where to write the counts, twice a second, as a JSON object.")
     as_json: bool = Field(False, description="Print the counts at the end as one JSON object on stdout.")
     ready_file: Path | None = Field(None, description="A file that is written once the devices are running.")
-
-    # Former names.
-    drain_seconds = property(lambda self: self.drain_s)
-    flash_events = property(lambda self: self.flash_events_max)
-    keep_alive_seconds = property(lambda self: self.keepalive_s)
-    reconnect_seconds_max = property(lambda self: self.reconnect_delay_s_max)
-    power_loss_every = property(lambda self: self.power_loss_interval_s)
-    power_off_seconds = property(lambda self: self.power_off_s)
-    disconnect_every = property(lambda self: self.disconnect_interval_s)
 
     @property
     def tls_identity(self) -> TlsIdentity | None:

@@ -14,8 +14,6 @@ The interface is at the top, and `gateway.py` sends the commands. The rest is gr
 
 from typing import TYPE_CHECKING, Any
 
-from tidegate_runtime.moved_modules import keep_flat_paths as _keep_flat_paths
-
 if TYPE_CHECKING:
     from tidegate.blocking import BlockingConsumer
     from tidegate.checkpoint import Rewind
@@ -27,6 +25,7 @@ if TYPE_CHECKING:
     from tidegate.site_state import SiteState, SiteStatus
     from tidegate.table import Table
     from tidegate_runtime.kafka_client.login import Login
+    from tidegate_runtime.tls.identity import TlsIdentity
     from tidegate_wire.uplink.commands import Outcome
 
 __all__ = [
@@ -44,6 +43,7 @@ __all__ = [
     "SiteStatus",
     "StreamPartition",
     "Table",
+    "TlsIdentity",
 ]
 
 _MODULES = {
@@ -61,6 +61,7 @@ _MODULES = {
     "SiteStatus": "tidegate.site_state",
     "StreamPartition": "tidegate.event",
     "Table": "tidegate.table",
+    "TlsIdentity": "tidegate_runtime.tls.identity",
 }
 
 
@@ -84,5 +85,3 @@ def _load(name: str) -> Any:
 
 if not TYPE_CHECKING:  # a type checker that sees `__getattr__` accepts every misspelt name
     __getattr__ = _load
-
-_keep_flat_paths(__name__, ("reading", "rollback", "watermarks"))

@@ -114,7 +114,7 @@ def test_macos_refuses_only_what_needs_linux(python):
     assert "needs Linux" in python("darwin", "-m", "tidegate", "sink", "mqtt", "install", code=2)
 
 
-@pytest.mark.parametrize("words", [[], ["bridge", "forget"]])
+@pytest.mark.parametrize("words", [[], ["server", "remove"]])
 def test_the_help_is_shown(python, words):
     assert "Examples:" in python("win32", "-m", "tidegate", *words, "--help")
 

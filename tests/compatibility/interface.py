@@ -118,7 +118,7 @@ def _signature(function):
 
 
 def _app(completed=()):
-    return import_module("tidegate.cli").make_app(completed=completed)
+    return import_module("tidegate_cli.commands").make_app(completed=completed)
 
 
 def _components():

@@ -90,11 +90,11 @@ def test_any_source_with_its_address_selects_a_whole_beacon(source):
     assert labels(replace(one, mappings=named) for one in events) == ["cellar"] * 12
 
 
-def test_the_released_calls_still_answer():
+def test_a_sensor_is_identified_and_found_by_its_sender():
     sensors, event = Sensors(), EventFactory().send("mqttjs_5be1c07a", id="p-1", c=1)
-    sensor = sensors.identify(event, found := read_values(event), None)
+    sensor = sensors.identify(event, read_values(event), None)
     assert (sensor.key, sensor.device, sensor.source) == (("shop", "t", "mqttjs_*/p-1"), "mqttjs_5be1c07a", "p-1")
-    assert (sensors.sensor_of(sensor.sender), sensors.by_device(event, found)) == (sensor, {None: sensor})
+    assert sensors.sensor_of(sensor.sender) == sensor
 
 
 def test_a_declared_source_is_in_the_field_of_any_frame():

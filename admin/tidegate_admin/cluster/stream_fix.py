@@ -10,11 +10,11 @@ from tidegate.kafka_admin import KafkaAdmin, nodes, stream_safety, streams
 from tidegate.kafka_admin.ownership import read_ownerships, require_own
 from tidegate.kafka_admin.requests import check
 from tidegate.kafka_admin.stream_tail import StreamTail
-from tidegate.kafka_admin.values import TopicInfo
 from tidegate_admin.cluster.stream_append import append_records
 from tidegate_admin.units import format_duration
 from tidegate_runtime.enrolment import SITES_STREAM
 from tidegate_runtime.kafka_client import topic_settings
+from tidegate_runtime.kafka_client.metadata import TopicInfo
 from tidegate_runtime.kafka_client.rights import Right
 from tidegate_runtime.kafka_client.topic_settings import (
     CLEANUP_POLICY,

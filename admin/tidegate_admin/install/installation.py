@@ -25,6 +25,7 @@ from tidegate_admin.settings.quantities import in_numbers
 from tidegate_runtime.address import Address
 from tidegate_runtime.enrolment.renewal import successors_in
 from tidegate_runtime.files import read_text, replace_file
+from tidegate_runtime.former_settings import FORMER_SETTINGS, with_todays_names
 from tidegate_runtime.kafka_client.client_files import ClientProperties
 from tidegate_runtime.tls.identity import TlsCertificate, read_certificate
 from tidegate_runtime.toml_text import with_values
@@ -203,6 +204,7 @@ class Installation:
         text = f"# `tidegate init {self.component} --output -` shows all settings.\n"
         if "data_dir" in self.model.model_fields:
             defaults = {"data_dir": str(self.on_machine(self.state)), **defaults}
+        values = with_todays_names(self.component, values)
         removable = set(self.model.model_fields)
         if replacement is not None:
             text = replacement
@@ -218,7 +220,8 @@ class Installation:
             removable |= before.values.keys()
             text = read_text(self.config)
         values = {name: None if value == "" and name in removable else value for name, value in values.items()}
-        text = with_values(text, {**defaults, **values})
+        replaced = [old for old, name in FORMER_SETTINGS.get(self.component, {}).items() if name in values]
+        text = with_values(text, {**defaults, **values, **dict.fromkeys(replaced)})
         parsed = dict(self.parse(text))
         given = in_numbers(values)  # a version that the site may return to takes no units
         return with_values(text, {name: parsed[name] for name in given if _is_literal(parsed.get(name), given[name])})

@@ -9,8 +9,10 @@ from tidegate_admin.install.installation import Installation
 from tidegate_admin.install.preflight import check_ports
 from tidegate_admin.notices import Notice
 from tidegate_admin.settings.quantities import in_numbers
-from tidegate_edge.configuration.desired import SITE_ONLY, TODAYS_NAMES
+from tidegate_edge.configuration.desired import SITE_ONLY
+from tidegate_edge.settings import EdgeSettings
 from tidegate_runtime.enrolment.site_list import settings_fit
+from tidegate_runtime.former_settings import with_todays_names
 from tidegate_runtime.hints import as_root
 from tidegate_runtime.toml_text import with_values
 from tidegate_wire.errors import TidegateError
@@ -34,7 +36,7 @@ def settings_to_send(settings_text: str, given: Mapping[str, str], defaults: Map
     values = {name: "" for name, value in given.items() if not value} | in_numbers(tomllib.loads(settings_text))
     chosen = {
         name: None if name in _STAYS and value != "" else value
-        for name, value in values.items()
+        for name, value in with_todays_names("edge", values).items()
         if name not in _OF_MACHINE and value != defaults.get(name)
     }
     for name in sorted(chosen, key=lambda name: -len(json.dumps(chosen[name]))):
@@ -51,7 +53,8 @@ def with_inherited(
     notify: Callable[[Notice], None],
 ) -> str:
     """Add the replaced edge's settings that work here. `own`, from `settings_to_send`, overrides them."""
-    known = TODAYS_NAMES.keys() | _HARMLESS
+    known = EdgeSettings.model_fields.keys() | _HARMLESS
+    offered = with_todays_names("edge", offered)
     offered = {name: value for name, value in offered.items() if name in known - _OF_MACHINE and name not in own}
     missing = {name for name, value in offered.items() if value is None or name in _STAYS}
     if missing & _GUARDS:  # a listener would admit the devices that the old edge kept out

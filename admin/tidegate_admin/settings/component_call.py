@@ -17,7 +17,7 @@ from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_admin.trust.contexts.option_names import LOGIN_OPTIONS
 from tidegate_wire.uplink.desired_config import overrides_in_words
 lazy from tidegate_admin.trust.contexts.lookup import find_cluster
-lazy from tidegate_edge.configuration.desired import TODAYS_NAMES, DesiredConfiguration
+lazy from tidegate_edge.configuration.desired import DesiredConfiguration
 lazy from tidegate_edge.former_defaults import FORMER_DEFAULTS, read_kept_defaults
 
 
@@ -60,7 +60,7 @@ class ComponentCall:
         if found.unusable:
             return _with_kept_defaults(replace(gathered, notices=[Notice("warning", found.unusable)]))
         source = Provenance(Origin.DESIRED, f"version {found.stored.kept.version}, in {found.path}")
-        provenance = {**gathered.provenance, **{TODAYS_NAMES[name]: source for name in found.stored.kept.settings}}
+        provenance = {**gathered.provenance, **dict.fromkeys(found.kept_names, source)}
         places = [gathered.provenance[name].name or name for name in found.overridden]
         notices = [Notice("warning", overrides_in_words(places))] if places else []
         return _with_kept_defaults(replace(gathered, settings=found.settings, provenance=provenance, notices=notices))

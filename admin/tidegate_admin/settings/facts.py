@@ -14,7 +14,6 @@ from tidegate_admin.settings.loading import GatheredSettings, Origin, Provenance
 from tidegate_admin.settings.shapes import (
     SettingKind,
     fields_by_key,
-    former_names,
     has_secrets,
     holds_secret,
     nested_model,
@@ -80,16 +79,6 @@ def _masked(raw: Any, field: FieldInfo | None) -> Any:
             fields = fields_by_key(table)
             return {key: _masked(one, fields.get(key)) for key, one in raw.items()}
     return _HIDDEN if field is None or holds_secret(field) else raw
-
-
-def former_facts(model: type[BaseModel], facts: Sequence[SettingFacts], *, component: str) -> list[dict[str, Any]]:
-    """Return JSON entries under the old names of renamed settings, for programs that still look those up."""
-    today = {fact.name: fact for fact in facts}
-    return [
-        today[name].as_dict()
-        | {"name": former, "option": flag_for(former), "variable": variable_for(component, former), "renamed_to": name}
-        for former, name in former_names(model).items()
-    ]
 
 
 def _facts(name: str, field: FieldInfo, gathered: GatheredSettings[BaseModel] | None, component: str) -> SettingFacts:

@@ -2,8 +2,8 @@
 
 A component describes its settings as one pydantic model; this module knows no particular component. A value comes from
 the option `--kebab-case`, else the variable `TIDEGATE_<COMPONENT>_<FIELD>`, else the TOML file, else the model's
-default. A list of plain values may be comma-separated text. Tables can come only from the file. The old name of a
-renamed setting works in all three places, but is never suggested.
+default. A list of plain values may be comma-separated text. Tables can come only from the file. A file may still have
+the former name of a setting. A variable with such a name is a mistake, because ignoring it would change a limit.
 
 Mistakes raise one `SettingsError` with a line for each wrong setting: where it was given, its name, what is wrong and
 what is allowed.
@@ -27,15 +27,14 @@ from tidegate_admin.settings.quantities import in_numbers, quantity_of
 from tidegate_admin.settings.shapes import (
     SettingKind,
     SettingShape,
-    deleted_names,
     fields_by_key,
-    former_names,
     holds_secret,
     nested_model,
     shape_of,
 )
 from tidegate_runtime.address import hide_password
 from tidegate_runtime.files import check_size, decode_text, read_bytes
+from tidegate_runtime.former_settings import DELETED_SETTINGS, FORMER_SETTINGS, todays_name
 from tidegate_wire.errors import ConfigError
 
 # Finds the line of each key in a TOML file, so that errors can point to it. The text must already have been parsed by
@@ -317,32 +316,26 @@ def gather_settings[Settings: BaseModel](
     values: dict[str, Any] = {}
     provenance = dict.fromkeys(model.model_fields, Provenance(Origin.DEFAULT, ""))
 
-    former, deleted = former_names(model), deleted_names(model)
-    ignored = {variable_for(component, name) for name in deleted}
-    environment = {variable: text for variable, text in environment.items() if variable not in ignored}
     mistakes: list[Mistake] = []
     misspelt: set[str | None] = set()
     missing: list[str] = []
 
-    def take(given: str, value: Any, source: Provenance, path: Path | None = None) -> None:
-        name = former.get(given, given)
-        if provenance[name].origin is source.origin and values[name] != value:
-            problem = f" and {provenance[name].name} are the same setting, {name}: give only one"
-            mistakes.append(Mistake(source.name, problem, (given,), path))
+    def take(name: str, value: Any, source: Provenance) -> None:
         values[name] = _split_list(value, shapes[name])
         provenance[name] = source
 
     configs = [*beneath, *filter(None, [read_toml(file) if isinstance(file, Path) else file])]
-    files = {former.get(key, key): config for config in configs for key in config.values}
-    for config, key in ((one, key) for one in configs for key in one.values if files[former.get(key, key)] is one):
-        if key in shapes or key in former:
-            take(key, config.values[key], Provenance(Origin.FILE, config.place((key,))), config.path)
-        elif key not in deleted:
+    configs = [_with_todays_names(component, config, mistakes) for config in configs]
+    files = {key: config for config in configs for key in config.values}
+    for key, config in files.items():
+        if key in shapes:
+            take(key, config.values[key], Provenance(Origin.FILE, config.place((key,))))
+        else:
             problem = f" is not a setting of {component}{_suggestion(key, shapes)}"
             mistakes.append(Mistake(config.place((key,)), problem, (key,), config.path))
             misspelt.add(_nearest(key, shapes))
     for name, variable, value in _from_environment(
-        component, shapes, former, environment, mistakes=mistakes, misspelt=misspelt
+        component, shapes, environment, mistakes=mistakes, misspelt=misspelt
     ):
         take(name, value, Provenance(Origin.ENVIRONMENT, variable))
     for name, value in flags.items():
@@ -407,10 +400,23 @@ def parse_toml(content: bytes, file: Path) -> ConfigFile:
         raise ConfigError(f"{file}: a number has too many digits") from error
 
 
+def _with_todays_names(component: str, config: ConfigFile, mistakes: list[Mistake]) -> ConfigFile:
+    """Return the file as if it had been written today. Each key keeps its line."""
+    values: dict[str, Any] = {}
+    for key, value in config.values.items():
+        name = todays_name(component, key)
+        if config.values.get(name, value) != value and name != key:
+            problem = f" and {config.place((name,))} are the same setting: give only {name}"
+            mistakes.append(Mistake(config.place((key,)), problem, (key,), config.path))
+        elif name not in DELETED_SETTINGS.get(component, ()):
+            values[name] = value
+    lines = {(todays_name(component, str(keys[0])), *keys[1:]): line for keys, line in config.lines.items()}
+    return ConfigFile(path=config.path, values=values, lines=lines)
+
+
 def _from_environment(
     component: str,
     shapes: Mapping[str, SettingShape],
-    former: Mapping[str, str],
     environment: Mapping[str, str],
     *,
     mistakes: list[Mistake],
@@ -422,18 +428,21 @@ def _from_environment(
     like in every container when a service is called tidegate-core. `misspelt` gets the setting that was meant.
     """
     found: list[tuple[str, str, str]] = []
-    by_variable = {variable_for(component, field): field for field in (*shapes, *former)}
+    by_variable = {variable_for(component, field): field for field in shapes}
+    renamed = {variable_for(component, old): name for old, name in FORMER_SETTINGS.get(component, {}).items()}
     prefix = variable_for(component, "")
     for variable in sorted(environment):
         if not variable.startswith(prefix) or not environment[variable]:
             continue
         field = by_variable.get(variable)
-        if field is None:
+        if variable in renamed:
+            mistakes.append(Mistake(variable, f" is now called {variable_for(component, renamed[variable])}"))
+        elif field is None:
             near = difflib.get_close_matches(variable[len(prefix) :], [f.upper() for f in shapes], 1, _TYPO_SIMILARITY)
             if near and not _SERVICE_LINK.search(variable):
                 mistakes.append(Mistake(variable, f" is not a setting of {component}; did you mean {prefix}{near[0]}?"))
                 misspelt.add(near[0].lower())
-        elif shapes[former.get(field, field)].kind is SettingKind.TABLES:
+        elif shapes[field].kind is SettingKind.TABLES:
             mistakes.append(Mistake(variable, f": {field} holds tables, so it can be set only in a --config file"))
         else:
             found.append((field, variable, environment[variable]))

@@ -7,7 +7,7 @@ from enum import Enum
 from pathlib import Path
 from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
-from pydantic import AliasChoices, BaseModel, SecretStr
+from pydantic import BaseModel, SecretStr
 from pydantic.fields import FieldInfo
 
 from tidegate_admin.settings.quantities import quantity_of
@@ -59,21 +59,6 @@ _BOUNDS = (
 def shape_of(field: FieldInfo) -> SettingShape:
     """The shape of a field of a settings model."""
     return _shape(field.annotation, tuple(field.metadata))
-
-
-def former_names(model: type[BaseModel]) -> dict[str, str]:
-    """Map each old setting name to the current one, from `validation_alias=AliasChoices("current", "old")`."""
-    return {
-        str(former): name
-        for name, field in model.model_fields.items()
-        if isinstance(field.validation_alias, AliasChoices)
-        for former in field.validation_alias.choices[1:]
-    }
-
-
-def deleted_names(model: type[BaseModel]) -> frozenset[str]:
-    """The settings that earlier releases had, from the class variable `deleted_settings`. Stored ones are ignored."""
-    return frozenset(getattr(model, "deleted_settings", ()))
 
 
 def fields_by_key(model: type[BaseModel]) -> dict[str, FieldInfo]:

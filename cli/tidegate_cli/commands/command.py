@@ -16,7 +16,6 @@ from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_cli.commands.durations import (
     duration_option,
     lifetime_option,
-    with_former_flag,
 )
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.framework import command_group
@@ -98,7 +97,6 @@ def make_app() -> typer.Typer:
 
 
 @with_login
-@with_former_flag("expires_s", "--expires-s")
 def send(  # one parameter per option
     *,
     edges: Annotated[str, typer.Argument(help="Comma-separated edge ids; * for all.", show_default=False)],

@@ -24,7 +24,7 @@ from tidegate_admin.settings.component_call import ComponentCall, config_file_fr
 from tidegate_admin.settings.loading import flag_for, variable_for
 from tidegate_admin.settings.models import settings_model
 from tidegate_admin.settings.quantities import quantity_of
-from tidegate_admin.settings.shapes import SettingKind, former_names, shape_of
+from tidegate_admin.settings.shapes import SettingKind, shape_of
 from tidegate_admin.trust.contexts.option_names import LOGIN_OPTIONS
 from tidegate_cli.commands.component_examples import EXAMPLES
 from tidegate_cli.commands.framework import LOGIN_SECTION
@@ -159,7 +159,6 @@ def make_function(
         for name, field in model.model_fields.items()
         if flag_for(name) not in own
     ]
-    settings += [_option(former, model.model_fields[name], hidden=True) for former, name in former_names(model).items()]
     config_option = typer.Option(help="A TOML file with settings.", show_default=False, readable=False)
     signature = inspect.Signature(
         [
@@ -200,9 +199,7 @@ def _help(component: Component) -> str:
     )
 
 
-def _option(
-    name: str, field: FieldInfo, *, section: str | None = None, hidden: bool = False
-) -> inspect.Parameter | None:
+def _option(name: str, field: FieldInfo, *, section: str | None = None) -> inspect.Parameter | None:
     """Turn a setting into a Typer option; None if it can be set only in a file.
 
     Values stay text, for the model to validate.
@@ -213,10 +210,10 @@ def _option(
     flag = flag_for(name)
     words = f"{(field.description or '').strip()}  {_default_text(field)}".strip()
     if shape.kind is SettingKind.SWITCH:
-        switch = typer.Option(f"{flag}/--no-{flag[2:]}", help=words, show_default=False, hidden=hidden)
+        switch = typer.Option(f"{flag}/--no-{flag[2:]}", help=words, show_default=False)
         return keyword(name, Annotated[bool | None, switch], None)
     metavar = quantity.kind.upper() if (quantity := quantity_of(name)) else shape.metavar
-    option = typer.Option(flag, help=words, show_default=False, metavar=metavar, hidden=hidden, rich_help_panel=section)
+    option = typer.Option(flag, help=words, show_default=False, metavar=metavar, rich_help_panel=section)
     if shape.kind is SettingKind.LIST:
         return keyword(name, Annotated[list[str] | None, option], None)
     return keyword(name, Annotated[str | None, option], None)

@@ -14,12 +14,11 @@ from tidegate_cli.commands.components import add_component_command
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.framework import command_group
 from tidegate_cli.commands.notices import show_notices
-from tidegate_cli.commands.rollouts import WithWaitSwitch
 from tidegate_cli.commands.terminal import printable, styled
 from tidegate_runtime.address import hide_password
 from tidegate_wire.errors import ConfigError
 lazy from tidegate_admin.settings.component_call import ComponentCall
-lazy from tidegate_admin.settings.facts import SettingFacts, former_facts, setting_facts
+lazy from tidegate_admin.settings.facts import SettingFacts, setting_facts
 lazy from tidegate_admin.settings.models import settings_model
 lazy from tidegate_admin.settings.shapes import has_secrets
 lazy from tidegate_admin.settings.template import config_template, write_template
@@ -66,7 +65,6 @@ def make_app(*, completed: Container[str] = ()) -> typer.Typer:
     )
     app.command(
         "apply",
-        cls=WithWaitSwitch,
         help=desired_config.APPLY_HELP,
         short_help="Send sites their desired configuration.",
     )(desired_config.apply)
@@ -98,8 +96,7 @@ def _explain(call: ComponentCall, *, print_json: bool) -> None:
         answer = {
             "part": call.component.name,
             "file": None if call.file is None else str(call.file),
-            "settings": [one.as_dict() for one in facts]
-            + former_facts(call.model, facts, component=call.component.name),
+            "settings": [one.as_dict() for one in facts],
             "mistakes": list(map(str, gathered.mistakes)),
         }
         typer.echo(hide_password(json.dumps(answer, ensure_ascii=False)))

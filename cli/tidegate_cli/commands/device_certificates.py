@@ -11,7 +11,6 @@ from tidegate_cli.commands.durations import (
     HOUR_S,
     YEAR_S,
     lifetime_option,
-    with_former_flag,
 )
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.registry_options import DeviceName, TokenLifetime, site_registry
@@ -48,7 +47,6 @@ def enrol(name: DeviceName, *, expires_s: TokenLifetime = DAY_S, directory: Path
 
 
 @with_ca_dir
-@with_former_flag("expires_s", "--days", DAY_S)
 def issue(
     file: Annotated[Path, typer.Argument(help="The CSV file that lists the devices.", show_default=False)],
     *,

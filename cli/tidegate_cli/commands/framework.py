@@ -3,7 +3,7 @@
 Typer does not export the types of Click's contexts, formatters and parameters, so they are `Any` here.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache
 from typing import Annotated, Any, Final
@@ -45,19 +45,8 @@ HEADINGS: Final = {
 }
 """The commands under each heading of `tidegate --help`, in the order in which they are shown."""
 
-FORMER_COMMANDS: Final = {
-    "bridge forget": "server remove",
-    "node": "server",
-    "node add": "server rebalance",
-    "node drain": "server remove",
-    "passwd": "device password-file",
-    "quorum": "server quorum",
-    "site devices": "device issue",
-}
-"""The commands that still work as they were released, and their successors. The help lists only the successors."""
-
 EXTRAS: Final = {
-    **dict.fromkeys(("acl", "cluster", "group", "node", "quorum", "stream", "user"), "admin"),
+    **dict.fromkeys(("acl", "cluster", "group", "stream", "user"), "admin"),
     **dict.fromkeys(("cluster move", "cluster reopen", "reader"), "admin,pki"),
     **dict.fromkeys(("server quorum", "server rebalance"), "admin"),
     **dict.fromkeys(("device enrol", "device issue", "device revoke", "server revoke"), "pki"),
@@ -142,14 +131,6 @@ def _write_parameters(parameters: list[Any], context: Any, formatter: Any) -> No
                 formatter.write_dl(rows)
 
 
-def successor_of(words: Sequence[str]) -> str | None:
-    """Return today's command for a former one. Return None for any other command."""
-    for length in (2, 1):
-        if today := FORMER_COMMANDS.get(" ".join(words[:length])):
-            return " ".join([today, *words[length:]])
-    return None
-
-
 def _filled_in(text: str) -> str:
     """Fill in the actions of a help text. The texts are constants, so they have placeholders in place of calls."""
     if "{" not in text:
@@ -212,10 +193,6 @@ class Group(TyperGroup):
         """Run the group or its subcommand, and report its errors. They include those of the subcommand's options."""
         with _reported(ctx):
             return super().invoke(ctx)
-
-    def list_commands(self, ctx: Any) -> list[str]:
-        """Leave out the former names, in the help and in completions."""
-        return [name for name in super().list_commands(ctx) if " ".join([*_words(ctx), name]) not in FORMER_COMMANDS]
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
         """Write the subcommands before the options."""

@@ -13,7 +13,6 @@ from tidegate_cli.commands.durations import (
     DAY_S,
     YEAR_S,
     lifetime_option,
-    with_former_flag,
 )
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.framework import command_group
@@ -93,7 +92,6 @@ def init(
 
 
 @with_ca_dir
-@with_former_flag("expires_s", "--days", DAY_S)
 def issue(
     name: Annotated[str, typer.Argument(help="The certificate's name; for an edge, its id.", show_default=False)],
     *,

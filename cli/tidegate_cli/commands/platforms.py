@@ -7,14 +7,14 @@ from typing import Final
 from tidegate_wire.errors import ConfigError
 
 PORTABLE: Final = (
-    *("acl", "command", "completion", "context", "group", "mapping", "node", "quorum", "status", "stream"),
-    *("tail", "tui", "user", "verify", "version", "bridge forget", "cluster health", "cluster restart"),
+    *("acl", "command", "completion", "context", "group", "mapping", "status", "stream"),
+    *("tail", "tui", "user", "verify", "version", "cluster health", "cluster restart"),
     *("manual", "site desired", "site doctor", "site logs"),
     *("site resend", "site restart", "site upgrade", "server quorum", "server rebalance", "server remove"),
 )
 """The first words of the commands that only talk to a gateway."""
 
-POSIX: Final = ("alarms", "config", "device", "init", "monitoring", "passwd", "pki", "reader", "sim", "sink", "site")
+POSIX: Final = ("alarms", "config", "device", "init", "monitoring", "pki", "reader", "sim", "sink", "site")
 """These need the file locks, owners or signals that every system but Windows has, unless they install a service."""
 
 

@@ -7,6 +7,7 @@ from each component's metrics.
 import importlib
 import json
 import re
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -19,7 +20,6 @@ from tidegate_admin.settings.facts import SettingFacts, setting_facts
 from tidegate_admin.settings.models import settings_model
 from tidegate_admin.settings.shapes import nested_model
 from tidegate_cli.commands import make_app
-from tidegate_cli.commands.framework import successor_of
 from tidegate_runtime.observability.metric import Metric
 
 _CONFIGURATION = """\
@@ -37,7 +37,7 @@ This page lists every setting of every component. A component takes each setting
 On an edge, the [desired configuration](../sites/configure.md) overrides all four.
 
 In an option or a variable, separate the items of a list with commas. You can also repeat the option. A setting's name
-ends in its unit, followed by `_min` or `_max` if it is a limit. A setting that was renamed still accepts its old name.
+ends in its unit, followed by `_min` or `_max` if it is a limit.
 
 ## Durations and sizes
 
@@ -142,9 +142,7 @@ def _row(fact: SettingFacts) -> str:
 def commands_page() -> str:
     """Return the text of docs/reference/cli.md."""
     rows = [
-        f"| `{' '.join(words)}` | {command.get_short_help_str(200)} |"
-        for words, command in commands()
-        if words[1:] and not successor_of(words[1:])
+        f"| `{' '.join(words)}` | {command.get_short_help_str(200)} |" for words, command in commands() if words[1:]
     ]
     return "\n".join([_COMMANDS, "| command | description |", "|---|---|", *rows, ""])
 
@@ -185,3 +183,7 @@ def write_pages(directory: Path) -> None:
         metrics.write_text(metrics_page(metrics.read_text(encoding="utf-8")), encoding="utf-8")
     (directory / "configuration.md").write_text(configuration_page(), encoding="utf-8")
     (directory / "cli.md").write_text(commands_page(), encoding="utf-8")
+
+
+if __name__ == "__main__":
+    write_pages(Path(sys.argv[1]))

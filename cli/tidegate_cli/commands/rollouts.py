@@ -9,31 +9,15 @@ import typer
 from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_cli.commands.durations import (
     DAY_S,
-    Duration,
     duration_option,
 )
 from tidegate_cli.commands.failures import say
-from tidegate_cli.commands.framework import Command
 from tidegate_runtime.signals import run_until_stopped
 lazy from tidegate_admin.fleet.rollout.engine import Cluster
 
 WAIT_HELP = "How long to wait for the answers of the sites that are online."
 Wait = Annotated[float, duration_option(WAIT_HELP, s_max=DAY_S)]
 Channel = Annotated[str, typer.Option(help="The command channel on which the edges accept settings.", metavar="NAME")]
-
-
-class WithWaitSwitch(Command):
-    """A command whose --wait was released as a switch, and may therefore come without its duration."""
-
-    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Drop a --wait that no duration follows, which leaves the default. Like the switch, it undoes --no-wait."""
-        kept: list[str] = []
-        for word, following in zip(args, [*args[1:], ""], strict=False):
-            if word == "--wait":
-                kept = [one for one in kept if one != "--no-wait"]
-            if word != "--wait" or Duration().seconds_in(following) is not None:
-                kept.append(word)
-        return super().parse_args(ctx, kept)
 
 
 def cluster_of(core: str, login: LoginOptions, channel: str) -> Cluster:

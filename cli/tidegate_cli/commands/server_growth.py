@@ -15,7 +15,6 @@ from tidegate_cli.commands.durations import (
     DAY_S,
     HOUR_S,
     lifetime_option,
-    with_former_flag,
 )
 from tidegate_cli.commands.edge_join import TokenFile, read_token
 from tidegate_cli.commands.failures import say
@@ -67,7 +66,6 @@ class Role(StrEnum):
 
 
 @with_ca_dir
-@with_former_flag("expires_s", "--hours", HOUR_S)
 def add(
     role: Annotated[Role, typer.Argument(metavar="node|bridge", help="What to add.", show_default=False)],
     *,

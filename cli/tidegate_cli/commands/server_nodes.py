@@ -1,4 +1,4 @@
-"""Implements `tidegate server rebalance` and `tidegate server remove`, and their forerunner `tidegate node`."""
+"""Implements `tidegate server rebalance` and `tidegate server remove`."""
 
 # `tidegate --help` must not load a client
 
@@ -10,7 +10,6 @@ import typer
 from tidegate_admin.trust.ca.folder import CaFolder
 from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_cli.commands.cluster import print_progress
-from tidegate_cli.commands.framework import command_group
 from tidegate_cli.commands.notices import show_notices
 from tidegate_cli.commands.tls_options import Core, ask_core, with_login
 from tidegate_wire.errors import ConfigError
@@ -47,26 +46,8 @@ it, run it again to finish.
 Where the CA's folder is, it also revokes a server from `tidegate server add`, so that the machine can't come back.
 """
 
-_FORMER_HELP = """\b
-Examples:
-  # Needs a core with node 3, and enough other nodes for its replicas:
-  tidegate server remove 3
-  # Needs a new node 4 in the core:
-  tidegate server rebalance 4
-
-`node add` is the former name of `server rebalance`. `node drain` does what `server remove` does, but revokes nothing.
-"""
-
 Node = Annotated[int, typer.Argument(help="The node's id.", min=0, show_default=False)]
 Plan = Annotated[bool, typer.Option("--plan", help="Show the planned moves without making them.")]
-
-
-def make_former_app() -> typer.Typer:
-    """Build the `tidegate node` command group."""
-    app = command_group(_FORMER_HELP)
-    app.command("add", help=REBALANCE_HELP)(rebalance)
-    app.command("drain", help=_FORMER_HELP)(_drain)
-    return app
 
 
 @with_login
@@ -109,10 +90,3 @@ def remove(
         ask_core(core, login, lambda admin: print_progress(removal.run(admin, name, only_plan=plan)))
     finally:
         show_notices(removal.notices)
-
-
-@with_login
-def _drain(node: Node, *, core: Core, plan: Plan = False, login: LoginOptions) -> None:
-    ask_core(core, login, lambda admin: print_progress(nodes.drain_node(admin, node, only_plan=plan)))
-    if not plan:
-        typer.echo(f"node {node} is out of the cluster: stop it permanently, or it will rejoin the next time it starts")

@@ -16,7 +16,6 @@ from tidegate_admin.notices import Notice
 from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_cli.commands import (
     device,
-    device_certificates,
     resends,
     revocation,
     site_desired,
@@ -30,7 +29,6 @@ from tidegate_cli.commands.csv_options import Encoding
 from tidegate_cli.commands.durations import (
     DAY_S,
     HOUR_S,
-    with_former_flag,
 )
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.framework import command_group
@@ -159,7 +157,6 @@ def make_app() -> typer.Typer:
     app.command("desired", help=site_desired.HELP, short_help="Show what is declared, and which sites differ.")(
         site_desired.desired
     )
-    app.command("devices", help=device_certificates.ISSUE_HELP)(device_certificates.issue)
     app.command("list", help=LIST_HELP, short_help="List the sites and their states.")(_list)
     app.command("label", help=site_labels.HELP, short_help="Show or change the labels of sites.")(site_labels.label)
     app.command("doctor", help=site_diagnostics.DOCTOR_HELP, short_help="Check a site over its uplink.")(
@@ -194,7 +191,6 @@ def _init(
 
 @with_login
 @with_ca_dir
-@with_former_flag("expires_s", "--hours", HOUR_S)
 def _add(  # one parameter per option
     name: Annotated[
         str | None, typer.Argument(help="The site's name, which is its edge's id.", show_default=False)
@@ -219,7 +215,7 @@ def _add(  # one parameter per option
     login: LoginOptions,
 ) -> None:
     given, hours = parse_labels(labels or ()), expires_s / HOUR_S
-    if devices and (name is None or "/" in name):
+    if devices and name is None:
         raise ConfigError("--device needs the name of one site", hint="for many, use `tidegate device add --from FILE`")
     with site_registry(directory) as registry:
         if file is not None and name is None:
@@ -237,15 +233,9 @@ def _add(  # one parameter per option
                     name, devices, lambda: f"{join_line(token())} {_OPEN}", directory=directory, core=core, login=login
                 )
             explain_join_line()
-        elif "/" not in name:
+        else:
             typer.echo(join_line(registry.token(name, hosts=host or (), hours=hours, labels=given)))
             explain_join_line()
-        elif host:
-            raise ConfigError("--host is only for sites, because nothing connects to a device")
-        elif given:
-            raise ConfigError("--label is only for sites")
-        else:  # the former spelling of `device enrol`
-            typer.echo(registry.device_line(name, hours=hours))
 
 
 def _print_tokens(tokens: Mapping[str, str | None]) -> None:

@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import Any, Final, get_args
 
 import structlog
-from pydantic import AliasChoices, TypeAdapter, ValidationError
+from pydantic import TypeAdapter, ValidationError
 from pydantic_core import ErrorDetails
 
 from tidegate_edge.configuration.change import SettingsChange
@@ -39,6 +39,7 @@ from tidegate_edge.settings import EdgeSettings
 from tidegate_runtime.address import hide_password
 from tidegate_runtime.causes import TOPICS_STOPPED
 from tidegate_runtime.files import replace_file
+from tidegate_runtime.former_settings import todays_name, with_todays_names
 from tidegate_wire.errors import RefusedError, TidegateError
 from tidegate_wire.uplink.commands import Command
 from tidegate_wire.uplink.desired_config import (
@@ -93,21 +94,16 @@ SITE_ONLY: Final = frozenset(
 all file names.
 """
 
-TODAYS_NAMES: Final = {
-    str(alias): name
-    for name, info in EdgeSettings.model_fields.items()
-    for alias in (info.validation_alias.choices if isinstance(info.validation_alias, AliasChoices) else [name])
-}
-
 log = structlog.get_logger()
 
 
 def mistake_in(name: str, value: Any) -> str:
     """Return why this desired setting is invalid for any edge, or an empty string if it is valid."""
+    name = todays_name("edge", name)
     if name in SITE_ONLY:
         how = "can only be set at the site: move it into /etc/tidegate/edge.toml there, and restart the edge"
         return f"{how} (see `tidegate manual sites/commands#send-a-setpoint`)" if name == "commands" else how
-    if name not in TODAYS_NAMES:
+    if name not in EdgeSettings.model_fields:
         near = difflib.get_close_matches(name.replace("-", "_").lower(), EdgeSettings.model_fields, 1)
         return "is not an edge setting" + (f"; did you mean {near[0]}?" if near else "")
     try:
@@ -115,7 +111,7 @@ def mistake_in(name: str, value: Any) -> str:
     except ValidationError as error:
         if mistakes := _in_words(one for one in error.errors() if one["loc"][:1] == (name,)):
             return mistakes
-    return _danger_in(TODAYS_NAMES[name], value)
+    return _danger_in(name, value)
 
 
 def _danger_in(name: str, value: Any) -> str:
@@ -146,7 +142,7 @@ def overlaid(own: EdgeSettings, desired: Mapping[str, Any]) -> EdgeSettings:
         raise RefusedError(reason)
     given = {name: getattr(own, name) for name in own.model_fields_set}
     try:
-        return own.model_validate(given | {TODAYS_NAMES[name]: value for name, value in desired.items()})
+        return own.model_validate(given | with_todays_names("edge", desired))
     except ValidationError as error:
         raise RefusedError(_in_words(error.errors())) from error
 
@@ -200,9 +196,14 @@ class DesiredConfiguration:
         return None if self.on_trial is None else max(self.on_trial.document.trial_s, START_TIMEOUT_S_MIN)
 
     @property
+    def kept_names(self) -> list[str]:
+        """The settings that the kept document sets."""
+        return list(with_todays_names("edge", self.stored.kept.settings))
+
+    @property
     def overridden(self) -> tuple[str, ...]:
         """The settings that are set at the site, and that the kept document gives another value."""
-        names = self._own.model_fields_set.intersection(TODAYS_NAMES[name] for name in self.stored.kept.settings)
+        names = self._own.model_fields_set.intersection(self.kept_names)
         return tuple(sorted(name for name in names if getattr(self._own, name) != getattr(self._kept_settings, name)))
 
     def introduce(self, agent: Agent) -> None:

@@ -18,7 +18,6 @@ from tidegate_edge.event_log.event import Event, Rows
 from tidegate_edge.event_log.log import EventLog
 from tidegate_edge.event_log.state import LogLimits, LogStats, StreamState
 from tidegate_edge.stream_policy import WhenFull
-from tidegate_runtime.moved_modules import keep_flat_paths
 
 __all__ = [
     "AddBatchSet",
@@ -38,5 +37,3 @@ __all__ = [
     "TakeProducer",
     "WhenFull",
 ]
-
-keep_flat_paths(__name__, ("clock", "recovery", "resend", "storage"))

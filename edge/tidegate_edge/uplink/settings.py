@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final, Self
 
-from pydantic import AliasChoices, BaseModel, Field, ModelWrapValidatorHandler, field_validator, model_validator
+from pydantic import BaseModel, Field, ModelWrapValidatorHandler, field_validator, model_validator
 
 from tidegate_edge.stream_policy import StreamPolicy
 from tidegate_edge.uplink.connector import UplinkOptions
@@ -86,7 +86,6 @@ class UplinkSettings(BaseModel):
         default=30.0,
         gt=0,
         le=3600,
-        validation_alias=AliasChoices("reconnect_delay_s_max", "reconnect_delay_max_s"),
         description="The longest pause between two attempts to connect the uplink",
     )
     presence_interval_s: float | None = Field(
@@ -97,9 +96,6 @@ class UplinkSettings(BaseModel):
         description="The interval between status reports (1 to 20 kB each). If unset, the edge reports on changes and "
         "while a monitor is open",
     )
-
-    # Former names.
-    reconnect_delay_max_s = property(lambda self: self.reconnect_delay_s_max)
 
     @property
     def tls_identity(self) -> TlsIdentity | None:

@@ -19,20 +19,9 @@ that a cluster does not support raises `ApiMissing`, so that the caller can do w
 from tidegate.kafka_admin.changes import move_leader, reset_offsets
 from tidegate.kafka_admin.client import KafkaAdmin
 from tidegate.kafka_admin.errors import ApiMissing, RequestRefused
-from tidegate.kafka_admin.values import (
-    EARLIEST,
-    LATEST,
-    Allowed,
-    ClusterInfo,
-    DiskUsage,
-    GroupInfo,
-    GroupListing,
-    MemberInfo,
-    PartitionInfo,
-    Place,
-    QuorumInfo,
-    TopicInfo,
-)
+from tidegate.kafka_admin.values import Allowed, DiskUsage, GroupInfo, GroupListing, MemberInfo, Place, QuorumInfo
+from tidegate_runtime.kafka_client.metadata import ClusterInfo, PartitionInfo, TopicInfo
+from tidegate_runtime.kafka_client.offsets import EARLIEST, LATEST
 
 __all__ = [
     "EARLIEST",

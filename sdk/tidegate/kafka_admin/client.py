@@ -9,15 +9,7 @@ from tidegate.errors import TidegateError
 from tidegate.event import StreamPartition
 from tidegate.kafka_admin import consumer_protocol, requests
 from tidegate.kafka_admin.errors import ApiMissing, CoreUnreachable, RequestRefused
-from tidegate.kafka_admin.values import (
-    Allowed,
-    ClusterInfo,
-    DiskUsage,
-    GroupInfo,
-    GroupListing,
-    OffsetFound,
-    QuorumInfo,
-)
+from tidegate.kafka_admin.values import Allowed, DiskUsage, GroupInfo, GroupListing, OffsetFound, QuorumInfo
 from tidegate_runtime.address import Address
 from tidegate_runtime.kafka_client import produce
 from tidegate_runtime.kafka_client.cluster import ClusterClient
@@ -25,7 +17,7 @@ from tidegate_runtime.kafka_client.configs import ConfigResource, describe_confi
 from tidegate_runtime.kafka_client.connection import ClientOptions, KafkaConnection
 from tidegate_runtime.kafka_client.fetch import fetch_request, read_fetched
 from tidegate_runtime.kafka_client.login import Login
-from tidegate_runtime.kafka_client.metadata import metadata_request
+from tidegate_runtime.kafka_client.metadata import ClusterInfo, metadata_request
 from tidegate_runtime.kafka_client.offsets import offsets_request
 from tidegate_runtime.kafka_client.retries import retrying
 from tidegate_runtime.kafka_client.rights import Right, grant_hint

@@ -18,8 +18,8 @@ from tidegate.kafka_admin.client import KafkaAdmin
 from tidegate.kafka_admin.controller import ELECTING, POLL_S, Reassignment, patiently, read_reassignments
 from tidegate.kafka_admin.errors import ApiMissing, CoreUnreachable, RequestRefused
 from tidegate.kafka_admin.streams import read_in_sync_min
-from tidegate.kafka_admin.values import ClusterInfo
 from tidegate.kafka_admin.voters import PROBE_S, MetadataQuorum, answering_nodes, describe_voters, probe_replicas
+from tidegate_runtime.kafka_client.metadata import ClusterInfo
 
 BEHIND_MS: Final = 2_000
 """A replica that has not caught up for this long is lagging. The ISR in Metadata takes ten seconds to show that."""

@@ -13,11 +13,7 @@ from tidegate.kafka_admin import requests
 from tidegate.kafka_admin.client import KafkaAdmin
 from tidegate.kafka_admin.controller import POLL_S, ask_controller, patiently, read_reassignments
 from tidegate.kafka_admin.errors import RequestRefused
-from tidegate.kafka_admin.health import Health as Health  # noqa: PLC0414 # this and the next four are released names
-from tidegate.kafka_admin.health import NodeHealth as NodeHealth  # noqa: PLC0414
-from tidegate.kafka_admin.health import check_health as check_health  # noqa: PLC0414
-from tidegate.kafka_admin.health import until_gone as until_gone  # noqa: PLC0414
-from tidegate.kafka_admin.health import until_healthy as until_healthy  # noqa: PLC0414
+from tidegate.kafka_admin.health import check_health
 from tidegate.kafka_admin.voters import add_voter, remove_voter
 from tidegate_runtime.kafka_client.metadata import metadata_request, read_metadata
 from tidegate_wire.errors import RefusedError

@@ -9,7 +9,7 @@ from tidegate.kafka_admin import nodes, streams
 from tidegate.kafka_admin.client import KafkaAdmin
 from tidegate.kafka_admin.errors import RequestRefused
 from tidegate.kafka_admin.ownership import read_ownerships
-from tidegate.kafka_admin.values import TopicInfo
+from tidegate_runtime.kafka_client.metadata import TopicInfo
 from tidegate_runtime.kafka_client.stream_creation import OPTION_REFUSED
 from tidegate_runtime.kafka_client.topic_settings import (
     REPLICAS,

@@ -23,7 +23,6 @@ from tidegate.kafka_admin.client import KafkaAdmin, try_again
 from tidegate.kafka_admin.errors import ApiMissing, CoreUnreachable, RequestRefused
 from tidegate.kafka_admin.jumps import read_bounds, read_spans
 from tidegate.kafka_admin.requests import check
-from tidegate.kafka_admin.values import TopicInfo
 from tidegate.stream_hint import streams_hint
 from tidegate_runtime.kafka_client import topic_settings
 from tidegate_runtime.kafka_client.configs import (
@@ -33,6 +32,7 @@ from tidegate_runtime.kafka_client.configs import (
     alter_configs_request,
     describe_configs_request,
 )
+from tidegate_runtime.kafka_client.metadata import TopicInfo
 from tidegate_runtime.kafka_client.retention import RetentionRecords
 from tidegate_runtime.kafka_client.rights import Right
 from tidegate_runtime.kafka_client.stream_creation import (

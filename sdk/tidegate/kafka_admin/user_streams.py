@@ -9,7 +9,7 @@ from tidegate.kafka_admin.client import KafkaAdmin
 from tidegate.kafka_admin.errors import RequestRefused
 from tidegate.kafka_admin.ownership import read_ownerships
 from tidegate.kafka_admin.stream_tail import StreamTail
-from tidegate.kafka_admin.values import TopicInfo
+from tidegate_runtime.kafka_client.metadata import TopicInfo
 from tidegate_wire.fleet_size import SITES_MAX
 from tidegate_wire.internal_streams import OWN_PREFIXES
 from tidegate_wire.kafka.stream_records import STREAMS_STREAM

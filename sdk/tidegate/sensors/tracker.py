@@ -70,10 +70,6 @@ class Sensors:
             if values
         ]
 
-    def by_device(self, event: Event, found: PayloadValues) -> dict[str | None, Sensor]:
-        """Return the sensor of the last value of each `device` in an event."""
-        return {values[0].device: sensor for sensor, values in self.by_sensor(event, found)}
-
     def _identify(self, event: Event, found: PayloadValues, device: str | None, time_ms: int) -> Sensor:
         origin, at = origin_and_position(event)
         key = origin, found.source_fields[0], device, time_ms

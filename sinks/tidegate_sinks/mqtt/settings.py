@@ -1,7 +1,7 @@
 """The settings of the MQTT sink."""
 
 from pathlib import Path
-from typing import ClassVar, Literal, Self
+from typing import Literal, Self
 
 from pydantic import Field, field_validator, model_validator
 
@@ -12,8 +12,6 @@ from tidegate_sinks.settings import SinkSettings
 
 class MqttSettings(SinkSettings):
     """The broker, and how events are published there."""
-
-    deleted_settings: ClassVar = frozenset({"skip_looped"})
 
     broker: str = Field(
         repr=False,

@@ -10,7 +10,3 @@ The sink's interface is at the top, and the rest is grouped by subject:
 - `erasing/` deletes the readings of a device or a site, and keeps them from coming back.
 - Before history is deleted, `retention/guard.py` decides which retention is in force, and whether it works.
 """
-
-from tidegate_runtime.moved_modules import keep_flat_paths
-
-keep_flat_paths(__name__, ("losses", "remapping", "tables", "values", "writing"))

@@ -3,7 +3,7 @@ from pathlib import Path
 from typing import Annotated, Any, Literal, Self
 
 import pytest
-from pydantic import AfterValidator, AliasChoices, BaseModel, ConfigDict, Field, model_validator
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, model_validator
 
 from tidegate_admin.settings.loading import LoadedSettings, Origin, Provenance, load_settings
 from tidegate_runtime.address import Address
@@ -206,25 +206,3 @@ def test_a_file_that_is_not_there_is_one_line(tmp_path: Path) -> None:
     file = tmp_path / "none.toml"
     assert mistakes(file=file) == [f"{file}: can't be read: No such file or directory"]
     assert mistakes(file=tmp_path) == [f"{tmp_path}: can't be read: Is a directory"]
-
-
-class RenamedSettings(BaseModel):
-    pause_s: int = Field(default=1, validation_alias=AliasChoices("pause_s", "pause_seconds"))
-
-
-def test_a_former_name_counts_in_every_place_with_that_places_rank(tmp_path):
-    file = tmp_path / "gate.toml"
-    file.write_text("pause_seconds = 2")
-
-    def pause(flags, **environment):
-        return load_settings(
-            RenamedSettings, component="gate", flags=flags, environment=environment, file=file
-        ).settings.pause_s
-
-    assert pause({}) == 2
-    assert pause({}, TIDEGATE_GATE_PAUSE_SECONDS="3") == 3
-    assert pause({"pause_seconds": "4"}, TIDEGATE_GATE_PAUSE_S="3") == 4
-    with pytest.raises(ConfigError, match="--pause-seconds: 'x' is not a duration"):
-        pause({"pause_seconds": "x"})
-    with pytest.raises(ConfigError, match="are the same setting, pause_s"):
-        pause({"pause_seconds": "4", "pause_s": "5"})

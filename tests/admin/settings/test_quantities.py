@@ -14,7 +14,7 @@ from tidegate_admin.recovery.backup.combining import keeping_data
 from tidegate_admin.settings.loading import ConfigFile, key_lines, load_settings
 from tidegate_admin.settings.models import settings_model
 from tidegate_admin.settings.quantities import in_numbers, quantity_of
-from tidegate_admin.settings.shapes import former_names, nested_model
+from tidegate_admin.settings.shapes import nested_model
 from tidegate_edge.configuration.desired import mistake_in
 from tidegate_edge.settings import EdgeSettings
 from tidegate_edge.upgrade.installer import StepError, trial_seconds
@@ -81,8 +81,6 @@ def test_each_setting_that_names_a_unit_takes_units_and_no_other(component):
             is_number = bool({int, float} & {field.annotation, *get_args(field.annotation)})
             has_unit = re.search(r"(^|(?<!per)_)(ms|s|seconds|minutes|hours|days|bytes|[kmg]i?b)(_|$)", name)
             assert bool(quantity_of(name)) == bool(is_number and has_unit), name
-        if component.name == "edge":  # a fleet file is converted under the names that it uses
-            assert [old for old, name in former_names(model).items() if quantity_of(old) != quantity_of(name)] == []
 
 
 def edge_settings(tmp_path, text, environment=None, **flags):

@@ -51,7 +51,7 @@ def test_help_says_what_tidegate_is_and_groups_every_command_with_its_whole_summ
     del sections["Options"]
     assert [heading.split()[0] for heading in sections][:4] == ["Try", "Run", "Read", "Operate"]
     entries = re.findall(r"^  (\S+) +(.*(?:\n   .*)*)", "".join(sections.values()), re.MULTILINE)
-    assert sorted(name for name, _ in entries) == sorted(set(COMMANDS) - {"node", "passwd", "quorum"})  # former names
+    assert sorted(name for name, _ in entries) == sorted(COMMANDS)
     for name, summary in entries:
         assert re.fullmatch(r"[A-Z][^.]+\.", summary), f"the summary of {name} is not one whole sentence"
 

@@ -221,11 +221,3 @@ def test_a_command_looks_at_every_core_that_it_is_given():
 def test_names_end_in_their_unit_and_then_in_their_bound(component):
     odd = re.compile(r"_(min|max)_|_seconds?(_|$)|_every$|inflight|keep_alive")
     assert [name for name in settings_model(component).model_fields if odd.search(name)] == []
-
-
-@pytest.mark.slow
-def test_a_former_name_works_and_is_not_shown(tmp_path):
-    settings = explain(tmp_path, "core", "--data-dir", "x", "--heartbeat-ms", "77")
-    assert settings["heartbeat_interval_ms"]["value"] == settings["heartbeat_ms"]["value"] == 77
-    assert settings_model(COMPONENTS[0])(data_dir="x", heartbeat_ms=77).heartbeat_ms == 77
-    assert "--heartbeat-ms" not in tidegate("core", "--help").stdout

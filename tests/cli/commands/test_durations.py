@@ -1,4 +1,4 @@
-"""Every duration among the options takes units, each lifetime is --expires, and the former spellings keep working."""
+"""Every duration among the options takes units, and each lifetime is --expires."""
 
 import re
 import time
@@ -28,15 +28,14 @@ def pki(tmp_path):
 
 
 def test_no_option_in_the_help_takes_a_time_only_as_a_number(known):
-    options = [(name, one) for name, command in known.items() for one in command.params if not one.hidden]
+    options = [(name, one) for name, command in known.items() for one in command.params]
     timed = [(name, one) for name, one in options if re.search(r"(^-|-)-?(wait|timeout|seconds|outage)$", one.opts[0])]
     assert len(timed) > 25
     assert [(name, one.opts) for name, one in timed if not one.is_flag and one.metavar != "DURATION"] == []
-    assert not {"--hours", "--days", "--expires-s"} & {one.opts[0] for _, one in options}
 
 
-@pytest.mark.parametrize(("given", "wait_s"), [("10m", 600), ("90", 90), ("0s", 0), ("--all", None)])
-def test_wait_takes_a_unit_also_where_it_was_a_switch(known, given, wait_s):
+@pytest.mark.parametrize(("given", "wait_s"), [("10m", 600), ("90", 90), ("0s", 0)])
+def test_wait_takes_a_unit(known, given, wait_s):
     with known["config apply"].make_context("apply", ["fleet.toml", "--wait", given]) as context:
         assert context.params["wait"] == wait_s
 
@@ -46,9 +45,7 @@ def test_wait_takes_a_unit_also_where_it_was_a_switch(known, given, wait_s):
     [
         ("site add shop", 24),
         ("site add shop --expires 3d", 72),
-        ("site add shop --hours 1.5", 1.5),
         ("device enrol mill/pump --expires 90m", 1.5),
-        ("site add mill/pump --hours 2", 2),
     ],
 )
 def test_a_token_expires_as_asked(pki, line, hours):
@@ -61,9 +58,7 @@ def test_a_token_expires_as_asked(pki, line, hours):
     ("line", "file"),
     [
         ("pki issue app --expires 2w", "app.crt"),
-        ("pki issue app --days 14", "app.crt"),
         ("device issue {} --expires 2w", "sites/mill/pump.crt"),
-        ("site devices {} --days 14", "sites/mill/pump.crt"),
     ],
 )
 def test_a_certificate_expires_as_asked(pki, line, file):
@@ -77,8 +72,7 @@ def test_a_certificate_expires_as_asked(pki, line, file):
     [
         ("site add shop --expires 3", "'3' is not a duration"),
         ("site add shop --expires 2y", "at most 365d"),
-        ("site add shop --hours nan", "not nan"),
-        ("site add shop --expires 2d --hours 3", "--hours is the former name of --expires"),
+        ("site add mill/pump", "mill/pump"),
         ("pki issue app --expires 6m", "at least 1d"),
         ("device revoke mill", "names no device"),
         ("server revoke mill", "mill is a site"),

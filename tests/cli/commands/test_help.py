@@ -10,7 +10,7 @@ import pytest
 from tests.cli.commands.tidegate import in_process
 from tests.support.homes import clean_environment
 from tidegate_admin.trust.contexts.option_names import LOGIN_OPTIONS
-from tidegate_cli.commands.framework import EXTRAS, FORMER_COMMANDS
+from tidegate_cli.commands.framework import EXTRAS
 from tidegate_cli.commands.reference import commands
 
 COMMANDS = dict(commands())
@@ -47,16 +47,6 @@ def test_the_login_options_come_last_in_a_section_of_their_own(words):
 def test_commands_that_sound_alike_name_each_other(one, other):
     for words, named in ((one, other), (other, one)):
         assert f"`tidegate {named}" in " ".join(in_process(*words.split(), "-h").stdout.split())
-
-
-@pytest.mark.parametrize(("former", "today"), FORMER_COMMANDS.items())
-def test_the_help_lists_a_former_commands_successor_in_its_place(former, today):
-    def is_listed(command):
-        *group, name = command.split()
-        assert ("tidegate", *group, name) in COMMANDS
-        return bool(re.search(rf"^  {name}  ", in_process(*group, "-h").stdout, re.MULTILINE))
-
-    assert (is_listed(former), is_listed(today)) == (False, True)
 
 
 def test_every_command_that_does_something_takes_debug():

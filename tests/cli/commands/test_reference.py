@@ -15,7 +15,6 @@ from tidegate_admin.components import COMPONENTS
 from tidegate_admin.settings.loading import flag_for
 from tidegate_admin.settings.models import settings_model
 from tidegate_cli.commands import make_app
-from tidegate_cli.commands.framework import successor_of
 from tidegate_cli.commands.reference import commands, write_pages
 
 DOCS = Path(__file__).parents[3] / "docs" / "reference"
@@ -38,7 +37,7 @@ def test_a_commands_help_begins_with_examples_of_it(words: tuple[str, ...]) -> N
     lines = [line.strip() for line in HELPS[words].splitlines() if line.strip()]
     assert lines[0].startswith("Usage: " + " ".join(words))
     assert lines[1] == "Examples:"
-    assert f"tidegate {successor_of(words[1:]) or ' '.join(words[1:])}" in examples_in(HELPS[words])[0].line
+    assert " ".join(words) in examples_in(HELPS[words])[0].line
 
 
 @pytest.mark.parametrize("call", EXAMPLES, ids=" ".join)

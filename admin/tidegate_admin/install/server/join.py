@@ -15,6 +15,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from tidegate.kafka_admin import KafkaAdmin, nodes
+from tidegate.kafka_admin.health import Health, check_health
 from tidegate_admin.fleet.sites.bridge_client import BridgeClient, pinned_bridge
 from tidegate_admin.install.installation import Installation
 from tidegate_admin.install.preflight import UNCHANGED, check_host, check_ports, check_resolves, listen_addresses
@@ -217,20 +218,20 @@ class Joining:
             return False
         return True
 
-    def put_node_to_work(self, on_progress: OnProgress) -> nodes.Health:
+    def put_node_to_work(self, on_progress: OnProgress) -> Health:
         """Give the running node its vote and its replicas, and return the cluster's health."""
         settings = dict(self.service.settings())
         identity = TlsIdentity(settings["tls_certificate"], settings["tls_key"], settings["tls_authorities"])
         core = ",".join([settings["advertise"], *(voter.partition("@")[2] for voter in settings["voters"])])
 
-        async def grow() -> nodes.Health:
+        async def grow() -> Health:
             async with KafkaAdmin(core, request_timeout_ms=30_000, tls=identity) as admin:
                 shown = ""
                 async for line in nodes.grow(admin, settings["node_id"]):
                     if line != shown:
                         on_progress(NodeGrowing(line))
                     shown = line
-                return await nodes.check_health(admin)
+                return await check_health(admin)
 
         try:
             return asyncio.run(grow())
@@ -239,7 +240,7 @@ class Joining:
             raise
 
 
-def describe_growth(health: nodes.Health) -> str:
+def describe_growth(health: Health) -> str:
     """Say in one line what the cluster survives now that a node has joined."""
     voters = sum(one.votes for one in health.nodes)
     if voters >= nodes.COPIES and not health.fragile:

@@ -91,7 +91,7 @@ BRIDGES_MAX: Final = 1_000
 """The most bridges that are tracked. A bridge that gets a new name at each start must not fill the memory."""
 
 FORGOTTEN_AFTER_MS: Final = 24 * 3_600_000
-"""A bridge of an earlier version is hidden after a day without reports, as it was before `tidegate bridge forget`."""
+"""A bridge of an earlier version is hidden after a day without reports."""
 
 _RATE_WINDOW_S: Final = 12.0
 

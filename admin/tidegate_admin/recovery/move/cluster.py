@@ -11,9 +11,9 @@ from tidegate.kafka_admin import KafkaAdmin, requests
 from tidegate.kafka_admin.errors import CoreUnreachable, RequestRefused
 from tidegate.kafka_admin.jumps import read_bounds
 from tidegate.kafka_admin.streams import alter_settings
-from tidegate.kafka_admin.values import TopicInfo
 from tidegate_runtime.kafka_client.fetch import fetch_request, read_fetched
 from tidegate_runtime.kafka_client.login import Login
+from tidegate_runtime.kafka_client.metadata import TopicInfo
 from tidegate_runtime.kafka_client.retries import RETRIABLE, retrying
 from tidegate_runtime.kafka_client.rights import Right, grant_hint
 from tidegate_wire.errors import TidegateError

@@ -18,11 +18,11 @@ from tidegate.kafka_admin.streams import (
     describe_streams,
     read_defaults,
 )
-from tidegate.kafka_admin.values import TopicInfo
 from tidegate_admin.fleet.sites.sync import some_names
 from tidegate_admin.recovery.move.checks import Obstacle, missing_right
 from tidegate_admin.recovery.move.cluster import Cluster
 from tidegate_admin.recovery.move.copy_rules import kind_of
+from tidegate_runtime.kafka_client.metadata import TopicInfo
 from tidegate_runtime.kafka_client.rights import Right
 from tidegate_runtime.kafka_client.stream_creation import OPTION_REFUSED, create_topic_request, read_created
 from tidegate_runtime.kafka_client.topic_settings import (
