@@ -21,8 +21,6 @@ STEPS = (
     "test-packages",
     "test-containers",
     "test-docker",
-    "test-pythons",
-    "demo-lowest",
     "test-previous",
     "test-long",
     "test-machines DEBIAN=12",

@@ -11,10 +11,10 @@ from confluent_kafka import KafkaError, KafkaException, Producer
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate.kafka_admin.groups import delete_group
 from tidegate.kafka_admin.streams import delete_stream
-from tidegate.kafka_admin.values import ClusterInfo
 from tidegate.kafka_settings import login_settings
 from tidegate_devtools.local.core_access import CoreAccess
 from tidegate_devtools.local.topology import Names
+from tidegate_runtime.kafka_client.metadata import ClusterInfo
 from tidegate_runtime.kafka_client.stream_creation import create_topic_request, read_created
 from tidegate_runtime.kafka_client.topic_settings import StreamOptions
 from tidegate_wire.errors import RefusedError, TidegateError, UnreachableError
