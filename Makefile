@@ -1,7 +1,10 @@
-# Two commands do everything on a fresh machine with Python >= 3.11 and make: `make demo` and `make test`.
+# Two commands do everything on a fresh machine with Python 3.15 and make: `make demo` and `make test`.
 PYTHON ?= python3
 VENV ?= .venv
 BIN := $(VENV)/bin
+CHECK_PYTHON := $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 15))' || { \
+  echo "error: Tidegate needs Python 3.15, and $(PYTHON) is $$($(PYTHON) --version 2>&1)" >&2; \
+  echo "hint: install it as docs/install/pip.md says, and add PYTHON=/path/to/python3.15 to this command" >&2; exit 2; }
 
 # uv installs in a tenth of pip's time; pip does where there is no uv, or it does not reach the packages.
 PIP := $(BIN)/pip install --quiet --disable-pip-version-check
@@ -13,10 +16,12 @@ PYTEST := $(BIN)/pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder $(O
 # The tests start thousands of processes; without cached bytecode each one compiles all that it imports.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo demo-kafka dev test test-promises test-due test-rest test-packages test-containers test-docker images test-previous test-long test-all test-pythons test-planted mutants test-loaded release-check site-programs faults simulate soak check demo-lowest lint bench docs picture packages test-machines clean
+.PHONY: demo demo-kafka dev test test-promises test-due test-rest test-packages test-containers test-docker images test-previous test-long test-all test-planted mutants test-loaded release-check site-programs faults simulate soak check lint bench docs picture packages test-machines clean
 
+# venv would keep the links to an earlier Python.
 $(VENV)/installed: pyproject.toml
-	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Tidegate needs Python >= 3.11; set PYTHON=/path/to/python3.11")'
+	@$(CHECK_PYTHON)
+	rm -f $(BIN)/python*
 	$(PYTHON) -m venv $(VENV)
 	{ $(PIP) --only-binary :all: uv && $(BIN)/uv pip install --quiet --compile-bytecode --python $(BIN)/python --editable '.[dev]'; } \
 	  || $(PIP) --editable '.[dev]'
@@ -41,14 +46,6 @@ $(KAFKA_JARS):
 # The demo on three Apache Kafka nodes. The first run downloads 45 MB from Maven Central.
 demo-kafka: $(KAFKA_JARS) $(VENV)/installed
 	$(BIN)/tidegate demo --apache-kafka $(KAFKA_JARS)
-
-# The demo with the lowest version of each dependency that pyproject.toml allows.
-demo-lowest: $(VENV)/installed
-	$(BIN)/uv venv --quiet --clear --python $(BIN)/python build/lowest
-	env -u UV_CONSTRAINT $(BIN)/uv pip install --quiet --compile-bytecode --python build/lowest/bin/python \
-	  --resolution lowest-direct --only-binary :all: --no-binary tidegate '.[all]'
-	build/lowest/bin/python -m tests.support.import_all
-	build/lowest/bin/tidegate demo
 
 dev: $(VENV)/installed
 	$(BIN)/tidegate dev --tui
@@ -89,14 +86,6 @@ test-previous: $(VENV)/installed
 # The tests that are too long for every commit. `make test-machines` runs those that boot machines.
 test-long: $(VENV)/installed
 	$(PYTEST) --dist worksteal -m long --ignore tests/machines $(SELECT)
-
-# The newest Python repeats the short tests and the demo, and Debian 13's repeats the demo. .ci/setup installs both.
-# conda-forge builds Python without RWF_NOWAIT, which one test needs.
-on_python = PYTHON="$(CURDIR)/build/python-$(1)/bin/python" VENV=build/venv-$(1)
-test-pythons:
-	$(MAKE) $(call on_python,3.15) test demo \
-	  SELECT=--deselect=tests/core/test_scrubber.py::test_what_was_not_cached_is_not_cached_after_it_was_read
-	$(MAKE) $(call on_python,3.13) demo
 
 # Each planted bug must fail its test.
 test-planted: $(VENV)/installed
@@ -154,7 +143,7 @@ check: lint test docs test-rest test-packages test-containers
 
 # Building the packages needs only uv, and not the development environment.
 build/packaging/installed: .ci/constraints.txt
-	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Tidegate needs Python >= 3.11; set PYTHON=/path/to/python3.11")'
+	@$(CHECK_PYTHON)
 	$(PYTHON) -m venv --clear $(@D)
 	$(@D)/bin/pip install --quiet --disable-pip-version-check --only-binary :all: --constraint $< uv
 	touch $@
