@@ -12,7 +12,10 @@ The interface is at the top, and `gateway.py` sends the commands. The rest is gr
     kafka_admin/   the Kafka admin client
 """
 
+from importlib import import_module as _import_module
 from typing import TYPE_CHECKING, Any
+
+lazy from tidegate_wire.extras import install_command as _install_command
 
 if TYPE_CHECKING:
     from tidegate.blocking import BlockingConsumer
@@ -66,20 +69,16 @@ _MODULES = {
 
 
 def _load(name: str) -> Any:
-    """Import a name on first use, so that the command can print its help without loading a Kafka client."""
+    """Import a name on first use, as `lazy import` would, but say how to install the Kafka client if it is missing."""
     if name not in _MODULES:
         raise AttributeError(f"module 'tidegate' has no attribute {name!r}")
-    import importlib  # noqa: PLC0415 # as above
-
     try:
-        return getattr(importlib.import_module(_MODULES[name]), name)
+        return getattr(_import_module(_MODULES[name]), name)
     except ModuleNotFoundError as error:
         if error.name != "confluent_kafka":
             raise
-        from tidegate_wire.extras import install_command  # noqa: PLC0415 # it is no name of the SDK
-
         raise ModuleNotFoundError(
-            f"tidegate.{name} needs confluent-kafka: {install_command('sdk')}", name=error.name
+            f"tidegate.{name} needs confluent-kafka: {_install_command('sdk')}", name=error.name
         ) from error
 
 

@@ -28,7 +28,6 @@ from tidegate_admin.settings.shapes import SettingKind, shape_of
 from tidegate_admin.trust.contexts.option_names import LOGIN_OPTIONS
 from tidegate_cli.commands.component_examples import EXAMPLES
 from tidegate_cli.commands.framework import LOGIN_SECTION
-from tidegate_cli.commands.loading import compiled_on_use
 from tidegate_cli.commands.notices import show_notices
 from tidegate_cli.commands.tls_options import ContextName
 from tidegate_runtime.container_volume import volume
@@ -78,7 +77,7 @@ def run_component(call: ComponentCall) -> None:
     configure_logs(settings)
     gc.disable()  # importing creates no garbage
     # The Kafka schemas import hypothesis if it is installed, as it is for the tests, which slows the start.
-    with extra_required(" ".join(call.component.words), call.component.name), left_out("hypothesis"), compiled_on_use():
+    with extra_required(" ".join(call.component.words), call.component.name), left_out("hypothesis"):
         service = importlib.import_module(f"{call.component.package}.service")
         run = _runner(service.run, call, settings)
     gc.freeze()  # imported objects live forever, so later collections need not scan them

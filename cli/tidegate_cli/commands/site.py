@@ -43,6 +43,8 @@ from tidegate_cli.commands.terminal import table
 from tidegate_cli.commands.tls_options import ask_core, find_cluster, with_ca_dir, with_login
 from tidegate_runtime.csv_tables import csv_text
 from tidegate_wire.errors import ConfigError
+lazy from tidegate_admin.fleet.sites import events, removal
+lazy from tidegate_admin.fleet.sites.diagnostics import uplink_states
 lazy from tidegate_admin.install.server.layout import ServerLayout
 lazy from tidegate_admin.recovery.backup.recovery import recover
 lazy from tidegate_admin.trust.contexts.store import ContextFile
@@ -269,8 +271,7 @@ def _list(
     uplinks: Mapping[str, str] = {}
     if with_uplink:
         with extra_required("site list --uplink", "sdk"):
-            from tidegate_admin.fleet.sites.diagnostics import uplink_states  # noqa: PLC0415 # nor a Kafka client
-        uplinks = finished(uplink_states(*find_cluster(core, login), directory))
+            uplinks = finished(uplink_states(*find_cluster(core, login), directory))
     if as_json:
         fields = {
             name: one._asdict() | ({"uplink": uplinks.get(name)} if with_uplink else {})
@@ -354,9 +355,7 @@ def _remove(
             registry.revoke(name, remove=True, force=force)
         say(f"{name} is revoked and removed; its events are kept")
         return
-    with extra_required("site remove --delete-events", "admin"):
-        from tidegate_admin.fleet.sites import events, removal  # noqa: PLC0415 # nor a Kafka client
-    with site_registry(directory, bridges) as registry:
+    with extra_required("site remove --delete-events", "admin"), site_registry(directory, bridges) as registry:
         address, login = find_cluster(core, login)
         core = removal.cluster_of_site(address, login, directory, is_given=bool(core), needed_by="--delete-events")
         streams = ask_core(core, login, partial(removal.streams_to_erase, streams=streams))
