@@ -19,7 +19,7 @@ def build_files(targets, dist, is_fast):
     if not (file := dist.parent / "empty.deb").exists():
         fields = {"Package": "empty", "Version": "1", "Architecture": "amd64", "Description": "empty"}
         deb.pack(dist.parent / "tree", fields, file, is_fast=True)
-    return {"bookworm": [file]}
+    return [file]
 build.build_files = build_files
 build.main()
 """
@@ -27,7 +27,7 @@ build.main()
 
 def build(dist, home, *options, **variables):
     variables |= {"XDG_DATA_HOME": str(home), "PYTHONPATH": str(Path(__file__).parents[1] / "packaging/debian")}
-    command = [sys.executable, "-c", BUILD, f"--dist={dist}", *options, "edge:12:amd64"]
+    command = [sys.executable, "-c", BUILD, f"--dist={dist}", *options, "edge:amd64"]
     done = subprocess.run(command, env=os.environ | variables, capture_output=True, text=True, check=False)
     return done.returncode, done.stdout + done.stderr
 

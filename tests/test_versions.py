@@ -53,7 +53,7 @@ def test_later_commits_sort_higher_for_pip_and_apt_in_one_second_with_a_wrong_cl
     versions += [commit(checkout, release="0.2.0"), commit(checkout), commit(checkout, release="0.2.1.dev")]
     assert versions[1].startswith("0.2.0.dev20260314120000+g")
     assert versions[-3] == "0.2.0"
-    script = "import deb, sys; print(*map(deb.Target('edge', '12', 'arm64').revised, sys.argv[1:]))"
+    script = "import deb, sys; print(*map(deb.revised, sys.argv[1:]))"
     of_debian = run(ROOT / "packaging/debian", sys.executable, "-c", script, *versions).split()
     assert all(Version(earlier) < Version(later) for earlier, later in pairwise(versions))
     for earlier, later in pairwise(of_debian):

@@ -1,7 +1,7 @@
 """Builds Tidegate's Debian packages and a signed apt repository. `make packages` runs it.
 
-A package is a virtual environment of the system's Python in /usr/lib/tidegate. All dependencies are wheels, so any
-machine can build for every release and architecture.
+A package is a virtual environment in /usr/lib/tidegate. Its interpreter and its libraries are two further packages
+(dependencies.py). Nothing is compiled, so any machine can build for every architecture.
 """
 
 import argparse
@@ -12,15 +12,15 @@ import shutil
 import sys
 import tempfile
 import zipfile
-from collections import defaultdict
 from importlib.metadata import Distribution
 from pathlib import Path
 from typing import Final
 
-from deb import CHECKOUT, DEBIAN, EXTRAS, MACHINES, BuildError, Target, add_script, pack, script_text, uv, write
-from dependencies import Dependencies, build_dependencies, licence_of
+from deb import CHECKOUT, EXTRAS, MACHINES, BuildError, Target, add_script, pack, revised, uv, write
+from dependencies import Dependencies, build_interpreter, build_libraries, licence_of
 from repository import build_repository_package, publish
 from signing import signing_key
+lazy import interpreter
 
 _HOME: Final = "usr/lib/tidegate"
 _PROGRAM: Final = f"""#!/{_HOME}/bin/python
@@ -30,6 +30,8 @@ from tidegate_cli.commands import main
 
 sys.exit(main())
 """
+_SYSTEM_PYTHON: Final = "python3 | python3.13 | python3.11"
+"""The installer needs it. A site that began before 0.7.0 may have only one of the last two, and can't fetch python3."""
 _DESCRIPTIONS: Final = {
     "edge": "store-and-forward MQTT broker for a site\n"
     " The edge receives MQTT messages from devices, stores them on disk, and\n"
@@ -40,12 +42,14 @@ _DESCRIPTIONS: Final = {
 }
 
 
-def build_package(target: Target, wheel: Path, dependencies: Dependencies, output: Path, *, is_fast: bool) -> Path:
+def build_package(
+    target: Target, wheel: Path, python: Dependencies, libraries: Dependencies, output: Path, *, is_fast: bool
+) -> Path:
     """Build the package with Tidegate's own code, and return its file."""
     with tempfile.TemporaryDirectory() as directory, zipfile.ZipFile(wheel) as archive:
         tree = Path(directory, "tree")
         home = tree / _HOME
-        code = home / f"lib/python{target.python}/site-packages"
+        code = home / interpreter.LIBRARY / "site-packages"
         archive.extractall(code)
         for shared in list(code.glob("tidegate-*.data")):  # the alert rules and the dashboards
             if target.role == "server":
@@ -58,10 +62,10 @@ def build_package(target: Target, wheel: Path, dependencies: Dependencies, outpu
         # Without a RECORD, pip refuses to remove these files. Tidegate reads INSTALLER to word its hints.
         (about / "RECORD").unlink()
         write(about / "INSTALLER", f"{target.package}\n")
-        write(code / "dependencies.pth", f"{dependencies.folder}\n")
-        write(home / "pyvenv.cfg", "home = /usr/bin\ninclude-system-site-packages = false\n")
+        write(code / "dependencies.pth", f"{libraries.folder}\n")
+        write(home / "pyvenv.cfg", f"home = {python.folder}/bin\ninclude-system-site-packages = false\n")
         write(home / "bin/tidegate", _PROGRAM, 0o755)
-        (home / "bin/python").symlink_to(f"../../../bin/python{target.python}")
+        (home / "bin/python").symlink_to(f"../../{python.package}/{interpreter.PROGRAM}")
         (tree / "usr/bin").mkdir()
         (tree / "usr/bin/tidegate").symlink_to("../lib/tidegate/bin/tidegate")
         # This unit does nothing without a token file, so it is always enabled.
@@ -70,19 +74,17 @@ def build_package(target: Target, wheel: Path, dependencies: Dependencies, outpu
         (wants := tree / "usr/lib/systemd/system/multi-user.target.wants").mkdir()
         (wants / join).symlink_to(f"../{join}")
         for script in ("postinst", "prerm", "postrm"):
-            add_script(tree, script, script)
+            add_script(tree, f"DEBIAN/{script}", script, dependencies=f"{python.folder} {libraries.folder}")
+        depends = [python.package, libraries.package]
         if target.role == "edge":
-            write(home / "bin/pin", script_text("pin"), 0o755)
-        releases = " ".join(f"{debian}:{python}" for debian, (_, python, _) in DEBIAN.items())
-        write(home / "bin/check-removal", script_text("check-removal", releases=releases), 0o755)
-        # It is no conffile, so that it goes with the script in a removal or a rollback.
-        write(tree / "etc/apt/apt.conf.d/50tidegate-removal", script_text("check-removal.conf"))
+            add_script(tree, f"{_HOME}/bin/pin", "pin")
+            depends.append(_SYSTEM_PYTHON)
         others = ", ".join(f"tidegate-{role}" for role in EXTRAS if role != target.role)
         fields = {
             "Package": target.package,
-            "Version": target.revised(tidegate.version),
+            "Version": revised(tidegate.version),
             "Architecture": target.architecture,
-            "Depends": f"{dependencies.package}, python{target.python}, ca-certificates",
+            "Depends": ", ".join(depends),
             "Recommends": "sqlite3" if target.role == "edge" else "sqlite3, iproute2",
             "Conflicts": others,
             "Replaces": others,
@@ -99,10 +101,10 @@ def build(targets: list[Target], dist: Path, chosen_key: str | None, url: str | 
     if is_required:
         with signing_key(chosen_key, repository):  # a wrong key fails before the long part
             pass
-    by_suite = build_files(targets, dist, is_fast=is_fast)
+    files = build_files(targets, dist, is_fast=is_fast)
     try:
         with signing_key(chosen_key, repository) as key:
-            publish(repository, by_suite, key)
+            publish(repository, files, key)
             if url:
                 for target in targets:
                     print(os.path.relpath(build_repository_package(target, url, key, dist / target.folder)))
@@ -118,34 +120,35 @@ def _instructions(dist: str, url: str | None) -> str:
     steps = [
         f"Copy it to the web server at {url}, pool/ before dists/." if url else "Copy it to any static web server.",
         *([] if url else ["Build again with its address: make packages APT_URL=http://apt.example.com"]),
-        f"Copy tidegate-edge*.deb to a site, from the folder {dist}/debian-* for its system.",
+        f"Copy tidegate-edge*.deb to a site, from the folder {dist}/debian-* for its architecture.",
         "Run this there: sudo apt install ./tidegate-edge*.deb",
     ]
     title = f"\n{dist}/apt is a signed apt repository. To install sites that `tidegate site upgrade` can upgrade:"
     return "\n".join([title, *(f"  {number}. {step}" for number, step in enumerate(steps, 1))])
 
 
-def build_files(targets: list[Target], dist: Path, *, is_fast: bool) -> dict[str, list[Path]]:
-    """Build each target into a folder, which then holds only the files to install. Return the files of each suite."""
-    by_suite = defaultdict(list)
+def build_files(targets: list[Target], dist: Path, *, is_fast: bool) -> list[Path]:
+    """Build each target into a folder, which then holds only the files to install. Return all the files."""
+    files = []
     with tempfile.TemporaryDirectory() as directory:
         uv("build", "--wheel", f"--build-constraints={CHECKOUT}/.ci/constraints.txt", f"--out-dir={directory}")
         (wheel,) = Path(directory).glob("*.whl")
         for target in targets:
-            dependencies = build_dependencies(target, wheel, is_fast=is_fast)
+            python = build_interpreter(target, is_fast=is_fast)
+            libraries = build_libraries(target, wheel, is_fast=is_fast)
             output = dist / target.folder
             for earlier in output.glob(f"{target.package}*.deb"):
                 earlier.unlink()
-            package = build_package(target, wheel, dependencies, output, is_fast=is_fast)
-            for file in (package, Path(shutil.copy(dependencies.file, output))):
+            package = build_package(target, wheel, python, libraries, output, is_fast=is_fast)
+            for file in (package, python.file.copy_into(output), libraries.file.copy_into(output)):
                 print(f"{os.path.relpath(file)} ({file.stat().st_size / 1e6:.1f} MB)", flush=True)
-                by_suite[target.codename].append(file)
-    return by_suite
+                files.append(file)
+    return files
 
 
 def main() -> None:
     """Parse the options and build."""
-    known = {":".join(words): Target(*words) for words in itertools.product(EXTRAS, DEBIAN, MACHINES)}
+    known = {":".join(words): Target(*words) for words in itertools.product(EXTRAS, MACHINES)}
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("targets", nargs="*", help=f"the packages to build, by default all: {' '.join(known)}")
     parser.add_argument("--dist", type=Path, default=CHECKOUT / "dist", help="the folder to write to")

@@ -12,10 +12,11 @@ from typing import Final
 CHECKOUT: Final = Path(__file__).resolve().parents[2]
 SCRIPTS: Final = Path(__file__).with_name("scripts")
 
+# The modules that the container images use too are one folder up. They are imported lazily, and so after this line.
+sys.path.append(str(CHECKOUT / "packaging"))
+
 EXTRAS: Final = {"edge": "edge", "server": "all"}
 """The extra that each package contains."""
-DEBIAN: Final = {"12": ("bookworm", "3.11", "2_36"), "13": ("trixie", "3.13", "2_40")}
-"""Each release's code name, its Python, and the newest manylinux tag that uv knows for its C library."""
 MACHINES: Final = {"amd64": "x86_64", "arm64": "aarch64"}
 
 
@@ -25,10 +26,9 @@ class BuildError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """A package for one Debian release and one architecture."""
+    """A package for one architecture. It serves Debian 12 and 13."""
 
     role: str
-    debian: str
     architecture: str
 
     @property
@@ -38,32 +38,17 @@ class Target:
 
     @property
     def folder(self) -> str:
-        """The name of the folder with the files for this release and architecture."""
-        return f"debian-{self.debian}-{self.architecture}"
-
-    @property
-    def codename(self) -> str:
-        """The release's code name, which is its suite in the apt repository."""
-        return DEBIAN[self.debian][0]
-
-    @property
-    def python(self) -> str:
-        """The version of the release's Python."""
-        return DEBIAN[self.debian][1]
-
-    @property
-    def uv_options(self) -> list[str]:
-        """The options with which uv chooses wheels for the target, whatever machine it runs on."""
-        platform = f"{MACHINES[self.architecture]}-manylinux_{DEBIAN[self.debian][2]}"
-        return [f"--python-version={self.python}", f"--python-platform={platform}", f"--python={sys.executable}"]
+        """The name of the folder with the files for this architecture."""
+        return f"debian-{self.architecture}"
 
     def file_name(self, package: str, version: str) -> str:
         """The name of a package's file, by Debian's convention."""
-        return f"{package}_{self.revised(version)}_{self.architecture}.deb"
+        return f"{package}_{revised(version)}_{self.architecture}.deb"
 
-    def revised(self, version: str) -> str:
-        """A Python version as a Debian version that sorts the same way, and higher on a later Debian release."""
-        return f"{version.replace('.dev', '~dev').replace('.post', '+post')}-1+deb{self.debian}"
+
+def revised(version: str) -> str:
+    """A Python version as a Debian version that sorts the same way."""
+    return f"{version.replace('.dev', '~dev').replace('.post', '+post')}-1"
 
 
 def run(*command: object, stdin: str = "", cwd: Path = CHECKOUT, **environment: str) -> str:
@@ -92,17 +77,12 @@ def write(path: Path, text: str, mode: int = 0o644) -> None:
     path.chmod(mode)
 
 
-def script_text(source: str, **values: str) -> str:
-    """Return a file from scripts/, with each @NAME@ replaced by its value."""
+def add_script(tree: Path, path: str, source: str, **values: str) -> None:
+    """Add a file from scripts/ to a package, with each @NAME@ replaced by its value."""
     text = (SCRIPTS / source).read_text(encoding="utf-8")
     for key, value in values.items():
         text = text.replace(f"@{key.upper()}@", value)
-    return text
-
-
-def add_script(tree: Path, name: str, source: str, **values: str) -> None:
-    """Add a file from scripts/ as a maintainer script."""
-    write(tree / "DEBIAN" / name, script_text(source, **values), 0o755)
+    write(tree / path, text, 0o755)
 
 
 def pack(tree: Path, fields: Mapping[str, str], file: Path, *, is_fast: bool) -> None:

@@ -1,23 +1,36 @@
-"""Builds the package that holds a target's Python dependencies.
+"""Builds the two packages that Tidegate's own package depends on: its interpreter, and its Python libraries.
 
-Its name ends in a hash of its contents, as a kernel package's ends in its version. So apt downloads it only when a
-dependency changes, and can install any version of Tidegate, while the running one keeps its own dependencies.
+Each name ends in a hash of the contents, as a kernel package's ends in its version. So apt downloads such a package
+only when it changes, and can install any version of Tidegate, while the running one keeps its own dependencies.
+
+The installers that the sites already have set three rules (edge/tidegate_edge/upgrade/installer.py):
+
+- They keep a package for a rollback, and remove it later, only if it is named tidegate-edge-deps-WORD. Its files must
+  be in the folder of that name in /usr/lib.
+- They remove these packages in any order, so neither may depend on the other.
+- They reach only Tidegate's repository, so a site must already have each Debian package that is needed.
 """
 
 import hashlib
 import shutil
+import sys
 import tempfile
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from importlib.metadata import Distribution, distributions
 from pathlib import Path
 from typing import Final
 
-from deb import CHECKOUT, EXTRAS, SCRIPTS, BuildError, Target, add_script, pack, uv, write
+from deb import CHECKOUT, EXTRAS, MACHINES, SCRIPTS, BuildError, Target, add_script, pack, revised, uv, write
+lazy import interpreter
 
 _PINS: Final = CHECKOUT / ".ci/constraints.txt"
 _CACHE: Final = CHECKOUT / "build/packages"
-_LAYOUT: Final = 1
-"""Raise this when a change to this file changes what the package contains."""
+_LAYOUT: Final = 2
+"""Raise this when a change to this file changes what the packages contain."""
+_GLIBC: Final = "2_36"
+"""The version of Debian 12's C library, as in a manylinux tag."""
 _UNUSED: Final = ("bin", ".lock", "zstandard/_cffi*.so", "pyarrow/tests", "pyarrow/include", "pyarrow/src")
 _LICENCE_NAMES: Final = ("licen", "copying", "notice", "edl-", "epl-")
 
@@ -35,48 +48,87 @@ class Dependencies:
         return f"/usr/lib/{self.package}"
 
 
-def build_dependencies(target: Target, wheel: Path, *, is_fast: bool) -> Dependencies:
-    """Return the package of the pinned dependencies of Tidegate's wheel. It is kept in build/ for the next time."""
+def build_interpreter(target: Target, *, is_fast: bool) -> Dependencies:
+    """Return the package of the pinned Python."""
+    contents = (interpreter.fingerprint(target.architecture), interpreter.DEBIAN_PACKAGES)
+    return _cached(target, f"py{_digest(contents)}", partial(_lay_out_interpreter, target), is_fast=is_fast)
+
+
+def build_libraries(target: Target, wheel: Path, *, is_fast: bool) -> Dependencies:
+    """Return the package of the pinned dependencies of Tidegate's wheel."""
     pins = _resolve(target, wheel)
-    scripts = [path.read_text(encoding="utf-8") for path in sorted(SCRIPTS.glob("dependencies.*"))]
-    digest = hashlib.sha256(repr((_LAYOUT, target.python, pins, scripts)).encode()).hexdigest()[:8]
-    package = f"{target.package}-deps-{digest}"
+    contents = (interpreter.VERSION, pins, _UNUSED)
+    return _cached(target, _digest(contents), partial(_lay_out_libraries, target, pins), is_fast=is_fast)
+
+
+def _digest(contents: object) -> str:
+    script = (SCRIPTS / "dependencies.prerm").read_text(encoding="utf-8")
+    return hashlib.sha256(repr((_LAYOUT, script, contents)).encode()).hexdigest()[:8]
+
+
+def _cached(
+    target: Target, suffix: str, lay_out: Callable[[Dependencies, Path], dict[str, str]], *, is_fast: bool
+) -> Dependencies:
+    """Build a package, unless build/ has it. `lay_out` writes its files to a tree, and returns its own fields."""
+    package = f"{target.package}-deps-{suffix}"
     built = Dependencies(package, _CACHE / ("fast" if is_fast else "small") / target.file_name(package, "1"))
     if not built.file.exists():
         with tempfile.TemporaryDirectory() as directory:
-            _build(target, pins, built, Path(directory, "tree"), is_fast=is_fast)
+            tree = Path(directory, "tree")
+            fields = {"Package": package, "Version": revised("1"), "Architecture": target.architecture}
+            fields |= lay_out(built, tree)
+            add_script(tree, "DEBIAN/prerm", "dependencies.prerm", folder=built.folder)
+            pack(tree, fields, built.file, is_fast=is_fast)
     return built
 
 
-def _resolve(target: Target, wheel: Path) -> list[str]:
-    options = ("--no-header", "--no-annotate", "--no-emit-package=tidegate", "--only-binary=:all:")
-    wanted = f"tidegate[{EXTRAS[target.role]}] @ {wheel.as_uri()}"
-    pins = uv("--no-progress", "pip", "compile", "-", "-c", _PINS, *options, *target.uv_options, stdin=wanted).split()
-    if loose := sorted(set(pins) - set(_PINS.read_text(encoding="utf-8").split())):
-        raise BuildError(f"these dependencies are not pinned: {', '.join(loose)}; add them to {_PINS}")
-    return pins
+def _lay_out_interpreter(target: Target, built: Dependencies, tree: Path) -> dict[str, str]:
+    try:
+        interpreter.lay_out(target.architecture, tree, built.folder)
+        write(tree / "usr/share/doc" / built.package / "copyright", interpreter.licences(target.architecture))
+    except interpreter.InterpreterError as error:
+        raise BuildError(str(error)) from error
+    pins = (f"{pin.name}=={pin.version}" for pin in interpreter.pins(target.architecture))
+    return {
+        # A minimal Debian 12 may lack tzdata, and only a setting that names a time zone needs it.
+        "Depends": ", ".join(name for name in interpreter.DEBIAN_PACKAGES if name != "tzdata"),
+        "Recommends": "tzdata",
+        "Description": "\n ".join([f"Python interpreter for {target.package}", *pins]),
+    }
 
 
-def _build(target: Target, pins: list[str], built: Dependencies, tree: Path, *, is_fast: bool) -> None:
+def _lay_out_libraries(target: Target, pins: list[str], built: Dependencies, tree: Path) -> dict[str, str]:
     folder = tree / built.folder.lstrip("/")
-    options = ("--no-deps", "--only-binary=:all:", "--link-mode=copy", f"--target={folder}")
-    uv("pip", "install", *options, *target.uv_options, *pins)
+    uv("pip", "install", "--no-deps", "--link-mode=copy", f"--target={folder}", *_choice_of_wheels(target), *pins)
     for path in [path for pattern in _UNUSED for path in folder.glob(pattern)]:
         shutil.rmtree(path) if path.is_dir() else path.unlink()
     installed = sorted(distributions(path=[str(folder)]), key=lambda one: one.name.lower())
     write(tree / "usr/share/doc" / built.package / "copyright", "\n".join(map(licence_of, installed)))
     for record in folder.glob("*.dist-info/RECORD"):  # it lists scripts that hold a path of the building machine
         record.unlink()
-    for script in ("postinst", "prerm"):
-        add_script(tree, script, f"dependencies.{script}", folder=built.folder, python=target.python)
-    fields = {
-        "Package": built.package,
-        "Version": target.revised("1"),
-        "Architecture": target.architecture,
-        "Depends": f"python{target.python}, libc6, libgcc-s1, libstdc++6, zlib1g",
-        "Description": f"Python libraries for {target.package}\n " + "\n ".join(pins),
+    return {
+        "Depends": f"libc6 (>= {_GLIBC.replace('_', '.')}), libgcc-s1, libstdc++6, zlib1g",
+        "Description": "\n ".join([f"Python libraries for {target.package}", *pins]),
     }
-    pack(tree, fields, built.file, is_fast=is_fast)
+
+
+def _resolve(target: Target, wheel: Path) -> list[str]:
+    options = ("--no-header", "--no-annotate", "--no-emit-package=tidegate", *_choice_of_wheels(target))
+    wanted = f"tidegate[{EXTRAS[target.role]}] @ {wheel.as_uri()}"
+    pins = uv("--no-progress", "pip", "compile", "-", "-c", _PINS, *options, stdin=wanted).split()
+    if loose := sorted(set(pins) - set(_PINS.read_text(encoding="utf-8").split())):
+        raise BuildError(f"these dependencies are not pinned: {', '.join(loose)}; add them to {_PINS}")
+    return pins
+
+
+def _choice_of_wheels(target: Target) -> list[str]:
+    """The options with which uv chooses wheels for the target, whatever machine it runs on."""
+    return [
+        "--only-binary=:all:",
+        f"--python-version={interpreter.VERSION}",
+        f"--python-platform={MACHINES[target.architecture]}-manylinux_{_GLIBC}",
+        f"--python={sys.executable}",
+    ]
 
 
 def licence_of(library: Distribution) -> str:

@@ -5,13 +5,14 @@ import gzip
 import shutil
 import tempfile
 import time
-from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from deb import EXTRAS, MACHINES, BuildError, Target, pack, run, write
+from deb import EXTRAS, MACHINES, BuildError, Target, pack, revised, run, write
 
 KEY_NAME: Final = "tidegate.asc"
+SUITES: Final = ("bookworm", "trixie")
+"""The machines' apt sources name their Debian release. Each build adds the same files to both suites."""
 
 
 def export_key(key: str) -> str:
@@ -23,9 +24,9 @@ def export_key(key: str) -> str:
     return run("gpg", "--batch", "--armor", "--export", "--", key)
 
 
-def publish(repository: Path, files: Mapping[str, list[Path]], key: str) -> None:
-    """Add the files of each suite, and sign its index. Earlier versions stay, so that a machine can go back."""
-    for suite, packages in files.items():
+def publish(repository: Path, packages: list[Path], key: str) -> None:
+    """Add the packages to each suite, and sign its index. Earlier versions stay, so that a machine can go back."""
+    for suite in SUITES:
         pool = repository / "pool" / suite
         pool.mkdir(parents=True, exist_ok=True)
         for package in packages:
@@ -43,13 +44,13 @@ def build_repository_package(target: Target, url: str, key: str, output: Path) -
     keyring, name = f"/etc/apt/keyrings/{KEY_NAME}", f"{target.package}-repository"
     files = {
         keyring: export_key(key),
-        "/etc/apt/sources.list.d/tidegate.list": f"deb [signed-by={keyring}] {url} {target.codename} main\n",
+        "/etc/apt/sources.list.d/tidegate.list": f"deb [signed-by={keyring}] {url} {SUITES[0]} main\n",
     }
     version = time.strftime("%Y%m%d.%H%M%S", time.gmtime())  # the address may change without a commit
     others = ", ".join(f"tidegate-{role}-repository" for role in EXTRAS if role != target.role)
     fields = {
         "Package": name,
-        "Version": target.revised(version),
+        "Version": revised(version),
         "Architecture": target.architecture,
         "Conflicts": others,
         "Replaces": others,

@@ -58,35 +58,6 @@ def bootable_root(debian: int) -> Path:
     )
 
 
-def upgrade_repository(debian: int) -> Path:
-    """A flat, unsigned apt repository with the packages that upgrade `bootable_root` to the next release."""
-    root = bootable_root(debian)
-
-    def build(folder: Path) -> None:
-        (state := folder / "state").mkdir()
-        (mirror,) = _mirror() or ["http://deb.debian.org/debian"]
-        keyring = root / "usr/share/keyrings/debian-archive-keyring.gpg"
-        (state / "next.list").write_text(f"deb [signed-by={keyring}] {mirror} {CODENAMES[debian + 1]} main\n")
-        options = {
-            "Dir::State": state,
-            "Dir::State::status": shutil.copy(root / "var/lib/dpkg/status", state),
-            "Dir::Cache": state,
-            "Dir::Cache::Archives": folder,
-            "Dir::Etc::SourceList": "/dev/null",
-            "Dir::Etc::SourceParts": state,
-            "APT::Install-Recommends": "false",
-        }
-        apt = ["apt-get", "--yes", *(f"-o{name}={value}" for name, value in options.items())]
-        run(*apt, "update", "--error-on=any")
-        run(*apt, "dist-upgrade", "--download-only")
-        shutil.rmtree(state)
-        for file in list(folder.glob("*%*")):  # the escaped colon of an epoch
-            file.rename(file.with_name(file.name.replace("%", "")))
-        (folder / "Packages").write_text(run("env", "-C", folder, "apt-ftparchive", "packages", ".") + "\n")
-
-    return cached(f"upgrade-{debian}", root.name, build)
-
-
 def unpacked_root(debian: int, architecture: str, packages: list[str]) -> Path:
     """The unpacked files of these packages and of their dependencies, which is quicker than installing them."""
     options = ("--variant=extract", f"--arch={architecture}", "--skip=check/qemu", f"--include={','.join(packages)}")

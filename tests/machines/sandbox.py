@@ -1,6 +1,7 @@
 """A Debian system that is not booted, in which the real apt, dpkg and installer handle tiny packages within seconds.
 
-The packages are built by packaging/debian, with its scripts, but hold no code. Only systemctl is a stand-in.
+The packages are built by packaging/debian, with its scripts, but hold no code, and their interpreter is a script that
+runs the system's. Besides that, only systemctl is a stand-in.
 """
 
 import json
@@ -24,25 +25,31 @@ from tidegate_edge.upgrade import installer
 from tidegate_edge.upgrade.installer import Request, State
 
 _BUILD: Final = """
-import pathlib, sys, zipfile, build, deb, dependencies, repository
-dist, debian, architecture, key, *versions = sys.argv[1:]
+import pathlib, sys, zipfile, build, deb, dependencies, interpreter, repository
+dist, architecture, key, program, *versions = sys.argv[1:]
 dist, files = pathlib.Path(dist), []
 for role in deb.EXTRAS:
-    target = deb.Target(role, debian, architecture)
-    name = f"{target.package}-deps-0"
-    libraries = dependencies.Dependencies(name, dist / target.file_name(name, "1"))
-    deb.write(dist / name / "usr/lib" / name / "library.py", "")
-    fields = {"Package": name, "Version": "1", "Architecture": architecture, "Description": "libraries"}
-    deb.pack(dist / name, fields, libraries.file, is_fast=True)
-    files.append(libraries.file)
+    target = deb.Target(role, architecture)
+    needed = []
+    for suffix, path, text in (("py0", interpreter.PROGRAM, program), ("0", "library.py", "")):
+        name = f"{target.package}-deps-{suffix}"
+        needed.append(dependencies.Dependencies(name, dist / target.file_name(name, "1")))
+        deb.write(dist / name / "usr/lib" / name / path, text, 0o755)
+        fields = {"Package": name, "Version": "1", "Architecture": architecture, "Description": "tiny"}
+        deb.pack(dist / name, fields, needed[-1].file, is_fast=True)
+        files.append(needed[-1].file)
     for version in versions:
         with zipfile.ZipFile(dist / "tiny.whl", "w") as wheel:
             wheel.writestr(f"tidegate-{version}.dist-info/METADATA", f"Name: t\\nLicense: MIT\\nVersion: {version}")
             wheel.writestr(f"tidegate-{version}.dist-info/RECORD", "")
             wheel.writestr("tidegate_cli/after_upgrade.py", "")
             wheel.writestr("tidegate_cli/commands.py", f"def main(): print({version!r})")
-        files.append(build.build_package(target, dist / "tiny.whl", libraries, dist, is_fast=True))
-repository.publish(dist / "apt", {target.codename: files}, key)
+        files.append(build.build_package(target, dist / "tiny.whl", *needed, dist, is_fast=True))
+repository.publish(dist / "apt", files, key)
+"""
+_INTERPRETER: Final = """#!/bin/sh
+[ "$1" != -I ] || shift
+PYTHONPATH=$(echo /usr/lib/tidegate/lib/*/site-packages) exec /usr/bin/python3 "$@"
 """
 # All changes go to memory, and vanish with the namespace.
 _ENTER: Final = """
@@ -63,10 +70,10 @@ printf 'SubState=%s\\nNRestarts=0\\nResult=exit-code\\nInvocationID=0\\n' $state
 """
 
 
-def publish_tiny_packages(packages: Packages, debian: int, *versions: str) -> None:
+def publish_tiny_packages(packages: Packages, *versions: str) -> None:
     """Add these versions of `tidegate-edge` and `tidegate-server` to the repository."""
     environment = ("env", f"GNUPGHOME={packages.keyring}", f"PYTHONPATH={CHECKOUT}/packaging/debian")
-    run(*environment, sys.executable, "-c", _BUILD, packages.dist, debian, packages.architecture, KEY, *versions)
+    run(*environment, sys.executable, "-c", _BUILD, packages.dist, packages.architecture, KEY, _INTERPRETER, *versions)
 
 
 class Sandbox:
@@ -97,7 +104,7 @@ class Sandbox:
 
     def install(self, package: str, version: str) -> None:
         """Install a version by hand."""
-        self.run(f"apt-get update; apt-get install --yes --allow-downgrades {package}={version}-1+deb{self.debian}")
+        self.run(f"apt-get update; apt-get install --yes --allow-downgrades {package}={version}-1")
 
     def ask(self, step: str, version: str, environment: str = "") -> State:
         """Leave the edge's request, run the installer, and return its state."""

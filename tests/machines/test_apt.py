@@ -2,7 +2,6 @@
 
 import pytest
 
-from tests.machines.packages import Packages
 from tests.machines.sandbox import publish_tiny_packages, sandbox
 from tests.machines.upgrades import slow_clock
 from tidegate_edge.upgrade import installer
@@ -22,10 +21,9 @@ def debian(request):
 
 
 @pytest.fixture(scope="module")
-def packages(tmp_path_factory, debian):
-    with Packages(tmp_path_factory.mktemp("dist")) as packages:
-        publish_tiny_packages(packages, debian, "0.9", "1.0", "2.0")
-        yield packages
+def packages(packages):
+    publish_tiny_packages(packages, "0.9", "1.0", "2.0")
+    return packages
 
 
 @pytest.fixture
@@ -84,8 +82,7 @@ def test_apt_upgrades_only_a_site_that_has_opted_out(site, opt_out, opt_in):
 @only_13
 def test_apt_upgrades_a_server_also_if_it_was_a_site(site):
     site.install("tidegate-server", "1.0")
-    left = site.run("find /etc/apt/preferences.d /etc/apt/apt.conf.d -name '*tidegate*' -printf %f")
-    assert left == "50tidegate-removal"
+    assert site.run("find /etc/apt/preferences.d /etc/apt/apt.conf.d -name '*tidegate*'") == ""
     site.run("apt-get update; apt-get install --yes tidegate-server")
     assert site.version == "2.0"
 

@@ -1,4 +1,4 @@
-"""The edge of the arm64 package runs on Debian's arm64 Python, emulated by qemu-user."""
+"""The edge of the arm64 package runs on its own interpreter and Debian's arm64 libraries, emulated by qemu-user."""
 
 import shutil
 from pathlib import Path
@@ -22,8 +22,11 @@ def test_the_arm64_edge_forwards_events_to_a_bridge(packages, tmp_path):
     packages.build("edge", architecture="arm64")
     files = packages.files("edge", "arm64")
     # The system has only what the packages say that they depend on.
-    depends = {name for file in files for name in run("dpkg-deb", "--field", file, "Depends").split(", ")}
-    system = unpacked_root(DEBIAN, "arm64", sorted(name for name in depends if not name.startswith("tidegate")))
+    depends = {one.split()[0] for file in files for one in run("dpkg-deb", "--field", file, "Depends").split(", ")}
+    # Only the installer may need the system's Python.
+    system = unpacked_root(
+        DEBIAN, "arm64", sorted(one for one in depends if not one.startswith(("tidegate", "python")))
+    )
     root = tmp_path / "root"
     run("cp", "--archive", system, root)
     for file in files:
@@ -31,7 +34,7 @@ def test_the_arm64_edge_forwards_events_to_a_bridge(packages, tmp_path):
     if not (root / "lib").exists():  # a package that is not installed here merges /lib into /usr
         (root / "lib").symlink_to("usr/lib")
     shutil.copy(qemu, root / "qemu")
-    # This is a Raspberry Pi 3's CPU. Debian 13's Python is five times slower on qemu's default CPU.
+    # This is a Raspberry Pi 3's CPU.
     python = ["chroot", str(root), "/qemu", "-cpu", "cortex-a53", "/usr/lib/tidegate/bin/python"]
     assert run(*python, "-c", "import os; print(os.uname().machine)") == "aarch64"
 

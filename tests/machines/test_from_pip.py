@@ -52,7 +52,7 @@ def test_no_reading_is_lost_and_nothing_needs_the_old_installation(packages, tmp
                 assert "/opt/tidegate" not in lab[name].run("grep -a '' /proc/[0-9]*/cmdline || true")
             install_sink(lab)
             assert_table_is_complete(lab, pump)
-            version = lab["plant-1"].run("sudo tidegate version").split()[-1]
+            version = lab["plant-1"].run("tidegate --version").split()[-1]
             assert f"all run {version}" in lab["server"].run("sudo tidegate version --all")
             for name in ("server", "plant-1"):
                 lab[name].cut_power()

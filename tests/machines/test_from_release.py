@@ -2,13 +2,12 @@
 
 import pytest
 
-from tests.machines.gateway import install_sink, secure_gateway, three_machines
+from tests.machines.gateway import install_release, install_sink, secure_gateway, three_machines
 from tests.machines.lab import PATIENCE_S
 from tests.machines.manual import commands_of, follow
 from tests.machines.packages import Packages
 from tests.machines.readings import assert_table_is_complete
-from tests.machines.roots import run
-from tests.support.commits import CHECKOUT, V0_3_0, V0_4_0, V0_6_0, every_release
+from tests.support.commits import CHECKOUT, V0_3_0, V0_4_0, every_release
 from tests.support.waiting import wait_until
 
 PAGE = "operate/upgrade"
@@ -19,19 +18,15 @@ pytestmark = [pytest.mark.long, pytest.mark.slow, pytest.mark.peer("systemd-nspa
 
 @every_release(since=V0_3_0)
 def test_no_reading_is_lost_and_nothing_needs_attention(tmp_path, release):
-    run("cp", "-r", release.tree(), tree := tmp_path / "source")  # a build writes into its tree
+    tree = release.tree()
     (step,) = commands_of(PAGE, "2. Upgrade the sites")
     described = step.command.partition("upgrade ")[2].split()[0]
     version = f"{described}.1" if described == release.version else described  # the manual names no later version yet
     with Packages(tmp_path / "dist") as packages:
-        packages.build("edge", "server", version=release.version, tree=tree)
+        packages.publish_release(release)
         with three_machines(tmp_path, packages) as lab:
             server, plant = lab["server"], lab["plant-1"]
-            apt_page = "install/apt-repository" if release >= V0_6_0 else "install/software"
-            for machine, role in ((server, "server"), (plant, "edge")):
-                machine.receive(packages.repository / "tidegate.asc")
-                heading, package = "Install from your apt repository", {"tidegate-edge": f"tidegate-{role}"}
-                follow(lab, apt_page, heading, on=machine.name, tree=tree, replacing=package)
+            install_release(lab, packages, release)
             with secure_gateway(lab, tree=tree) as pump:
                 install_sink(lab, tree)
                 if release >= V0_4_0:

@@ -55,6 +55,9 @@ def test_readings_reach_the_table_on_machines_without_pip_or_a_compiler(lab, pum
 def test_a_package_brings_its_licences_and_names_the_package_with_the_other_commands(lab, pump):
     plant = lab["plant-1"]
     assert "Redistribution and use" in plant.run("cat /usr/share/doc/tidegate-edge-deps-*/copyright")
+    assert "Python Software Foundation" in plant.run("cat /usr/share/doc/tidegate-edge-deps-py*/copyright")
+    assert "TidegateEdgeOffline" in lab["server"].run("cat /usr/share/tidegate/prometheus/alerts.yml")
+    assert plant.run("tidegate manual install/software").startswith("# Install")
     assert "sudo apt install tidegate-server" in plant.attempt("sudo tidegate server install --host plant-1").stdout
 
 
@@ -271,6 +274,6 @@ def test_a_purge_leaves_only_the_settings_and_the_data(lab, pump):
     for name, component in (("plant-1", "edge"), ("server", "core")):
         machine = lab[name]
         follow(lab, "install/software", "Uninstall", on=name)
-        assert machine.run("sudo find /usr /etc/systemd -name '*tidegate*'") == ""
+        assert machine.run("sudo find /usr /etc/systemd /etc/apt/apt.conf.d -name '*tidegate*'") == ""
         assert machine.path(f"/etc/tidegate/{component}.toml").exists()
         assert list(machine.path(f"/var/lib/private/tidegate/{component}").iterdir())

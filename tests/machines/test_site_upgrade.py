@@ -13,7 +13,7 @@ from tests.machines.gateway import (
     three_machines,
 )
 from tests.machines.lab import PATIENCE_S
-from tests.machines.packages import ACCEPTS_NOTHING, CRASHES, STORES_NOTHING
+from tests.machines.packages import ACCEPTS_NOTHING, CRASHES, INTERPRETER, LIBRARIES, STORES_NOTHING
 from tests.machines.readings import assert_table_is_complete
 from tests.machines.upgrades import (
     assert_is_whole,
@@ -123,7 +123,7 @@ def test_a_site_with_modernized_sources_waits_for_its_slow_clock(lab, pump, pack
 
 def test_an_upgrade_waits_for_another_package_manager_and_survives_power_cuts(lab, pump, packages):
     plant, before = lab["plant-1"], installed(lab)
-    packages.publish_edge("4.0", new_libraries=True)
+    packages.publish_edge("4.0", changing=(INTERPRETER, LIBRARIES))
     plant.run(f'sudo systemd-run --unit=other-apt python3 -c "{HOLD_DPKG_LOCK}"')
     rollout = start_upgrade(lab, "4.0 plant-1")
     wait_for_status(lab, "another program is installing packages")

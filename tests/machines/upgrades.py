@@ -2,6 +2,7 @@
 
 import json
 import platform
+import re
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from itertools import pairwise
@@ -50,17 +51,22 @@ def wait_for_phase(machine: Machine, version: str, phase: str) -> None:
 
 def wait_until_half_unpacked(machine: Machine) -> None:
     """Wait until dpkg is writing the package's files, and flush those that it has written."""
-    (code,) = machine.path("/usr/lib/tidegate/lib").glob("*/site-packages")
-    unpacked = code / "tidegate_admin/__init__.py.dpkg-new"
-    wait_until(unpacked.exists, PATIENCE_S, "dpkg unpacks", every_s=0.005, show=machine.journal)
+    library = machine.path("/usr/lib/tidegate/lib")
+
+    def is_unpacking() -> bool:
+        return any(library.glob("*/site-packages/tidegate_admin/__init__.py.dpkg-new"))
+
+    wait_until(is_unpacking, PATIENCE_S, "dpkg unpacks", every_s=0.005, show=machine.journal)
     machine.run("sync --file-system /usr")
 
 
 def assert_is_whole(machine: Machine, version: str) -> None:
-    """Assert that the edge runs, and that the machine has exactly this version and one package of libraries."""
+    """Assert that the edge runs, and that the machine has exactly this version and the packages that it depends on."""
     assert machine.run("sudo dpkg --audit; sudo dpkg --verify tidegate-edge") == ""
     assert machine.run("tidegate --version") == f"tidegate {version}"
-    assert len(machine.run("ls -d /usr/lib/tidegate-edge-deps-* /usr/lib/tidegate/lib/*/*/*.dist-info").split()) == 2
+    assert len(machine.run("ls -d /usr/lib/tidegate/lib/* /usr/lib/tidegate/lib/*/*/*.dist-info").split()) == 2
+    needed = set(re.findall(r"tidegate-edge-deps-\w+", machine.run("dpkg-query --status tidegate-edge")))
+    assert set(machine.run("cd /usr/lib; ls -d tidegate-edge-deps-*").split()) == needed
     assert machine.run("systemctl is-active tidegate-edge") == "active"
 
 

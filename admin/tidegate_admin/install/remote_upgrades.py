@@ -13,8 +13,6 @@ from tidegate_admin.install.installation import shipped
 from tidegate_edge.upgrade import installer
 from tidegate_runtime.files import replace_file
 
-_SYSTEM_PYTHON: Final = "/usr/bin/python3"
-"""What tidegate-upgrade.service runs. It can't use the package's own Python, because an upgrade removes that."""
 _UNITS: Final = ("tidegate-upgrade.service", "tidegate-upgrade.path")
 _SETTINGS: Final = """\
 # Settings for `tidegate site upgrade`. They can be changed only on this machine.
@@ -39,7 +37,9 @@ def set_up() -> None:
         RefusedError, OSError, CalledProcessError: the previous installer stays.
     """
     source = Path(installer.__file__)
-    subprocess.run([_SYSTEM_PYTHON, "-I", source, "--check"], check=True)
+    # tidegate-upgrade.service chooses the system's Python in the same way, and explains why.
+    python = next(filter(Path.exists, [Path("/usr/bin/python3"), *sorted(Path("/usr/bin").glob("python3.1?"))]))
+    subprocess.run([python, "-I", source, "--check"], check=True)
     for folder in (installer.HOME, installer.SETTINGS.parent):
         folder.mkdir(exist_ok=True)
     if not installer.SETTINGS.exists():

@@ -4,8 +4,9 @@
                       |                                          |            |
                WAITING or FAILED                                 +--> ROLLING_BACK --> ROLLED_BACK
 
-It runs as root, from a copy outside the package, and imports only the standard library. So it still works when the new
-package is broken or half unpacked. Each phase is on disk before it begins, and the next boot completes it.
+It runs as root, from a copy outside the package, on the system's Python, and imports only the standard library. So it
+still works when the new package or its interpreter is broken or half unpacked. Debian 12 has Python 3.11, so this file
+uses no later feature. Each phase is on disk before it begins, and the next boot completes it.
 
 The edge is not trusted. Its only input is one line that matches `_REQUEST`. A new version speaks to the previous
 version's copy of this file, so requests and phases may be added, but never changed.
@@ -361,7 +362,9 @@ def _link_sources() -> None:
 
 
 def _save_previous() -> None:
-    """Build the installed package's file again, because the repository may not have it. Its libraries stay installed.
+    """Build the installed package's file again, because the repository may not have it.
+
+    The packages of its interpreter and its libraries stay installed.
 
     Raises:
         StepError: the disk lacks the space to install the new version and to roll it back.
@@ -386,23 +389,23 @@ def _save_previous() -> None:
     (tree / "DEBIAN/control").write_text(control, encoding="utf-8")
     _run("dpkg-deb", "-Zgzip", "-z1", "--build", tree, _PREVIOUS)
     _remove(tree)
-    _run("apt-mark", "manual", *_libraries(_installed("Depends")))  # so that `apt autoremove` leaves them
+    _run("apt-mark", "manual", *_dependencies(_installed("Depends")))  # so that `apt autoremove` leaves them
     with _RESERVE.open("wb") as reserve:
         os.posix_fallocate(reserve.fileno(), 0, previous_bytes)
 
 
 def _clean_up() -> None:
-    """Remove the libraries of the version that has lost, even if they are half unpacked."""
+    """Remove the interpreter and the libraries that only the losing version needs, even if they are half unpacked."""
     _remove(_RESERVE)
-    used = _libraries(_installed("Depends"))
+    used = _dependencies(_installed("Depends"))
     with suppress(StepError):
-        for name in _libraries(_run("dpkg-query", "--show", f"{PACKAGE}-deps-*")) - used:
+        for name in _dependencies(_run("dpkg-query", "--show", f"{PACKAGE}-deps-*")) - used:
             _run("dpkg", "--purge", "--force-remove-reinstreq", name)
             _remove(CODE.with_name(name))
         _run("apt-mark", "auto", *used)
 
 
-def _libraries(text: str) -> set[str]:
+def _dependencies(text: str) -> set[str]:
     return set(re.findall(rf"{PACKAGE}-deps-\w+", text))
 
 
