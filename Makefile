@@ -150,7 +150,7 @@ build/packaging/installed: .ci/constraints.txt
 
 # Debian packages in dist/, and a signed apt repository in dist/apt/. With APT_URL, the address at which you serve it,
 # the files also add it to a machine. SIGNING_KEY names a key in your GnuPG keyring, instead of a generated one.
-# ONLY chooses packages, such as ONLY='edge:12:arm64 server:12:amd64'. See docs/install/software.md.
+# ONLY chooses packages, such as ONLY='edge:arm64 server:amd64'. See docs/install/software.md.
 packages: build/packaging/installed
 	build/packaging/bin/python packaging/debian/build.py $(if $(SIGNING_KEY),--signing-key '$(SIGNING_KEY)') \
 		$(if $(APT_URL),--apt-url '$(APT_URL)') $(ONLY)

@@ -38,7 +38,6 @@ PAGES = (
     "operate/remove-servers",
     "operate/move-partitions",
     "operate/by-hand-changes",
-    "operate/upgrade-debian",
     "operate/upgrade",
     "operate/downgrade",
     "operate/security",

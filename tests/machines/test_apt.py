@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.machines.roots import CODENAMES
 from tests.machines.sandbox import publish_tiny_packages, sandbox
 from tests.machines.upgrades import slow_clock
 from tidegate_edge.upgrade import installer
@@ -126,7 +127,7 @@ def test_a_download_waits_while_a_page_replaces_the_repository(site):
 
 def test_a_changed_or_unsigned_repository_is_refused(site):
     site.run("""echo 'Acquire::AllowInsecureRepositories "true";' >/etc/apt/apt.conf.d/60insecure""")
-    (index,) = site.repository.glob("dists/*/InRelease")
+    index = site.repository / f"dists/{CODENAMES[site.debian]}/InRelease"
     index.write_text((signed := index.read_text()).replace("Label: Tidegate", "Label: Changed"))
     assert site.ask("download", "2.0").phase == "failed"
     index.unlink()

@@ -12,9 +12,10 @@ from tests.machines.gateway import (
     secure_gateway,
     three_machines,
 )
-from tests.machines.lab import PATIENCE_S
+from tests.machines.lab import DEBIAN, PATIENCE_S
 from tests.machines.packages import ACCEPTS_NOTHING, CRASHES, INTERPRETER, LIBRARIES, STORES_NOTHING
 from tests.machines.readings import assert_table_is_complete
+from tests.machines.roots import CODENAMES
 from tests.machines.upgrades import (
     assert_is_whole,
     shorten_trial,
@@ -80,7 +81,7 @@ def test_a_site_refuses_what_it_may_not_or_cannot_install(lab, pump, packages):
     assert re.match(r"failed: the disk has \d+ MB free", upgrade(lab, "2.0"))
     plant.run("sudo rm /var/ballast")
 
-    (index,) = packages.repository.glob("dists/*/InRelease")
+    index = packages.repository / f"dists/{CODENAMES[DEBIAN]}/InRelease"
     packages.publish_edge("2.1")
     index.write_text((signed := index.read_text()).replace("Label: Tidegate", "Label: Changed"))
     assert upgrade(lab, "2.1").startswith("failed: ")
