@@ -13,7 +13,7 @@ from paho.mqtt.enums import CallbackAPIVersion, MQTTProtocolVersion
 from tests.bridge.batches import SENT_MS
 from tests.support.waiting import until
 from tidegate_runtime.tls.identity import TlsIdentity
-from tidegate_wire.uplink.messages import Ack, Batch, Hello, Welcome
+from tidegate_wire.uplink.messages import Ack, Batch, Feature, Hello, Welcome
 from tidegate_wire.uplink.receipts import is_check_request
 from tidegate_wire.uplink.status_report import StatusReport
 from tidegate_wire.uplink.topics import UplinkKind, client_id, parse_topic, topic
@@ -81,6 +81,7 @@ class FakeEdge:
         """Say hello and wait for the welcome of this very hello."""
         self._hellos += 1
         session = f"session-{self._hellos}"
+        fields["features"] = (Feature.PARTITION_WINDOW, *fields.get("features", ()))
         hello = Hello(edge=self.edge, session=session, streams=streams, wants_producer_id=wants_producer_id, **fields)
         self.publish(UplinkKind.HELLO, hello.encode())
         await until(lambda: any(w.session == session for w in self.welcomes), "the welcome", timeout_s)

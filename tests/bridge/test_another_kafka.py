@@ -40,7 +40,7 @@ async def test_batches_go_to_the_leaders_of_a_cluster_of_three(stage: Stage, moc
         welcome = await edge.say_hello("telemetry")
         assert [(info.name, info.partitions) for info in welcome.streams] == [("telemetry", PARTITIONS)]
         assert welcome.producer_id is not None
-        assert (welcome.partition_batches_max, welcome.window_batches_max) == (1, 1), "this edge offers no features"
+        assert welcome.partition_batches_max == 1
         for sequence in range(25):
             for partition in range(PARTITIONS):
                 values = [b"%d/%d" % (partition, sequence)]

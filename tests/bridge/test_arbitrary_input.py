@@ -38,7 +38,7 @@ HELLO = Hello(
     streams=("a",),
     wants_producer_id=True,
     instance="i",
-    features=("commands",),
+    features=("commands", "partition-window"),
     logs={"a": StreamLog(1, True, EPOCHS)},
 )
 POLL = Poll(word="w", outcomes=(OUTCOME,), asks=(COMMAND.key,), again_after="c1")
@@ -80,6 +80,7 @@ MESSAGES = [
         producer_epoch=0,
         base_sequence=0,
         offset=None,
+        records=1,
         error=AckError(code="c", reason="r", retriable=True),
     ),
 ]
@@ -244,7 +245,7 @@ async def test_a_bridge_skips_and_logs_what_it_cannot_read_in_its_own_streams(st
 async def test_setting_the_clock_of_the_bridge_expires_no_command(stage, monkeypatch):
     async with running_bridge(stage) as (service, published):
         await assert_serves(service, published)
-        service.downlink.greeted(EDGE, knows_commands=True)
+        service.downlink.greeted(EDGE)
         await write(service, COMMANDS_STREAM, EDGE.encode(), [COMMAND.encode()])
         await until(lambda: (topic(EDGE, UplinkKind.COMMAND), b"{}") in published, "the edge is notified")
         next_year = SimpleNamespace(time_ns=lambda: time.time_ns() + 365 * 86_400 * 10**9)

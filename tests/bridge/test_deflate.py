@@ -39,7 +39,9 @@ def batch(*values, sequence=0):
 
 
 def ack(sequence):
-    return Ack(stream="events", partition=0, producer_id=7, producer_epoch=0, base_sequence=sequence).encode()
+    return Ack(
+        stream="events", partition=0, producer_id=7, producer_epoch=0, base_sequence=sequence, records=1
+    ).encode()
 
 
 def packet(name, payload, qos=1, packet_id=1):

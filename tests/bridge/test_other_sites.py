@@ -52,14 +52,14 @@ async def rig(stage):
 async def test_a_bridge_notifies_only_the_edges_that_have_had_a_handshake_with_it(rig):
     (connect, write, run), notified = rig, []
     downlink = Downlink(connect(), connect, (), lambda edge, _: notified.append(edge), is_behind_broker=False)
-    downlink.greeted("here", knows_commands=True)
+    downlink.greeted("here")
     run(downlink.run())
     sites = ("elsewhere", "later", "here")
     await write(
         COMMANDS_STREAM, {site: Command(edge=site, device="d", id="1", expires_s=600).encode() for site in sites}
     )
     await until(lambda: downlink.count_open().get(Stage.NEW) == 3 and notified, "an edge is notified", PATIENCE_S)
-    downlink.greeted("later", knows_commands=True)
+    downlink.greeted("later")
     await until(lambda: "later" in notified, "an edge that connects is notified", PATIENCE_S)
     assert set(notified) == {"here", "later"}
 

@@ -15,7 +15,7 @@ from tidegate_bridge.status.report_pacing import REPORTS_BURST, REPORTS_PER_S, R
 from tidegate_bridge.uplink import handshake
 from tidegate_bridge.uplink.service import UplinkService
 from tidegate_wire.uplink.event import PRODUCERS_STREAM
-from tidegate_wire.uplink.messages import Hello, Welcome
+from tidegate_wire.uplink.messages import Feature, Hello, Welcome
 from tidegate_wire.uplink.topics import UplinkKind
 
 
@@ -30,7 +30,8 @@ async def serving(core):
 
 
 def hello_of(number, token="first"):
-    return Hello(edge=f"edge-{number}", session=f"{number}-{token}", streams=("events",), wants_producer_id=True)
+    names = {"edge": f"edge-{number}", "session": f"{number}-{token}", "streams": ("events",)}
+    return Hello(**names, wants_producer_id=True, features=(Feature.PARTITION_WINDOW,))
 
 
 async def test_edges_that_repeat_their_handshake_get_one_producer_id_each(stage, monkeypatch):

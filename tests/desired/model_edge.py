@@ -28,10 +28,8 @@ class Card:
 
 
 class ModelEdge:
-    def __init__(
-        self, name, now_ms, *, metered=False, reports_change_time=True, tries_readings=False, has_readings=False
-    ):
-        self.tries_readings, self.has_readings = tries_readings, has_readings
+    def __init__(self, name, now_ms, *, metered=False, reports_change_time=True, has_readings=False):
+        self.has_readings = has_readings
         self.name, self.metered, self.reports_change_time = name, metered, reports_change_time
         self.card, self.online, self.started_ms, self.sessions = Card(), True, now_ms, 1
         self.mailbox, self.outcomes, self.seen = deque(), [], set()
@@ -55,7 +53,6 @@ class ModelEdge:
             started_ms=self.started_ms,
             software=f"tidegate {card.version}",
             linger_ms=0,
-            tries_readings=self.tries_readings,
             received_events=int(self.has_readings),
             metered=self.metered,
             settings_version=card.document.version,
@@ -108,7 +105,7 @@ class ModelEdge:
                 return self._refuse(command, now_ms, f"went back from version {document.version}: no steady uplink")
         if document != kept:
             self.card = replace(self.card, document=document, refusal="")
-        answer = replace(document, is_tested=self.tries_readings and self.has_readings)
+        answer = replace(document, is_tested=self.has_readings)
         return command.outcome(Status.ANSWERED, now_ms, answer=answer.encode())
 
     def _refuse(self, command, now_ms, reason):

@@ -19,7 +19,7 @@ WAVES = Waves(ALL_AT_ONCE, 420, starts_with_one=True)
 def gateway(tmp_path, monkeypatch):
     gateway = ModelGateway(tmp_path, monkeypatch)
     for name in "abcdefg":
-        gateway.join(name, tries_readings=name != "b", has_readings=name != "c")
+        gateway.join(name, has_readings=name not in "bc")
     gateway.run(10_000)
     gateway.set_online("a", online=False)
     gateway.run(10_000)
@@ -62,13 +62,13 @@ def numbers(gateway):
     return "".join(str(edge.card.document.settings.get("number", "-")) for edge in gateway.edges.values())
 
 
-def test_the_first_site_is_neither_offline_nor_old_nor_idle_and_all_others_follow_it(gateway):
+def test_the_first_site_is_neither_offline_nor_idle_and_all_others_follow_it(gateway):
     apply(gateway, {"number": 1}, run_ms=10_000)
     assert tried(gateway) == "d"
     gateway.restart_bridge()
     gateway.run(WAVE_MS)
     assert tried(gateway) == "bcdefg"
-    assert [gateway.edges[name].trials[0].may_stop_readings for name in "bc"] == [None, False]
+    assert gateway.edges["b"].trials[0].may_stop_readings is False
 
 
 @pytest.mark.parametrize("subject", ["settings", "version"])
@@ -104,7 +104,7 @@ def test_once_a_change_is_tested_a_site_that_vanishes_holds_up_no_other(gateway)
 def test_a_filter_that_was_meant_still_reaches_a_new_site_and_a_new_card(gateway):
     apply(gateway, {"forward": ["a"]}, is_meant=True)
     apply(gateway, {"forward": ["a"], "number": 1})
-    gateway.join("h", tries_readings=True)
+    gateway.join("h")
     gateway.edges["d"].restart(gateway.now_ms, Card())
     gateway.run(HOUR_MS)
     assert [gateway.edges[name].trials[-1].may_stop_readings for name in "deh"] == [True, False, True]

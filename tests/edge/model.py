@@ -338,7 +338,6 @@ class World:
                 producer_epoch=0,
                 streams=tuple(StreamInfo(name=name, partitions=self.partitions) for name in self.by_device),
                 batch_bytes_max=self.bridge_records_max * RECORD_BYTES,
-                features=("probe",),
                 window_batches_max=self.window_batches_max,
             )
             if welcome.producer_id is not None:

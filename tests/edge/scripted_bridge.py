@@ -13,7 +13,7 @@ from tidegate_edge.uplink.link import FastPings
 from tidegate_runtime.address import Address
 from tidegate_wire.mqtt.packets import Connect
 from tidegate_wire.records import BatchHeader, Record, check_batch, read_records
-from tidegate_wire.uplink.messages import Ack, AckError, Batch, Feature, Hello, StreamInfo, Welcome
+from tidegate_wire.uplink.messages import REQUIRED_OF_BRIDGE, Ack, AckError, Batch, Feature, Hello, StreamInfo, Welcome
 from tidegate_wire.uplink.receipts import CHECK_AGAIN, CHECK_REQUEST, ReceiptAnswer, Shortfall
 from tidegate_wire.uplink.status_report import StatusReport
 from tidegate_wire.uplink.topics import FROM_EDGE, UplinkKind, filter_for, parse_topic, topic
@@ -38,7 +38,7 @@ class ScriptedBridge:
     status_reports: list[StatusReport] = field(default_factory=list)
     stored: dict[tuple[str, int], list[Record]] = field(default_factory=dict)
     next_producer_id: int = 1000
-    checks_receipts: bool = False
+    features: frozenset[Feature] = REQUIRED_OF_BRIDGE
     cause: str = Shortfall.ROLLED_BACK
     batches: list[tuple[str, int, BatchHeader]] = field(default_factory=list)
     """The stream, partition and header of each stored batch."""
@@ -124,8 +124,8 @@ class ScriptedBridge:
             streams=tuple(StreamInfo(name=name, partitions=self.partitions) for name in hello.streams),
             batch_bytes_max=self.batch_bytes_max,
             window_batches_max=self.window_batches_max,
-            features=(Feature.RECEIPTS,) if self.checks_receipts else (),
-            verdicts=self._verdicts(hello) if self.checks_receipts else {},
+            features=tuple(self.features),
+            verdicts=self._verdicts(hello),
         )
         self._is_fenced = False
         self._send(UplinkKind.WELCOME, welcome.encode())
@@ -149,6 +149,7 @@ class ScriptedBridge:
                 base_sequence=header.base_sequence,
                 offset=self._seen.get((batch.stream, batch.partition, header.producer_id, header.base_sequence)),
                 error=error,
+                records=header.record_count,
             )
             self._send(UplinkKind.ACK, ack.encode())
 

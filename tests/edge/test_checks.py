@@ -18,7 +18,7 @@ from tidegate_edge.event_log.resend.receipts import (
 from tidegate_edge.stream_policy import StreamPolicy
 from tidegate_edge.uplink.checks import HELLO_SAMPLES, REASON_LENGTH_MAX, Checks, Finding
 from tidegate_edge.uplink.window import Window
-from tidegate_wire.uplink.messages import Feature, StreamInfo, Welcome
+from tidegate_wire.uplink.messages import StreamInfo, Welcome
 from tidegate_wire.uplink.receipts import (
     NEEDS_SAMPLES,
     UNKNOWN,
@@ -82,7 +82,7 @@ class Rig:
         """Answer with these counts for `events`, and without a verdict for the other streams."""
         verdicts = {"events": ReceiptAnswer(held, cause, reason)} if held else {}
         streams = tuple(StreamInfo(name=name, partitions=2) for name in self.receipts)
-        usual = {"streams": streams, "cluster": "a", "features": (Feature.RECEIPTS,), "verdicts": verdicts}
+        usual = {"streams": streams, "cluster": "a", "verdicts": verdicts}
         limits = {"batch_bytes_max": 1, "window_batches_max": 1}
         self.checks.welcomed(Welcome(session="s", producer_id=None, producer_epoch=0, **limits, **usual | fields))
 
@@ -182,7 +182,7 @@ def test_a_stored_batch_is_asked_about_before_it_is_settled(offset, sample):
 def test_a_stored_batch_can_push_out_the_oldest_trail_before_it_is_settled():
     trails = tuple(trail(producer_id) for producer_id in range(TRAILS_MAX + EXTRA_PER_PARTITION))
     rig = Rig(a_batch(1, producer_id=500), events=Receipts(HERE, (*trails[:-1], trail(499, records=590))))
-    rig.handshake(features=())
+    rig.handshake(UNKNOWN)
     rig.window.flights("events")[0].fate = "stored"
     assert [receipt.producer_id for receipt in rig.handshake()] == [*range(1, len(trails) - 1), 499, 500]
 
@@ -256,7 +256,7 @@ def test_a_resumed_repair_is_not_interrupted_and_holds_up_no_other_stream():
     rig.receipts["events"] = ONE
     rig.handshake()
     assert rig.checks.ask() == ("a", {"other": StreamReceipts("topic", (newest(7),))})
-    rig.welcome(features=())
+    rig.welcome()
     rig.receipts["events"] = Receipts()
     assert (rig.state("other"), rig.checks.unproven) == ("sending", {"events": Check.PENDING})
     assert (rig.finding(), rig.checks.is_open("events")) == (Finding(), True)
@@ -305,22 +305,9 @@ def test_a_refused_stream_stays_paused_without_further_handshakes():
     assert rig.checks.trouble == "events: the bridge refuses the stream"
 
 
-def test_an_old_bridge_passes_all_streams_and_any_stored_batch_confirms_them():
-    rig = Rig(events=THREE, other=ONE._replace(place=EARLIER))
-    assert rig.checks.has_receipts is True
-    rig.handshake(features=())
-    assert (rig.state(), rig.confirmed, rig.checks.place("other")) == ("sending", [], Place("a", ""))
-    rig.checks.stored("events")
-    assert rig.confirmed == ["events", "other"]
-    assert rig.handshake() == (newest(6), newest(7), newest(7, 1))
-    rig.confirmed.clear()
-    rig.checks.stored("events")
-    assert rig.confirmed == ["events"]
-
-
 def test_the_repair_of_a_loss_ends_the_checks_of_older_trails():
     rig = Rig(events=THREE)
-    rig.handshake(features=())
+    rig.handshake(UNKNOWN, UNKNOWN)
     rig.handshake(10, 20, 20)
     rig.handshake(10, 20, 20)
     rig.checks.repaired(5.0, "events")
@@ -418,7 +405,7 @@ def test_a_released_resend_starts_once_the_stream_is_checked_and_granted(held):
     assert refused.state() == "sending"
 
 
-def test_a_released_resend_asks_about_former_trails_unless_the_bridge_is_too_old():
+def test_a_released_resend_asks_about_former_trails():
     rig = Rig(events=AFTER_A_LOSS)
     rig.handshake()
     rig.checks.ask()
@@ -426,7 +413,3 @@ def test_a_released_resend_asks_about_former_trails_unless_the_bridge_is_too_old
     rig.welcome()
     assert rig.handshake(20) == (whole(7, records=40),)
     assert rig.finding() == Finding(former_held={(7, 0): 20})
-    old = Rig(events=AFTER_A_LOSS)
-    old.handshake(features=())
-    old.checks.release(5.0, "events")
-    assert old.finding() == Finding()

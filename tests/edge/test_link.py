@@ -97,13 +97,6 @@ def test_what_matters_is_reported_at_once_and_counts_by_the_hour(change, at_s):
     assert reports(ReportSchedule(None, metered=False), 8_000, lambda s: IDLE if s < 100 else changed) == [0, at_s]
 
 
-@pytest.mark.parametrize(("metered", "times"), [(False, [0, 5, 10]), (True, [0])])
-def test_behind_an_older_bridge_only_a_metered_edge_keeps_quiet(metered, times):
-    schedule = ReportSchedule(None, metered=metered)
-    schedule.can_be_called = False
-    assert reports(schedule, 15) == times
-
-
 def test_reports_take_a_twentieth_of_a_link_that_batches_queue_for():
     assert reports(ReportSchedule(5, metered=False), 60, slow_bytes_per_s=1_000) == [0, 20, 40]
 

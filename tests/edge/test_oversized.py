@@ -21,8 +21,8 @@ class SizeRig(Rig):
         flight.tries = tries
         return flight
 
-    def fit(self, flight, *, can_probe=True):
-        self.oversized.fit(200.0, self.chain(flight), LIMIT, can_probe=can_probe)
+    def fit(self, flight):
+        self.oversized.fit(200.0, self.chain(flight), LIMIT)
 
 
 @pytest.fixture
@@ -81,24 +81,25 @@ def test_a_probe_takes_back_the_whole_chain_and_is_not_held_for_the_size_of_its_
     rig.oversized.probe(rig.chain(first))
     rig.fit(first)
     assert (first.is_sent, second.is_sent, first.too_large, second.is_probing) == (False, False, "", False)
-    rig.fit(first, can_probe=False)
-    assert first.fate == "returned"
 
 
 @pytest.mark.parametrize(("tries", "is_absent"), [(0, False), (2, True)])
 def test_a_batch_that_the_core_lacks_is_returned_with_the_later_ones(rig, tries, is_absent):
     first, second = rig.waiting(1, tries, size_bytes=1_001), rig.waiting(2)
     first.is_absent = is_absent
-    rig.fit(first, can_probe=not tries)
+    rig.fit(first)
+    if tries:
+        rig.oversized.refused(first, "its probe is too large")
     assert (first.fate, second.fate, rig.chains.possible_duplicates) == ("returned", "returned", 0)
 
 
 @pytest.mark.parametrize(("tries", "duplicates", "second_fate"), [(1, 0, "returned"), (2, 10, None)])
-def test_without_a_probe_only_a_batch_that_was_sent_before_may_be_duplicated(rig, tries, duplicates, second_fate):
+def test_if_its_probe_is_too_large_only_a_resent_batch_may_be_duplicated(rig, tries, duplicates, second_fate):
     first, second = rig.waiting(1, tries), rig.add(2)
     chain = rig.chain(first)
     rig.oversized.refused(first, "too large")
-    rig.fit(first, can_probe=False)
+    rig.fit(first)
+    rig.oversized.refused(first, "its probe is too large")
     assert (first.fate, second.fate, rig.chains.possible_duplicates) == ("returned", second_fate, duplicates)
     assert chain.is_broken == bool(duplicates)
 

@@ -83,7 +83,7 @@ class Link:
     def _ack(self, batch):
         self.stored[batch.stream] += batch.record_count
         same = {name: getattr(batch, name) for name in ("stream", "partition", "producer_id", "base_sequence")}
-        self.window.ack(self.now_ms, Ack(**same, producer_epoch=0, offset=None, error=None))
+        self.window.ack(self.now_ms, Ack(**same, producer_epoch=0, records=batch.record_count))
 
 
 def priorities(**given):

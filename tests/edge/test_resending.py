@@ -21,7 +21,7 @@ from tidegate_edge.uplink.checks import Checks
 from tidegate_edge.uplink.repairs import Repairs, release_resends
 from tidegate_wire.uplink.commands import Command
 from tidegate_wire.uplink.event import LOSS_STREAM
-from tidegate_wire.uplink.messages import AckError, Feature, StreamInfo, Welcome
+from tidegate_wire.uplink.messages import AckError, StreamInfo, Welcome
 from tidegate_wire.uplink.receipts import RESEND_HANDLER, UNKNOWN, ReceiptAnswer, Shortfall
 
 pytestmark = pytest.mark.peer("mosquitto")
@@ -61,7 +61,7 @@ def assert_once_and_in_order(bridge, count):
 
 @BOTH_KINDS
 async def test_exactly_the_missing_events_return_before_new_ones(tmp_path, broker, by_device):
-    async with open_log(tmp_path) as log, ScriptedBridge(broker, partitions=3, checks_receipts=True) as bridge:
+    async with open_log(tmp_path) as log, ScriptedBridge(broker, partitions=3) as bridge:
         settings = options(broker, by_device=by_device)
         for _ in range(2):  # two producer ids
             async with running(log, settings):
@@ -82,7 +82,7 @@ async def test_exactly_the_missing_events_return_before_new_ones(tmp_path, broke
 @BOTH_KINDS
 async def test_random_rollbacks_and_restarts_leave_each_event_once(tmp_path, broker, by_device):
     chance, count = random.Random(42), 0
-    async with ScriptedBridge(broker, partitions=3, batch_bytes_max=1_500, checks_receipts=True) as bridge:
+    async with ScriptedBridge(broker, partitions=3, batch_bytes_max=1_500) as bridge:
         for _ in range(4):
             async with open_log(tmp_path) as log, running(log, options(broker, by_device=by_device)):
                 for _ in range(2):
@@ -101,7 +101,7 @@ async def test_random_rollbacks_and_restarts_leave_each_event_once(tmp_path, bro
 async def test_a_newer_backup_after_an_older_one_brings_no_event_twice(tmp_path, broker, by_device):
     async with (
         open_log(tmp_path) as log,
-        ScriptedBridge(broker, partitions=3, checks_receipts=True) as bridge,
+        ScriptedBridge(broker, partitions=3) as bridge,
         running(log, options(broker, by_device=by_device)),
     ):
         backups = []
@@ -120,7 +120,7 @@ async def test_a_newer_backup_after_an_older_one_brings_no_event_twice(tmp_path,
 async def test_events_that_are_not_kept_become_a_loss_record(tmp_path, broker):
     async with (
         open_log(tmp_path, limits=KEEPS_NOTHING) as log,
-        ScriptedBridge(broker, checks_receipts=True) as bridge,
+        ScriptedBridge(broker) as bridge,
         running(log, options(broker)),
     ):
         await deliver(log, 10, groups=5)
@@ -138,7 +138,7 @@ async def test_events_that_are_not_kept_become_a_loss_record(tmp_path, broker):
 
 
 async def test_a_refused_batch_does_not_return(tmp_path, broker):
-    async with open_log(tmp_path) as log, ScriptedBridge(broker, checks_receipts=True) as bridge:
+    async with open_log(tmp_path) as log, ScriptedBridge(broker) as bridge:
         async with running(log, options(broker)):
             await deliver(log, 10)
             refusal = AckError(code="corrupt_message", reason="no", retriable=False)
@@ -158,7 +158,7 @@ async def test_a_withheld_resend_waits_for_the_command(tmp_path, broker, by_devi
     settings = replace(options(broker, by_device=by_device), resend_bytes_max=None if cause == "deleted" else 1_000)
     async with (
         open_log(tmp_path) as log,
-        ScriptedBridge(broker, partitions=3, checks_receipts=True, cause=cause) as bridge,
+        ScriptedBridge(broker, partitions=3, cause=cause) as bridge,
         running(log, settings),
     ):
         await deliver(log, 10, groups=5)
@@ -191,7 +191,7 @@ async def test_a_withheld_resend_waits_for_the_command(tmp_path, broker, by_devi
 async def test_the_resends_of_one_day_share_a_budget(tmp_path, broker):
     async with (
         open_log(tmp_path) as log,
-        ScriptedBridge(broker, checks_receipts=True) as bridge,
+        ScriptedBridge(broker) as bridge,
         running(log, replace(options(broker), resend_bytes_max=15_000)),
     ):
         await log.append([event(number, payload=bytes(1_000)) for number in range(10)])
@@ -209,7 +209,7 @@ async def test_a_second_loss_during_a_released_resend_leaves_nothing_out(tmp_pat
     busy = AckError(code="not_leader_or_follower", reason="later", retriable=True)
     async with (
         open_log(tmp_path) as log,
-        ScriptedBridge(broker, partitions=3, checks_receipts=True) as bridge,
+        ScriptedBridge(broker, partitions=3) as bridge,
         running(log, replace(options(broker, by_device=by_device), resend_bytes_max=100)),
     ):
         await deliver(log, 10)
@@ -234,7 +234,7 @@ async def test_a_second_loss_during_a_released_resend_leaves_nothing_out(tmp_pat
 async def test_a_restore_after_a_deleted_stream_leaves_only_the_rest_to_the_command(tmp_path, broker, later):
     async with (
         open_log(tmp_path) as log,
-        ScriptedBridge(broker, checks_receipts=True, cause=Shortfall.DELETED) as bridge,
+        ScriptedBridge(broker, cause=Shortfall.DELETED) as bridge,
         running(log, options(broker)),
     ):
         await deliver(log, 10, groups=3)
@@ -266,7 +266,7 @@ async def test_a_deleted_stream_explains_a_forgotten_producer_id(tmp_path, broke
 
     async with (
         open_log(tmp_path) as log,
-        ScriptedBridge(broker, checks_receipts=True, cause=cause) as bridge,
+        ScriptedBridge(broker, cause=cause) as bridge,
         running(log, options(broker)),
     ):
         await deliver(log, 10)
@@ -278,7 +278,7 @@ async def test_a_deleted_stream_explains_a_forgotten_producer_id(tmp_path, broke
 
 async def test_a_rewind_that_a_crash_interrupts_sends_nothing_twice(tmp_path, broker, monkeypatch):
     settings = options(broker, by_device=("events",))
-    async with ScriptedBridge(broker, partitions=3, checks_receipts=True) as bridge:
+    async with ScriptedBridge(broker, partitions=3) as bridge:
         monkeypatch.setattr(SkipHeld, "apply", lambda *_: None)
         async with open_log(tmp_path) as log, running(log, settings):
             await deliver(log, 30, groups=3)
@@ -297,7 +297,7 @@ async def test_a_resend_beyond_the_backlog_limits_neither_blocks_devices_nor_is_
     limits = LogLimits(backlog_events_max=100, when_full=when_full, policies=policies)
     async with (
         open_log(tmp_path, limits=limits) as log,
-        ScriptedBridge(broker, checks_receipts=True) as bridge,
+        ScriptedBridge(broker) as bridge,
         running(log, options(broker)),
     ):
         await deliver(log, 50, groups=10)
@@ -315,7 +315,7 @@ async def test_a_resend_beyond_the_backlog_limits_neither_blocks_devices_nor_is_
 async def test_a_planned_move_resends_nothing(tmp_path, broker):
     async with (
         open_log(tmp_path) as log,
-        ScriptedBridge(broker, checks_receipts=True, cause=Shortfall.MOVED) as bridge,
+        ScriptedBridge(broker, cause=Shortfall.MOVED) as bridge,
         running(log, options(broker)),
     ):
         await deliver(log, 10)
@@ -326,7 +326,7 @@ async def test_a_planned_move_resends_nothing(tmp_path, broker):
 
 
 async def test_no_time_is_complete_until_the_check_has_passed(tmp_path, broker):
-    async with open_log(tmp_path) as log, ScriptedBridge(broker, checks_receipts=True) as bridge:
+    async with open_log(tmp_path) as log, ScriptedBridge(broker) as bridge:
         async with running(log, options(broker)):
             await deliver(log, 10)
             bridge.is_answering = False
@@ -339,7 +339,7 @@ async def test_no_time_is_complete_until_the_check_has_passed(tmp_path, broker):
 
 async def test_a_stream_is_unproven_while_a_later_handshake_is_unanswered(tmp_path, broker):
     """The bridge may have found a loss, and its answer may be late or lost."""
-    async with open_log(tmp_path) as log, ScriptedBridge(broker, checks_receipts=True):
+    async with open_log(tmp_path) as log, ScriptedBridge(broker):
         async with running(log, options(broker)):
             await deliver(log, 10)
         window = Mock(priority=lambda _: 5, flights=lambda _: ())
@@ -349,19 +349,8 @@ async def test_a_stream_is_unproven_while_a_later_handshake_is_unanswered(tmp_pa
         for _ in range(2):
             checks.ask()
             assert checks.unproven == {"events": "pending"}
-            checks.welcomed(Welcome(session="s", streams=streams, features=(Feature.RECEIPTS,), **limits))
+            checks.welcomed(Welcome(session="s", streams=streams, **limits))
             assert checks.unproven == {}
-
-
-async def test_a_loss_that_an_older_bridge_could_not_check_is_found_later(tmp_path, broker):
-    async with open_log(tmp_path) as log, ScriptedBridge(broker) as bridge, running(log, options(broker)):
-        await deliver(log, 10, groups=3)
-        bridge.roll_back(1)
-        await deliver(log, 10)
-        bridge.checks_receipts = True
-        bridge.roll_back(len(bridge.batches))
-        await repaired(log, bridge, returned=20, lost=0)
-        assert sorted(sequences(bridge)) == list(range(1, 41))
 
 
 async def test_lost_events_that_have_no_receipts_get_a_loss_record_although_all_others_return(tmp_path, broker):
@@ -371,7 +360,7 @@ async def test_lost_events_that_have_no_receipts_get_a_loss_record_although_all_
             await courier.drained(log)
     async with (
         open_log(tmp_path) as log,
-        ScriptedBridge(broker, checks_receipts=True) as bridge,
+        ScriptedBridge(broker) as bridge,
         running(log, options(broker)),
     ):
         await deliver(log, 10)
@@ -384,7 +373,7 @@ async def test_lost_events_that_have_no_receipts_get_a_loss_record_although_all_
 async def test_an_idle_stream_asks_for_checks_so_that_its_kept_events_expire(tmp_path, broker):
     async with (
         open_log(tmp_path, limits=LogLimits(policies={"events": StreamPolicy(keep_delivered_ms=500)})) as log,
-        ScriptedBridge(broker, checks_receipts=True) as bridge,
+        ScriptedBridge(broker) as bridge,
         running(log, options(broker)),
     ):
         await deliver(log, 10)
@@ -393,11 +382,11 @@ async def test_an_idle_stream_asks_for_checks_so_that_its_kept_events_expire(tmp
 
 
 async def test_only_a_passed_check_with_nothing_to_resend_confirms_the_kept_events(tmp_path, broker):
-    async with open_log(tmp_path) as log, ScriptedBridge(broker, checks_receipts=True), running(log, options(broker)):
+    async with open_log(tmp_path) as log, ScriptedBridge(broker), running(log, options(broker)):
         await deliver(log, 10)
         receipts = log.stats.streams["events"].receipts
 
-    def confirmations(held=10, *, owes=False, features=(Feature.RECEIPTS,)):
+    def confirmations(held=10, *, owes=False):
         """Count them after a new connection, after its handshake, and after an acknowledgement."""
         confirm = Mock()
         checks = Checks(Mock(flights=lambda _: []), ["events"], lambda _: receipts, lambda _: owes, confirm)
@@ -405,11 +394,10 @@ async def test_only_a_passed_check_with_nothing_to_resend_confirms_the_kept_even
         checks.stored("events")
         before = confirm.call_count
         streams, verdicts = (StreamInfo(name="events", partitions=1),), {"events": ReceiptAnswer((held,))}
-        checks.welcomed(Mock(streams=streams, refused_streams={}, features=features, verdicts=verdicts))
+        checks.welcomed(Mock(streams=streams, refused_streams={}, verdicts=verdicts))
         welcomed = confirm.call_count
         checks.stored("events")
         return before, welcomed, confirm.call_count
 
     assert confirmations() == (0, 1, 2)
-    assert confirmations(features=()) == (0, 0, 1)
     assert confirmations(4) == confirmations(UNKNOWN) == confirmations(owes=True) == (0, 0, 0)

@@ -331,15 +331,6 @@ def test_a_batch_that_is_too_large_for_the_core_comes_again_in_smaller_ones_with
     assert (wanted.producer_id, wanted.target_bytes) == (11, 500)
 
 
-def test_with_an_older_bridge_a_batch_in_doubt_is_rather_stored_twice_than_lost() -> None:
-    batch = a_batch(1, base=10)
-    script = Script(batch)
-    script.welcome(script.connect())
-    *_, notice, settle = script.ack(batch, "message_too_large")
-    assert notice.event == "uplink.may_store_twice"
-    assert settle == Settle(cut=1, returned=frozenset({1}))
-
-
 def test_events_of_a_forgotten_producer_are_reported_as_possible_duplicates() -> None:
     batch = a_batch(1, base=10)
     script = Script(batch)
@@ -360,7 +351,7 @@ def stays_out_of_order(script, batch, records=None):
 
 def test_a_probe_that_is_stored_returns_the_rest_and_all_behind() -> None:
     script = Script(a_batch(1, base=10), a_batch(2, base=20))
-    assert script.welcome(script.connect(), features=("probe",), batch_bytes_max=999)[-1] == PROBE
+    assert script.welcome(script.connect(), batch_bytes_max=999)[-1] == PROBE
     assert script.ack(a_batch(1, base=10), records=1) == [
         Settle(cut=2, returned=frozenset({2})),
         Settle(cut=1, returned=frozenset({1}), stored_records={1: 1}),
@@ -370,7 +361,7 @@ def test_a_probe_that_is_stored_returns_the_rest_and_all_behind() -> None:
 def test_a_probe_that_is_out_of_order_shows_that_the_batch_is_stored_but_late_answers_to_the_batch_do_not() -> None:
     batch = a_batch(1, base=10)
     script = Script(batch)
-    script.welcome(script.connect(), features=("probe",), batch_bytes_max=999)
+    script.welcome(script.connect(), batch_bytes_max=999)
     assert stays_out_of_order(script, batch, records=10) == []
     assert stays_out_of_order(script, batch, records=1) == [Settle(cut=1)]
 
@@ -378,7 +369,7 @@ def test_a_probe_that_is_out_of_order_shows_that_the_batch_is_stored_but_late_an
 def test_a_probe_of_an_earlier_process_is_found_though_the_batch_fits_by_now() -> None:
     batch = a_batch(1, base=10)
     script = Script(batch)
-    script.welcome(script.connect(), features=("probe",))
+    script.welcome(script.connect())
     assert stays_out_of_order(script, batch, records=10) == [PROBE]
     assert script.ack(batch, records=1) == [Settle(cut=1, returned=frozenset({1}), stored_records={1: 1})]
 
@@ -386,13 +377,13 @@ def test_a_probe_of_an_earlier_process_is_found_though_the_batch_fits_by_now() -
 def test_an_answer_that_overtakes_the_welcome_does_not_spare_an_inherited_batch_its_probe() -> None:
     batch = a_batch(1, base=10)
     script = Script(batch)
-    script.welcome(script.connect(), features=("probe",))
+    script.welcome(script.connect())
     script.ack(batch, "out_of_order_sequence_number", retriable=True, records=10)
     script.wait(OUT_OF_ORDER_MS)
     script.window.disconnected(script.now_ms)
     hello = script.connect()
     assert script.ack(batch, "out_of_order_sequence_number", retriable=True, records=10) == []
-    assert script.welcome(hello, features=("probe",)) == [SendBatch(number=1)]
+    assert script.welcome(hello) == [SendBatch(number=1)]
     assert script.ack(batch, "out_of_order_sequence_number", retriable=True, records=10) == [PROBE]
 
 

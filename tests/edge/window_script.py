@@ -101,7 +101,7 @@ class Script:
             base_sequence=batch.base_sequence,
             offset=1,
             error=error,
-            records=records,
+            records=records or batch.record_count,
         )
         self.window.ack(self.now_ms, ack)
         return self.outputs()

@@ -133,8 +133,6 @@ class Downlink:
         self._over_share: set[str] = set()
         self._is_behind_broker = is_behind_broker
         self._greeted: dict[str, None] = {}
-        self._deaf: set[str] = set()
-        """Edges whose version does not support commands."""
         self._troubles: dict[str, str] = {}
         self._wake = asyncio.Event()
 
@@ -142,17 +140,13 @@ class Downlink:
         """Count the commands without a final outcome, at any bridge."""
         return {} if self._ledger is None else self._ledger.count_open()
 
-    def greeted(self, edge: str, *, knows_commands: bool) -> None:
+    def greeted(self, edge: str) -> None:
         """Note that an edge has completed a handshake."""
-        if knows_commands:
-            self._deaf.discard(edge)
-            put_bounded(self._greeted, edge, None)
-            with suppress(sqlite3.Error):  # `run` logs that, and starts again
-                if self._ledger is not None and self._ledger.expected_by_ms(edge) is not None:
-                    self._notifications.add(edge)
-                    self._wake.set()
-        elif len(self._deaf) < EDGES_MAX:
-            self._deaf.add(edge)
+        put_bounded(self._greeted, edge, None)
+        with suppress(sqlite3.Error):  # `run` logs that, and starts again
+            if self._ledger is not None and self._ledger.expected_by_ms(edge) is not None:
+                self._notifications.add(edge)
+                self._wake.set()
 
     def put(self, edge: str, payload: bytes) -> bool:
         """Take a poll, which replaces the same edge's waiting one. Return False if too many polls wait.
@@ -312,7 +306,7 @@ class Downlink:
             expected_ms = ledger.expected_by_ms(edge)
             if expected_ms is None:
                 self._notifications.remove(edge)
-            elif edge not in self._deaf and (is_first or expected_ms + PAUSE_MS.longest < self._clock.now_ms()):
+            elif is_first or expected_ms + PAUSE_MS.longest < self._clock.now_ms():
                 self._send(edge, RING)
 
     async def _catch_up(self, ledger: CommandLedger, cursor: _Cursor) -> None:

@@ -110,7 +110,7 @@ def make_ack(
         base_sequence=-1 if header is None else header.base_sequence,
         offset=offset,
         error=error,
-        records=None if header is None else header.record_count,
+        records=-1 if header is None else header.record_count,
     )
 
 

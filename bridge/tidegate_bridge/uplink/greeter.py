@@ -14,7 +14,7 @@ from tidegate_bridge.status.refusals import Refusals
 from tidegate_bridge.uplink.batch_intake import Publish
 from tidegate_runtime.awaited_sites import AwaitedSites
 from tidegate_runtime.kernel_clock import is_clock_synchronized
-from tidegate_wire.uplink.messages import Feature, Hello, UplinkMessageError, Welcome
+from tidegate_wire.uplink.messages import REQUIRED_OF_BRIDGE, Feature, Hello, UplinkMessageError, Welcome
 from tidegate_wire.uplink.topics import UplinkKind, topic
 
 HELLO_BYTES_MAX: Final = 256 * 1024
@@ -37,8 +37,7 @@ def read_hello(edge: str, payload: bytes, peer: str) -> Hello:
 
 
 def _features(settings: BridgeSettings) -> set[Feature]:
-    features = set(Feature) - {Feature.ROLL_CALL, Feature.BRIDGES, Feature.BUSY}
-    features.add(Feature.BUSY if settings.broker is None else Feature.ROLL_CALL)
+    features = {*REQUIRED_OF_BRIDGE, Feature.BUSY if settings.broker is None else Feature.ROLL_CALL}
     if settings.listen and (settings.advertise or settings.site_authority):  # other bridges need no right to read
         features.add(Feature.BRIDGES)
     return features
@@ -82,5 +81,5 @@ class Greeter:
         )
         self._publish(topic(hello.edge, UplinkKind.WELCOME), welcome.encode())
         self._directory.greeted(hello.edge, takes_list=Feature.BRIDGES in welcome.features)
-        self._downlink.greeted(hello.edge, knows_commands=Feature.COMMANDS in hello.features)
+        self._downlink.greeted(hello.edge)
         self._awaited.greeted(hello.edge)

@@ -53,6 +53,9 @@ PRODUCER_IDS_PER_S: Final = 0.1
 
 RETRY_MS: Final = Backoff(first=100, longest=2_000)
 
+EDGE_TOO_OLD: Final = "its edge is older than 0.2.0, and keeps its events until Tidegate is upgraded at the site"
+"""Such an edge ignores `partition_batches_max`, so Apache Kafka could store its batches twice."""
+
 _log = structlog.get_logger()
 
 Answer = Callable[[Hello, Welcome], None]
@@ -190,17 +193,16 @@ class Handshakes:
         )
 
     async def _welcome(self, hello: Hello) -> Welcome:
-        found = await self._streams.find(hello.edge, hello.streams[:STREAMS_MAX])
+        names = hello.streams[:STREAMS_MAX]
+        is_supported = Feature.PARTITION_WINDOW in hello.features
+        found = await self._streams.find(hello.edge, names) if is_supported else dict.fromkeys(names, EDGE_TOO_OLD)
         streams = [StreamInfo(name=name, partitions=count) for name, count in found.items() if isinstance(count, int)]
         refused = {name: str(refusal) for name, refusal in found.items() if not isinstance(refusal, int)}
         partition_batches_max = await self._partition_batches_max() if streams else 1
-        window_batches_max = self._settings.window_batches_max
-        if streams and partition_batches_max < PARTITION_BATCHES_MAX and Feature.PARTITION_WINDOW not in hello.features:
-            window_batches_max = min(window_batches_max, partition_batches_max)  # An older edge has only this limit.
         producer_id, producer_epoch = None, -1
         partitions = {info.name: info.partitions for info in streams}
         logs = {name: log for name, log in hello.logs.items() if name in partitions}
-        has_receipts = Feature.RECEIPTS in hello.features
+        has_receipts = Feature.RECEIPTS in hello.features  # an edge of 0.3.0 has none, and may return with a backlog
         topic_ids = await self._topic_ids(list(partitions if has_receipts else logs))
         await self._fence.settle()
         losses = self._fence.batches.losses
@@ -217,17 +219,14 @@ class Handshakes:
         if self._fence.batches.losses != losses:
             raise CoreUnreachable("the core has lost events during the handshake")
         known_ids = {name: stream.topic_id for name, stream in hello.receipts.items()}
-        batch_bytes_max = self._settings.batch_bytes_max
-        if Feature.PROBE not in hello.features:  # others learn a topic's limit by themselves, and for its stream alone
-            batch_bytes_max = min(batch_bytes_max, self._client.limits.batch_bytes_max)
         return Welcome(
             session=hello.session,
             producer_id=producer_id,
             producer_epoch=producer_epoch,
             streams=tuple(streams),
             refused_streams=refused,
-            batch_bytes_max=batch_bytes_max,
-            window_batches_max=window_batches_max,
+            batch_bytes_max=self._settings.batch_bytes_max,
+            window_batches_max=self._settings.window_batches_max,
             partition_batches_max=partition_batches_max,
             bridge=self._bridge,
             cluster=self._client.cluster_id,

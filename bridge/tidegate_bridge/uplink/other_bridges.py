@@ -71,7 +71,7 @@ async def ask_bridge(address: str, identity: TlsIdentity | None, troubles: Colle
         return Finding.UNKNOWN
     if connack.reason_code in (ReasonCode.SERVER_UNAVAILABLE, ReasonCode.SERVER_BUSY):
         return Finding.NO_BETTER
-    if connack.reason_code:  # An older bridge admits no other bridge.
+    if connack.reason_code:
         return Finding.UNKNOWN
     return Finding.NO_BETTER if set(troubles) <= set(connack.properties.user_properties) else Finding.SERVING
 

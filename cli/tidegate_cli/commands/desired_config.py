@@ -15,7 +15,6 @@ from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_cli.commands.durations import (
     DAY_S,
     duration_option,
-    with_former_flag,
 )
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.rollouts import WAIT_HELP, Channel, cluster_of, finished, sum_up
@@ -23,7 +22,7 @@ from tidegate_cli.commands.selection import LabelsDir, SelectLabels
 from tidegate_cli.commands.terminal import printable, styled
 from tidegate_cli.commands.tls_options import Core, with_login
 from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
-from tidegate_wire.uplink.desired_config import HOLD_S, ROLLBACK_S, TRIAL_S, protects_readings
+from tidegate_wire.uplink.desired_config import HOLD_S, ROLLBACK_S, TRIAL_S
 lazy from tidegate_admin.fleet.configuration.rollout import ConfigurationResult, Selection, planned, roll_back
 lazy from tidegate_admin.fleet.rollout.engine import Cluster, Pace
 
@@ -106,8 +105,6 @@ def diff(  # one parameter per option
 
 
 @with_login
-@with_former_flag("hold_s", "--hold-s")
-@with_former_flag("trial_s", "--trial-s")
 def apply(  # one parameter per option
     file: File,
     *,
@@ -148,8 +145,6 @@ def apply(  # one parameter per option
             return await plan.apply(pace, show, may_stop_readings=may_stop_readings)
 
     results = finished(send())
-    if may_stop_readings and any(protects_readings(result.reason) for result in results):
-        say("warning: a bridge of version 0.4.0 does not pass on --may-stop-readings; upgrade the bridges first")
     undo_hint = "to undo the change at the other sites, run `tidegate config rollback`"
     _check(results, f"tidegate config diff {file} --core {core}", has_waited=bool(pace.wait_s), undo_hint=undo_hint)
 

@@ -16,7 +16,7 @@ from typing import Final, Literal
 from tidegate_edge.event_log.resend.receipts import NO_OFFSET, NOWHERE, Acknowledgement, Place, Receipts
 from tidegate_edge.uplink.window import Window
 from tidegate_runtime.backoff import Backoff
-from tidegate_wire.uplink.messages import Feature, Welcome
+from tidegate_wire.uplink.messages import Welcome
 from tidegate_wire.uplink.receipts import (
     NEEDS_SAMPLES,
     UNKNOWN,
@@ -84,8 +84,6 @@ class Checks:
     ) -> None:
         self._confirm = confirm
         self._owes = owes
-        self.has_receipts = True
-        """False if the last bridge was too old to check."""
         self._window = window
         self._streams = {name: _Stream() for name in sorted(streams, key=window.priority, reverse=True)}
         self._receipts = receipts
@@ -121,7 +119,6 @@ class Checks:
 
     def welcomed(self, welcome: Welcome) -> None:
         """Take the answer to the last `ask`."""
-        self.has_receipts = Feature.RECEIPTS in welcome.features
         granted = {info.name for info in welcome.streams} - welcome.refused_streams.keys()
         for name, stream in self._streams.items():
             asked, stream.asked = stream.asked, None
@@ -129,10 +126,7 @@ class Checks:
             known, was_former = self._known(name), stream.stage == "former"
             if stream.stage == "repair":
                 continue
-            if not self.has_receipts:
-                stream.has_gone_unchecked = True
-                self._enter(name, "passed")
-            elif not known.trails and stream.stage in ("due", "deep"):
+            if not known.trails and stream.stage in ("due", "deep"):
                 self._pass(name)
             elif stream.is_refused and (known.trails or stream.stage == "former"):
                 stream.reason = "the bridge refuses the stream"
@@ -143,18 +137,14 @@ class Checks:
                 self._confirm(name)
             # Until a loss is repaired, the batches that are stored but not settled belong to the earlier place.
             is_sound = not self.is_open(name) or (stream.stage == "former" and stream.finding is None)
-            if ((asked is not None and not was_former) or not self.has_receipts) and is_sound:
+            if asked is not None and not was_former and is_sound:
                 same_id = known.place.topic_id if known.place.cluster == welcome.cluster else ""
                 stream.place = Place(welcome.cluster, welcome.topic_ids.get(name, same_id))
 
     def stored(self, name: str) -> None:
-        """Note an acknowledged batch. After a loss, the bridge would have asked for a check instead.
-
-        With a bridge that can't check, this is the only sign that the core works, so it counts for all streams.
-        """
-        for one in (name,) if self.has_receipts else self._streams:
-            if self.is_sound(one):
-                self._confirm(one)
+        """Note an acknowledged batch. After a loss, the bridge would have asked for a check instead."""
+        if self.is_sound(name):
+            self._confirm(name)
 
     def is_sound(self, name: str) -> bool:
         """Whether a stream has passed its last check, awaits no other, and has nothing to resend."""
@@ -317,7 +307,7 @@ class Checks:
 
     def _prepare(self, name: str, finding: Finding) -> None:
         """Start a repair, after a handshake about the former receipts if there are any."""
-        if self.has_receipts and self._receipts(name).former.trails:
+        if self._receipts(name).former.trails:
             self._streams[name].finding = finding
             self._enter(name, "former")
         else:

@@ -105,7 +105,7 @@ class Handshakes:
         """Ask for a handshake now and then while an idle stream has kept events, so that they can expire."""
         limits, checks = self._log.kept_limits, self._checks
         while not self._log.failure:
-            if self._window.is_welcomed and self._hello is None and checks.has_receipts:
+            if self._window.is_welcomed and self._hello is None:
                 streams = self._log.stats.streams.values()
                 if any(limits.needs_confirmation(one) and checks.is_sound(one.name) for one in streams):
                     self._inbox.put(self._window.hello_by)

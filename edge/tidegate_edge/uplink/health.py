@@ -46,6 +46,7 @@ NO_BRIDGE: Final = (
 WAITS_FOR_CORE: Final = "the bridge keeps the edge waiting, because the core does not answer it"
 WAITS_FOR_BRIDGE: Final = "the bridge keeps the edge waiting, because it is busy"
 UNANSWERED: Final = (NO_BRIDGE, WAITS_FOR_CORE, WAITS_FOR_BRIDGE)
+BRIDGE_TOO_OLD: Final = "the bridge is too old for this edge, which keeps its events; upgrade Tidegate on the servers"
 STALLED: Final = "the link seems to be down: sent data is not acknowledged"
 
 log = structlog.get_logger()
@@ -290,7 +291,7 @@ class Reporter:
         checks = {**unproven_before, **self._checks.unproven}
         return replace(
             report,
-            has_receipts=self._checks.has_receipts,
+            has_receipts=True,
             checks=checks,
             check_trouble=self._checks.trouble,
             streams=tuple(replace(one, complete_ms=0) if one.name in checks else one for one in report.streams),

@@ -130,9 +130,9 @@ class InFlightBatch:
         """The approximate bytes that one transmission takes on the link."""
         return self.batch.size_bytes // (self.batch.record_count if self.is_probing else 1)
 
-    def is_meant_by(self, records: int | None) -> bool:
+    def is_meant_by(self, records: int) -> bool:
         """Whether an ack for this many records refers to what is being sent now, the batch or its probe."""
-        return records == 1 if self.is_probing else records in (None, self.batch.record_count)
+        return records == (1 if self.is_probing else self.batch.record_count)
 
 
 @dataclass(slots=True, eq=False)

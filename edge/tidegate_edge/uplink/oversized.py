@@ -51,7 +51,7 @@ class OversizedBatches:
                 self._streams[chain.key.stream].too_large(flight.encoded_bytes or flight.batch.size_bytes)
             self._hold(chain, flight, reason)
 
-    def fit(self, now_ms: float, chain: Chain, limit: SizeLimit, *, can_probe: bool) -> None:
+    def fit(self, now_ms: float, chain: Chain, limit: SizeLimit) -> None:
         """Hold back the batches that are known to be too large.
 
         If the chain's first batch is held, decide what to do with it.
@@ -67,14 +67,14 @@ class OversizedBatches:
                 self._hold(chain, flight, f"batches of {size_bytes} bytes do not get through the broker or the link")
         while chain.flights:
             first = chain.flights[0]
-            if not (first.too_large or first.is_probing) or (first.is_probing and can_probe):
+            if not first.too_large or first.is_probing:
                 return
             if first.batch.record_count == 1:
                 self._chains.refuse(chain, first, TOO_LARGE, first.too_large)
-            elif first.tries > 0 and can_probe:
+            elif first.tries > 0:
                 self.probe(chain)
             else:
-                self._return_unprobed(chain, first)
+                self._chains.return_from(chain, first)
 
     def probe(self, chain: Chain) -> None:
         """Send a probe in place of the chain's first batch."""
@@ -90,9 +90,7 @@ class OversizedBatches:
             self._chains.notice("uplink.batches_smaller", stream=chain.key.stream, records=records, reason=reason)
 
     def _return_unprobed(self, chain: Chain, flight: InFlightBatch) -> None:
-        """Return a batch without a probe, because the bridge is too old for probes or the first record alone is too
-        large.
-        """
+        """Return a batch without a probe, because its first record alone is too large."""
         if flight.is_absent or flight.tries == 0 or flight.was_refused_at_once:
             self._chains.return_from(chain, flight)
             return

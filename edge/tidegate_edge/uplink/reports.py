@@ -36,8 +36,6 @@ class ReportSchedule:
         self.look_interval_s = interval_s or LOOK_INTERVAL_S
         self._is_fixed = interval_s is not None
         self._metered = metered
-        self.can_be_called = True
-        """Whether the bridge can notify the edge that a monitor is watching. An older bridge can't."""
         self._watched_until_s = -math.inf
         self._last: StatusReport | None = None
         self._last_s = -math.inf
@@ -74,7 +72,7 @@ class ReportSchedule:
 
     def watched(self, now_s: float) -> bool | None:
         """Whether a monitor is watching, or None if that does not affect the schedule."""
-        if self._is_fixed or not (self.can_be_called or self._metered):
+        if self._is_fixed:
             return None
         return now_s < self._watched_until_s
 

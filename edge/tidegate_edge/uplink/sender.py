@@ -28,7 +28,7 @@ from tidegate_edge.uplink.priorities import Priorities
 from tidegate_runtime.backoff import Backoff
 from tidegate_wire.identifiers import ProducerEpoch, ProducerId
 from tidegate_wire.uplink.busy import STILL_WAITING, Busy
-from tidegate_wire.uplink.messages import Ack, AckError, Feature, Welcome
+from tidegate_wire.uplink.messages import Ack, AckError, Welcome
 
 OUT_OF_ORDER: Final = "out_of_order_sequence_number"
 STREAM_NOT_ALLOWED: Final = "stream_not_allowed"
@@ -45,7 +45,7 @@ STRIKES_MAX: Final = 3
 """After this many connections fail on one batch, it is rebuilt smaller, if that costs only time."""
 
 STRIKES_COSTLY_MAX: Final = 8
-"""Like `STRIKES_MAX`, for when rebuilding may duplicate events (with an older bridge) or drop one."""
+"""Like `STRIKES_MAX`, for a batch of one event, which can only be dropped."""
 
 STRIKE_BYTES_MIN: Final = 2_048
 """A smaller batch can't be the cause, because status reports are just as large."""
@@ -165,7 +165,7 @@ class Sender:
         """Hold back oversized batches, and return unusable ones, except in the stream that is being batched."""
         if self.welcome is not None and limit is not None:
             for chain in list(self.chains.by_key.values()):
-                self._oversized.fit(now_ms, chain, limit, can_probe=self._can_probe)
+                self._oversized.fit(now_ms, chain, limit)
         self.chains.return_unsent()
         self.chains.settle_returned(cutting)
 
@@ -246,9 +246,7 @@ class Sender:
 
     # Answers ---------------------------------------------------------------------------------------------------------
 
-    def _stored(self, now_ms: float, chain: Chain, flight: InFlightBatch, records: int | None) -> None:
-        if records is None and flight.is_probing:
-            return  # an older bridge beside a newer one sent it, so it may be about the batch or its probe
+    def _stored(self, now_ms: float, chain: Chain, flight: InFlightBatch, records: int) -> None:
         if records == 1 and flight.batch.record_count > 1:
             flight.stored_records = 1
             self.chains.return_from(chain, flight)
@@ -291,7 +289,7 @@ class Sender:
 
     def _out_of_order(self, now_ms: float, chain: Chain, flight: InFlightBatch) -> None:
         if self.welcome is None:
-            return  # what follows from it depends on what the bridge can do; the batch is sent again anyway
+            return  # the batch is sent again after the handshake anyway
         if flight.is_probing and flight.is_absent:
             self.chains.return_from(chain, flight)
         elif not chain.stays_out_of_order(now_ms, flight):
@@ -301,7 +299,7 @@ class Sender:
             if chain.is_broken:
                 self.chains.may_store_twice(flight, "the batch is too large to be sent again unchanged")
             self.chains.resolve(chain, flight, "returned" if chain.is_broken else "stored")
-        elif flight.is_inherited and flight.batch.record_count > 1 and self._can_probe:
+        elif flight.is_inherited and flight.batch.record_count > 1:
             flight.is_absent = True
             self._oversized.probe(chain)  # an earlier process may have left its probe in this place
         else:
@@ -310,10 +308,6 @@ class Sender:
             )  # the handshake for the next producer id checks what else the core lacks
 
     # Batches that do not get through ---------------------------------------------------------------------------------
-
-    @property
-    def _can_probe(self) -> bool:
-        return self.welcome is not None and Feature.PROBE in self.welcome.features
 
     def _strike(self, now_ms: float, flight: InFlightBatch, *, may_be_size: bool) -> None:
         """Count a connection that ended while a batch was being sent.
@@ -327,7 +321,7 @@ class Sender:
         flight.strikes += 1
         flight.size_strikes = flight.size_strikes + 1 if may_be_size else 0
         if flight.batch.record_count > 1 and not flight.is_probing:
-            if flight.strikes >= (STRIKES_MAX if self._can_probe else STRIKES_COSTLY_MAX):
+            if flight.strikes >= STRIKES_MAX:
                 self.flow.ceiling.failed(now_ms, size_bytes)
         elif flight.size_strikes >= STRIKES_COSTLY_MAX and size_bytes > self.flow.passed_bytes_max:
             self._oversized.refused(

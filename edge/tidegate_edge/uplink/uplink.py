@@ -22,6 +22,7 @@ from tidegate_edge.uplink.failover import Failover
 from tidegate_edge.uplink.forwarder import Forwarder
 from tidegate_edge.uplink.handshakes import Handshakes
 from tidegate_edge.uplink.health import (
+    BRIDGE_TOO_OLD,
     NO_BRIDGE,
     STALLED,
     UNANSWERED,
@@ -58,7 +59,7 @@ from tidegate_wire.uplink.bridge_list import MOVED, BridgeList
 from tidegate_wire.uplink.busy import CORE_SLOW, Busy
 from tidegate_wire.uplink.certificate_check import NOTIFICATION, CheckAnswer
 from tidegate_wire.uplink.latest import LATEST_PREFIX
-from tidegate_wire.uplink.messages import DIRECT, Ack, Feature, UplinkMessageError, Welcome
+from tidegate_wire.uplink.messages import DIRECT, REQUIRED_OF_BRIDGE, Ack, Feature, UplinkMessageError, Welcome
 from tidegate_wire.uplink.receipts import CHECK_AGAIN, is_check_request
 from tidegate_wire.uplink.status_report import Call
 from tidegate_wire.uplink.topics import ROLL_CALL, UplinkKind, topic
@@ -82,10 +83,7 @@ class CommandReceiver(Protocol):
     """Handles the command messages that bridges send."""
 
     def connected(self, send: Callable[[bytes, Callable[[], None]], None], bytes_max: int | None) -> None:
-        """Note a connection to a bridge that accepts polls.
-
-        An older bridge would disconnect. `send` calls back at the PUBACK.
-        """
+        """Note a connection to a bridge. `send` publishes a poll, and calls back at the PUBACK."""
 
     def disconnected(self) -> None:
         """The connection is gone."""
@@ -496,32 +494,26 @@ class Uplink:
                 self._handshakes.doubt(now_ms)
 
     def _welcomed(self, welcome: Welcome, now_ms: float) -> None:
+        if not REQUIRED_OF_BRIDGE.issubset(welcome.features):
+            self._lost(BRIDGE_TOO_OLD)  # the next attempt may reach another bridge
+            return
         is_first = not self._window.is_welcomed
         if not self._handshakes.welcomed(welcome, now_ms):
             return
         self._judge()
-        self._reporter.schedule.can_be_called = Feature.WATCH in welcome.features
-        if Feature.COMMANDS in welcome.features:
-            self._allow_polls()
+        self._allow_polls()
         if is_first:
             self._reporter.begin()
         else:
             self._reporter.look()
-        if self._latest_streams and self._sending_latest is None:
-            self._start_latest(welcome)
-        is_direct = Feature.WATCH in welcome.features and Feature.ROLL_CALL not in welcome.features
-        if is_first and is_direct and self._client is not None:
+        if self._latest_streams and self._sending_latest is None and self._client is not None:
+            publish = partial(self._client.publish, self._topics[UplinkKind.BATCH])
+            self._sending_latest = self._inbox.spawn(self._latest.run(publish))
+        if is_first and Feature.ROLL_CALL not in welcome.features and self._client is not None:
             self._connector.reached_bridge(self._client)
         if is_first and Feature.ROLL_CALL in welcome.features and self._may_hear_roll_call and self._client is not None:
             self._may_hear_roll_call = False  # stays so with a broker that hangs up instead of refusing
             self._client.subscribe([ROLL_CALL], self._roll_call_answered)
-
-    def _start_latest(self, welcome: Welcome) -> None:
-        if Feature.LATEST not in welcome.features:
-            self.condition.warn("uplink.latest_unsupported", "the bridge is too old for latest values; upgrade it")
-        elif self._client is not None:
-            publish = partial(self._client.publish, self._topics[UplinkKind.BATCH])
-            self._sending_latest = self._inbox.spawn(self._latest.run(publish))
 
     def _allow_polls(self) -> None:
         if self._commands is not None and self._client is not None:

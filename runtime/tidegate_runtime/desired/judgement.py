@@ -26,11 +26,9 @@ class Reported(NamedTuple):
     software: str = ""
     session: str = ""
     started_ms: int = 0
-    takes_commands: bool = True
     metered: bool = False
     settings_version: int = 0
     settings_trouble: str = ""
-    tries_readings: bool = False
     has_readings: bool = False
     has_devices: bool = False
     accounts: str = ""
@@ -52,11 +50,9 @@ class Reported(NamedTuple):
             software=report.software[:80],
             session=report.session[:80],
             started_ms=report.started_ms or 0,
-            takes_commands=report.linger_ms is not None,  # only an edge of version 0.1 lacks it
             metered=report.metered,
             settings_version=report.settings_version,
             settings_trouble=report.settings_trouble[:_TEXT_LENGTH_MAX],
-            tries_readings=report.tries_readings,
             has_readings=report.received_events > 0,
             has_devices=report.devices_known + report.devices_connected > 0,
             accounts=report.accounts[:16],

@@ -23,7 +23,7 @@ from tidegate_runtime.desired.state import DesiredState
 from tidegate_runtime.desired.version import VersionJudge
 from tidegate_runtime.desired.waves import Role, Rollout
 from tidegate_wire.fleet_size import SITES_TRACKED_MAX
-from tidegate_wire.uplink.commands import Command, Outcome, too_old
+from tidegate_wire.uplink.commands import Command, Outcome
 from tidegate_wire.uplink.status_report import StatusReport
 
 SENDER: Final = "desired state"
@@ -185,7 +185,7 @@ class Reconciler:
     def _rank(self, site: str) -> tuple[bool, ...]:
         """The lower the rank, the more the site's trial is likely to show."""
         report = self._heard[site].report
-        return not report.tries_readings, not report.has_readings, not report.has_devices
+        return not report.has_readings, not report.has_devices
 
     def _judge_site(self, name: str, now_ms: int, output: Output, turn: str = "") -> None:
         before, tracks, roles = self.progress.get(name, SiteProgress()), dict[str, Any](), dict[str, Role]()
@@ -295,8 +295,6 @@ class Reconciler:
             return self._followed(site, track, declaration)
         if failure := track.failure_at(request.target or track.target):
             return self._followed(site, replace(track, state=failure.state, reason=failure.reason), declaration)
-        if not report.takes_commands:
-            return replace(track, state=State.UNABLE, reason=too_old(report.software)), Role.NONE
         rollout = self._rollout_of(declaration) if declaration else None
         was_refused = track.attempt and track.attempt.target == track.target and track.state is State.REFUSED
         # A bridge that has just started may not have judged the site that stopped the rollout yet.

@@ -17,7 +17,6 @@ from tidegate_runtime.desired.progress import SettingsTrack, State
 from tidegate_wire.uplink.desired_config import SETTINGS_HANDLER, VERSION_MAX, Document, as_text, is_rollback
 from tidegate_wire.uplink.json_fields import UplinkMessageError
 
-"""Every version of the edge begins its reason with this after a failed trial."""
 _TRIALS_MAX: Final = 3
 """An edge that loses power during a trial makes this many."""
 
@@ -101,7 +100,7 @@ def _compare(
         return replace(track, state=State.NEWER, reason=reason), None
     forward, had_forward = (as_text(one.settings.get("forward")) for one in (wanted, has or Document()))
     is_meant = declared.may_stop_readings or (forward != had_forward and forward in declared.meant_forwards)
-    return track, replace(_offer(site, track, wanted, may_stop_readings=is_meant), is_paced=not is_as_before)
+    return track, replace(_offer(track, wanted, may_stop_readings=is_meant), is_paced=not is_as_before)
 
 
 def _without_declaration(site: Site, track: SettingsTrack) -> Judgement:
@@ -116,14 +115,13 @@ def _repair(site: Site, track: SettingsTrack) -> Correction | None:
     target = f"repair/{track.given.version}"
     if track.failure_at(target):
         return None
-    return replace(_offer(site, track, track.given, may_stop_readings=True), target=target)
+    return replace(_offer(track, track.given, may_stop_readings=True), target=target)
 
 
-def _offer(site: Site, track: SettingsTrack, document: Document, *, may_stop_readings: bool) -> Correction:
+def _offer(track: SettingsTrack, document: Document, *, may_stop_readings: bool) -> Correction:
     after = replace(track, offered=document, found=None)
-    if site.report.tries_readings:
-        with suppress(UplinkMessageError):  # the largest document leaves no room for it
-            document = replace(document, may_stop_readings=may_stop_readings)
+    with suppress(UplinkMessageError):  # the largest document leaves no room for it
+        document = replace(document, may_stop_readings=may_stop_readings)
     return Correction(payloads=[document.encode()], after=after, work_s=_TRIALS_MAX * document.trial_s)
 
 

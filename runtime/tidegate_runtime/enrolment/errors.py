@@ -1,7 +1,7 @@
 """Defines the errors of the join protocol, and how a bridge's refusal is sent and read.
 
 RefusedError
-+-- UnknownRequestError    the bridge does not serve this request with this statement, usually because it is too old
++-- UnknownRequestError    the bridge does not serve this request with this statement
 +-- TokenUnusableError     the token has expired, is revoked or is used up, so only another token can help
     +-- TokenTakenError    another machine has joined with the token
 UnreachableError
@@ -9,7 +9,6 @@ UnreachableError
 +-- StrangePeerError       the peer has a certificate of an unknown CA, or does not speak the protocol
 """
 
-import re
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -41,12 +40,6 @@ _BY_CODE: Final = {
     "token taken": TokenTakenError,
     "token unusable": TokenUnusableError,
 }
-_TEXTS_OF_OLD_BRIDGES: Final = {
-    "unknown request": "the token is for something else",
-    "token taken": "another machine has joined",
-    "token unusable": "token.* (expired at|is revoked|is used up)|was revoked (after|as)",
-}
-"""Bridges up to 0.5.0 send no code. These patterns match their texts, and need not follow a later rewording."""
 
 
 def encode_refusal(error: TidegateError) -> dict[str, Any]:
@@ -59,8 +52,5 @@ def encode_refusal(error: TidegateError) -> dict[str, Any]:
 def decode_refusal(answer: Mapping[str, Any], sender: str) -> RefusedError | UnreachableError:
     """Return the error that an answer reports. Its message begins with `sender`."""
     text, hint = str(answer["error"]), str(answer.get("hint", ""))
-    code = answer.get("code")
-    if code is None:
-        code = next((code for code, pattern in _TEXTS_OF_OLD_BRIDGES.items() if re.search(pattern, text)), "")
-    kind = UnreachableError if answer.get("passes") else _BY_CODE.get(str(code), RefusedError)
+    kind = UnreachableError if answer.get("passes") else _BY_CODE.get(str(answer.get("code")), RefusedError)
     return kind(f"{sender}: {text}", hint=hint)

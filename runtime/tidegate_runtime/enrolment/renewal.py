@@ -178,7 +178,7 @@ async def follow_rotations(identity: TlsIdentity, ask: Ask) -> bool:
     known = steps = identity.steps()
     try:
         offered = (await ask({"ask": "rotations"})).get("steps")
-    except UnreachableError, RefusedError:  # the bridge of an earlier version refuses
+    except UnreachableError, RefusedError:
         return False
     offered = offered if isinstance(offered, list) else []
     if missed := [step for step in known if step.number > len(offered)]:  # the gateway was restored from a backup

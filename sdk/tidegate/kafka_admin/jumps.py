@@ -7,8 +7,8 @@ from contextlib import suppress
 from tidegate.event import StreamPartition
 from tidegate.kafka_admin.client import KafkaAdmin, leader_of
 from tidegate.kafka_admin.errors import ApiMissing, CoreUnreachable, RequestRefused
-from tidegate.kafka_admin.values import EARLIEST, LATEST
 from tidegate_runtime.kafka_client.configs import ConfigResource, describe_configs_request
+from tidegate_runtime.kafka_client.offsets import EARLIEST, LATEST
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.kafka.offset_jumps import JUMPED_MIN, JUMPS_SETTING, OffsetJump, decode_jumps
 
@@ -29,14 +29,8 @@ async def read_jumps(admin: KafkaAdmin, partitions: Iterable[StreamPartition]) -
         for partition in missing:
             if (leader := leader_of(cluster, partition)) is not None:
                 by_leader.setdefault(leader, set()).add(partition)
-        too_old: set[StreamPartition] = set()
-        for told, untold in await asyncio.gather(*(_ask(admin, node, led) for node, led in by_leader.items())):
-            found |= told
-            too_old |= untold
-        if too_old:  # a leader of version 0.3.0 keeps the jumps, but only a newer replica can report them
-            found |= dict.fromkeys(too_old, ())
-            for told, _ in await asyncio.gather(*(_ask(admin, node, too_old) for node in cluster.nodes)):
-                found |= {partition: jumps for partition, jumps in told.items() if jumps}
+        for reported in await asyncio.gather(*(_ask(admin, node, led) for node, led in by_leader.items())):
+            found |= reported
     return found
 
 
@@ -69,16 +63,15 @@ async def read_spans(
     return {one: starts[one] for one in jumps if one in starts}, {one: ends[one] for one in jumps}, jumps
 
 
-async def _ask(admin: KafkaAdmin, node: int, partitions: set[StreamPartition]) -> tuple[Jumps, set[StreamPartition]]:
-    """Return the jumps that a node reports, and the partitions for which it does not know the setting."""
+async def _ask(admin: KafkaAdmin, node: int, partitions: set[StreamPartition]) -> Jumps:
+    """Return the jumps that a node reports."""
     topics = sorted({partition.stream for partition in partitions})
     request = describe_configs_request(ConfigResource.TOPIC, topics, [JUMPS_SETTING])
     try:
         results = (await admin.call_node(node, request)).results
         streams = {one.resource_name: decode_jumps(one.configs[0].value) for one in results if one.configs}
     except ApiMissing, CoreUnreachable, RequestRefused, ValueError:
-        return {}, set()
-    told = {
+        return {}
+    return {
         one: streams[one.stream][one.partition] for one in partitions if one.partition in streams.get(one.stream, ())
     }
-    return told, {partition for partition in partitions if partition.stream not in streams}

@@ -48,7 +48,7 @@ class BridgeProcess(NamedTuple):
 
     @classmethod
     def from_headers(cls, headers: Iterable[tuple[str | bytes, bytes | None]]) -> Self | None:
-        """Read a record's headers. An older bridge, and a bridge behind a broker, write none."""
+        """Read a record's headers. A bridge behind a broker writes none."""
         found = {key.encode() if isinstance(key, str) else key: value for key, value in headers}
         name, started = found.get(_HEADER_BRIDGE), found.get(_HEADER_STARTED)
         if not name or not started or not started.isdigit() or len(started) > 18:

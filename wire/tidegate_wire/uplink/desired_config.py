@@ -48,8 +48,8 @@ Released edges send nothing but the reason. So both texts are part of the protoc
 
 _NOTES_MAX: Final = 4
 _NOTE_LENGTH_MAX: Final = 500
-_LATER_FIELDS: Final[Mapping[str, object]] = {"may_stop_readings": None, "is_tested": False, "notes": ()}
-"""Version 0.4.0 rejects a document with these, so they are left out while they have these values."""
+_OMITTED: Final = (("may_stop_readings", None), ("is_tested", False), ("notes", ()))
+"""Fields with these values are left out, because a stored document may fill the size limit without them."""
 _SURROGATE: Final = re.compile("[\ud800-\udfff]")
 _INTEGER_BITS_MAX: Final = 1024
 _NAME_LENGTH_SHOWN: Final = 60
@@ -74,7 +74,7 @@ class Document:
     trial_s: float = field(default=TRIAL_S, compare=False)
     """If the new settings have not been kept after this long, the edge rolls them back."""
     may_stop_readings: bool | None = field(default=None, compare=False)
-    """If true, the trial tests only the uplink. It must be None for an edge that does not report `tries_readings`."""
+    """If true, the trial tests only the uplink."""
     is_tested: bool = field(default=False, compare=False)
     notes: tuple[str, ...] = field(default=(), compare=False)
     """Whether readings came during the trial, and the edge's remarks. They answer a `may_stop_readings` that is set."""
@@ -96,7 +96,7 @@ class Document:
     def to_fields(self) -> dict[str, Any]:
         """Return the fields as JSON values."""
         values = ((one.name, getattr(self, one.name)) for one in fields(self))
-        return {name: value for name, value in values if name not in _LATER_FIELDS or value != _LATER_FIELDS[name]}
+        return {name: value for name, value in values if (name, value) not in _OMITTED}
 
     def encode(self) -> bytes:
         """The JSON payload."""
@@ -253,8 +253,3 @@ def as_text(value: Any) -> str:
 def is_rollback(reason: str) -> bool:
     """Whether an edge that refuses settings with this reason has tried them, and rolled them back."""
     return reason.startswith(ROLLED_BACK)
-
-
-def protects_readings(reason: str) -> bool:
-    """Whether an edge would accept the settings that it refuses with this reason, if they may stop its readings."""
-    return IF_MEANT in reason

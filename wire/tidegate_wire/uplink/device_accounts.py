@@ -2,7 +2,7 @@
 
 Each command states the desired accounts for some user names, so it can be repeated and needs no earlier one. The edge
 answers with a digest of all its accounts. A command without a payload only asks for that answer, and one
-with `export_from` also for a page of the accounts. An edge of 0.3.0 refuses that field.
+with `export_from` also for a page of the accounts.
 """
 
 import hashlib
@@ -195,14 +195,6 @@ class AccountReport:
             is_timed="changed_ms" in given,
             exported=accounts_from_fields(get(given, "exported", dict, {})),
         )
-
-
-def lacks_export(reason: str) -> bool:
-    """Whether an edge refuses with this reason because it can't export accounts.
-
-    An edge of 0.3.0 shows that only in its text, which names the field that it does not know.
-    """
-    return "export_from" in reason
 
 
 def _refuse_unknown(given: Mapping[str, Any], known: tuple[str, ...]) -> None:

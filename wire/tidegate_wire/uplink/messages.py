@@ -69,6 +69,10 @@ class Feature(StrEnum):
     """The bridge may ask the edge to wait (`busy.Busy`), also before its `Welcome`."""
 
 
+REQUIRED_OF_BRIDGE: Final = frozenset(Feature) - {Feature.ROLL_CALL, Feature.BRIDGES, Feature.BUSY}
+"""Every bridge offers these, and an edge sends no events without them. The others depend on the bridge's settings."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StreamInfo:
     """What an edge must know about a stream to build its batches."""
@@ -277,8 +281,8 @@ class Ack:
     offset: int | None = None
     """The batch's first offset in the partition; None where the core only knows that it has the batch."""
     error: AckError | None = None
-    records: int | None = None
-    """The number of records in the batch. An older bridge does not report it."""
+    records: int
+    """The number of records in the batch. Like the fields of its header, it is -1 if the header can't be read."""
     may_be_duplicate: bool = False
     """The batch is stored, but the bridge could not find out whether an earlier transmission was stored too."""
 
@@ -291,7 +295,7 @@ class Ack:
             f'{{"stream":{encode_basestring(self.stream)},"partition":{self.partition},'
             f'"producer_id":{self.producer_id},"producer_epoch":{self.producer_epoch},'
             f'"base_sequence":{self.base_sequence},"offset":{"null" if self.offset is None else self.offset},'
-            f'"error":{error},"records":{"null" if self.records is None else self.records}{doubt}}}'
+            f'"error":{error},"records":{self.records}{doubt}}}'
         ).encode()
 
     @classmethod
@@ -310,7 +314,7 @@ class Ack:
             producer_epoch=get(fields, "producer_epoch", int),
             base_sequence=get(fields, "base_sequence", int),
             offset=get_optional(fields, "offset", int),
-            records=get_optional(fields, "records", int),
+            records=get(fields, "records", int),
             may_be_duplicate=get(fields, "may_be_duplicate", bool, False),
             error=None
             if error is None

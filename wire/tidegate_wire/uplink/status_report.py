@@ -160,7 +160,7 @@ class StatusReport:
     overridden_settings: tuple[str, ...] = ()
     """The settings that are set at the site, and that the desired configuration gives another value."""
     tries_readings: bool = False
-    """Whether its trial of settings compares the readings. Up to version 0.4.0, that tests only the uplink."""
+    """Whether its trial of settings compares the readings. A server of 0.6.0 sends `may_stop_readings` only if so."""
     upgrade: UpgradeReport | None = None
     """Its last upgrade over the uplink. None means that it is too old for those."""
     policy_trouble: str = ""
@@ -187,7 +187,7 @@ class StatusReport:
     complete_ms: int | None = None
     """Every event received before this time has left the log, except in streams with an earlier `complete_ms`."""
     has_receipts: bool = False
-    """Whether the edge and its bridge check that the core still has what it acknowledged. Older versions don't."""
+    """Whether the edge checks that the core still has what it acknowledged. An edge of 0.3.0 does not."""
     checks: dict[str, str] = field(default_factory=dict)
     """The streams whose check has not passed, each with its `receipts.Check`. Their `complete_ms` is 0."""
     check_trouble: str = ""
@@ -397,9 +397,9 @@ class Watch:
     """The edges to watch. If it is empty, all edges are watched."""
     for_ms: int = WATCH_MS
     brief: bool = False
-    """Ask each named edge for only one report, without devices. An older bridge watches for `for_ms` instead."""
+    """Ask each named edge for only one report, without devices."""
     once: bool = False
-    """Each named edge sends one report, also if it is metered. An older bridge watches it for `for_ms` instead."""
+    """Each named edge sends one report, also if it is metered."""
 
     def encode(self) -> bytes:
         """The JSON value of the record."""

@@ -26,7 +26,6 @@ from tidegate_runtime.desired.accounts import is_older
 from tidegate_runtime.desired.progress import AccountsSeen, AccountsTrack, State
 from tidegate_runtime.desired.records import Subject
 from tidegate_wire.errors import ConfigError, RefusedError, TidegateError, UnreachableError
-from tidegate_wire.uplink.commands import too_old
 from tidegate_wire.uplink.device_accounts import (
     ACCOUNTS_HANDLER,
     Account,
@@ -35,7 +34,6 @@ from tidegate_wire.uplink.device_accounts import (
     check_site_limits,
     digest_of,
     encode_entry,
-    lacks_export,
 )
 from tidegate_wire.uplink.json_fields import UplinkMessageError
 
@@ -167,11 +165,6 @@ class AccountRollout:
             wait_s = max(self._wait_s, _QUERY_WAIT_S_MIN)
             request = SiteRequest(ACCOUNTS_HANDLER, {site: [query]}, max(wait_s, _QUERY_EXPIRES_S_MIN))
             (outcome,) = await Rollout(fleet, request, Pace(wait_s)).run()
-            if outcome.status is Status.REFUSED and lacks_export(outcome.reason):
-                raise RefusedError(
-                    f"{site}: {too_old(fleet.site(site).software)}",
-                    hint=f"or repeat the lost changes here, and then run `tidegate device sync {site} --overwrite`",
-                )
             if outcome.status is not Status.ANSWERED:
                 error = RefusedError if outcome.status is Status.REFUSED else UnreachableError
                 raise error(f"{site}: {outcome.reason}", hint="nothing was changed; repeat this when the site answers")

@@ -34,7 +34,6 @@ from tidegate_wire.uplink.json_fields import UplinkMessageError
 
 ASK_TIMEOUT_S: Final = 30.0
 """How long an online edge may take to report its configuration."""
-_OLD_TRIAL: Final = "its edge is too old to test more than the uplink, so check that its readings still arrive"
 
 _RELEASED_STATES: Final = {
     Status.IN_SYNC: "in step",
@@ -191,7 +190,7 @@ class ConfigurationPlan:
                 on_event(event)
 
         def queued(site: str) -> list[bytes]:
-            is_meant = declarations[0].may_stop_readings and self._tries_readings(site)
+            is_meant = declarations[0].may_stop_readings
             return [replace(self._desired[site], version=revision, may_stop_readings=is_meant or None).encode()]
 
         revision = self._next_revision()
@@ -203,10 +202,6 @@ class ConfigurationPlan:
     def _overrides(self, name: str) -> list[str]:
         report = self._job.fleet.site(name).report
         return [overrides_in_words(report.overridden_settings)] if report and report.overridden_settings else []
-
-    def _tries_readings(self, name: str) -> bool:
-        report = self._job.fleet.site(name).report
-        return bool(report and report.tries_readings)
 
     def _next_revision(self) -> int:
         """It is fleet-wide, so all sites of one rollout get the same version."""
@@ -259,8 +254,7 @@ class ConfigurationPlan:
             result = replace(result, version=track.given.version if track.given else 0)
             if outcome.status is Status.IN_SYNC:
                 return replace(result, changes=[], notes=self._overrides(outcome.site))
-            is_old = self._job.fleet.site(outcome.site).online and not self._tries_readings(outcome.site)
-            return replace(result, notes=[_OLD_TRIAL] if is_old else track.notes)
+            return replace(result, notes=track.notes)
         if outcome.status in (Status.QUEUED, Status.NO_ANSWER, Status.REVOKED):
             return replace(result, reason=_pending(revision, outcome.reason))
         return result

@@ -1,7 +1,7 @@
 """Runs the reconciler inside a command, where the gateway can't keep what the command declares.
 
-That is so for a login that may only send commands, and for bridges up to 0.3.0. The declaration then ends with the
-command, and sites that are offline get an ordinary command, which waits for 30 days.
+That is so for a login that may only send commands, and until a bridge has created the streams. The declaration then
+ends with the command, and sites that are offline get an ordinary command, which waits for 30 days.
 """
 
 import time

@@ -23,7 +23,7 @@ from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_admin.trust.contexts.lookup import possible_ca_dirs
 from tidegate_runtime.tasks import cancel_and_wait
 from tidegate_wire.errors import ConfigError
-from tidegate_wire.uplink.commands import EXPIRES_S_MAX, Outcome, too_old, why_refused
+from tidegate_wire.uplink.commands import EXPIRES_S_MAX, Outcome, why_refused
 
 type Event = WaveSent | SiteOutcome
 
@@ -136,7 +136,7 @@ class Rollout:
         self._unsent = sorted(set(self._unsent).difference(self._wave))
         alike: defaultdict[tuple[bytes, ...], list[str]] = defaultdict(list)
         for name in self._wave:
-            if request.expires_s is None or _can_answer(self._fleet.site(name)):
+            if request.expires_s is None or self._fleet.site(name).online:
                 alike[tuple(request.payloads[name])].append(name)
 
         async def send_in_order(payloads: Sequence[bytes], names: Sequence[str]) -> None:
@@ -180,10 +180,8 @@ class Rollout:
         awaited: dict[str, dict[str, bytes]] = {}
         """The answers so far, by site and command."""
         for site in map(self._fleet.site, self._wave):
-            if _can_answer(site):
+            if site.online:
                 awaited[site.name] = {}
-            elif site.online:
-                self._finish(SiteOutcome(site.name, Status.REFUSED, too_old(site.software)))
             elif why := self._fleet.why_revoked(site.name):
                 self._finish(SiteOutcome(site.name, Status.REVOKED if site.name in self._sent else Status.OFFLINE, why))
             else:
@@ -248,8 +246,3 @@ def why_not_online(site: SiteStatus) -> str:
                 f"the site has been {site.state} since {datetime.fromtimestamp(site.since_ms / 1000, UTC):%F %T} UTC"
             )
     return f"{words} ({site.reason})" if site.reason else words
-
-
-def _can_answer(site: SiteStatus) -> bool:
-    """An edge of version 0.1 never fetches a command. Only its reports lack `linger_ms`."""
-    return site.online and site.report is not None and site.report.linger_ms is not None

@@ -15,14 +15,13 @@ from tidegate_admin.fleet.sites.adoption import unreserved_names
 from tidegate_admin.fleet.sites.bridge_client import PAUSES_S, BridgeClient, join_address
 from tidegate_admin.fleet.sites.labels import Labels, Selector, nearest
 from tidegate_admin.fleet.sites.lists import ListedSite, read_devices, read_sites
-from tidegate_admin.fleet.sites.sync import BridgeTooOldError, Difference, SiteListSync, some_names, starts_now_s
+from tidegate_admin.fleet.sites.sync import Difference, SiteListSync, some_names, starts_now_s
 from tidegate_admin.notices import Notice
 from tidegate_admin.trust.ca.authority import check_name, issue_for_device, read_authority, site_authority
 from tidegate_admin.trust.ca.bridge_addresses import BridgeAddresses
 from tidegate_admin.trust.ca.folder import CA_CERTIFICATE, CaFolder
 from tidegate_admin.trust.ca.inventory import Inventory
 from tidegate_admin.trust.ca.lost_joins import Token, joins_in_doubt, note_token, recovered_join
-from tidegate_admin.trust.ca.rotation import FolderRotation, State
 from tidegate_runtime.address import Address, AddressError, MqttUrl
 from tidegate_runtime.enrolment import EST_PATH, LOST_ROTATION, SITES_STREAM, SYNC_HINT
 from tidegate_runtime.enrolment.signing import Statement, fingerprint, host_name, read_pem
@@ -228,10 +227,9 @@ class SiteRegistry:
         self.lock_out(name, remove=False)
         signed = self._join_token(name, hosts or (before.statement.hosts if before else ()), hours, inherits=inherits)
         note_token(self._folder, name, signed)
-        if self.site_list.ask("list", "list").get("has_tokens"):
-            settings = self._inherited(before) if before and inherits else None
-            self.site_list.record(replace(Statement.unverified(signed), kind="replace"), settings)
-            self.sync()
+        settings = self._inherited(before) if before and inherits else None
+        self.site_list.record(replace(Statement.unverified(signed), kind="replace"), settings)
+        self.sync()
         return signed
 
     def _inherited(self, join: SiteRecord) -> Mapping[str, Any] | None:
@@ -332,8 +330,6 @@ class SiteRegistry:
         try:
             if (difference := self.sync()).needs_sync:
                 self._warn(f"the cluster's site list was out of date; {difference.describe_repair()}")
-        except BridgeTooOldError:
-            pass
         except TidegateError as error:
             self._warn(f"the rest of the site list was not compared: {error}; {SYNC_HINT}")
 
@@ -349,11 +345,10 @@ class SiteRegistry:
 
         Warn if the cluster lacks a record of this folder.
         """
-        with suppress(BridgeTooOldError):
-            if (difference := self.compare()).closed_because == LOST_ROTATION:
-                self._warn(f"the bridge admits no edge: {LOST_ROTATION}")
-            elif difference.needs_sync:
-                self._warn(f"{difference.describe()}; run `tidegate site sync`")
+        if (difference := self.compare()).closed_because == LOST_ROTATION:
+            self._warn(f"the bridge admits no edge: {LOST_ROTATION}")
+        elif difference.needs_sync:
+            self._warn(f"{difference.describe()}; run `tidegate site sync`")
         listed, remembered = self.site_list.ask("list", "list"), self.site_list.remembered
         self.warn_of_unlisted(listed.get("unlisted", ()))
         revoked = Revocations()
@@ -442,8 +437,6 @@ class SiteRegistry:
 
         With `is_restored`, the folder itself may be out of date, and the bridges watch for evidence of that.
         """
-        if self._folder.next_ca.exists() and (rotation := FolderRotation(self._directory)).state is State.RETIRING:
-            self.site_list.wait_for_retirement(len(rotation.steps), self._pauses_s)
         remembered = self.site_list.remembered
         for name in unreserved_names(self._directory, remembered):
             self.site_list.record(Statement(kind="reserve", name=name, expires_s=1))

@@ -3,7 +3,6 @@
 import json
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final, Literal
 
@@ -12,11 +11,10 @@ from cryptography import x509
 from tidegate_admin.fleet.sites.bridge_client import BridgeClient, LostRotationError, decode_closed
 from tidegate_admin.trust.ca.authority import CLOCK_SLACK
 from tidegate_runtime.enrolment import QUESTION_BYTES_MAX
-from tidegate_runtime.enrolment.errors import UnknownRequestError
 from tidegate_runtime.enrolment.signing import Signer, Statement
 from tidegate_runtime.enrolment.site_list import REVOCATIONS, SiteRecord, StoredSiteList
 from tidegate_runtime.enrolment.tokens import token_id
-from tidegate_wire.errors import RefusedError, UnreachableError
+from tidegate_wire.errors import RefusedError
 
 ORDER_S: Final = 3_600
 """How long a signed request stays valid, which is also how far the clocks may differ."""
@@ -30,10 +28,6 @@ _RECORD_WORDS: Final = dict.fromkeys(REVOCATIONS, "the revocation of") | {
     "reserve": "the reserved name",
     "replace": "the replacement of",
 }
-
-
-class BridgeTooOldError(RefusedError):
-    """The bridges run a version that can't compare or sync the site list."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -109,10 +103,7 @@ class SiteListReader:
         listed, offset, version = set[str](), 0, self.remembered.version
         identities = {value: identity for identity, value in self.remembered.records.items()}
         while True:
-            try:
-                page = self.ask("records", "list", offset=offset, version=version and version.signed)
-            except UnknownRequestError as error:
-                raise BridgeTooOldError("the bridges can't sync the site list", hint="upgrade a bridge") from error
+            page = self.ask("records", "list", offset=offset, version=version and version.signed)
             for value in [*page["records"], *filter(None, [page["version"]])]:
                 if (identity := identities.get(value)) and self.remembered.records[identity] == value:
                     listed.add(identity)
@@ -179,8 +170,6 @@ class SiteListSync(SiteListReader):
 
     def deliver(self, statements: Sequence[Statement]) -> None:
         """Write statements to the cluster, and then to the folder. Unlike `sync`, this opens no closed bridge."""
-        if not self.ask("list", "list").get("has_tokens"):
-            raise BridgeTooOldError("the bridge is too old", hint="upgrade the server")
         self.send([self.record(statement) for statement in statements])
         self.remembered.save()
 
@@ -188,19 +177,6 @@ class SiteListSync(SiteListReader):
         """Write records to the cluster."""
         for chunk in _chunks([record.encode() for record in records]):
             self.ask("sync", "sync", records=chunk)
-
-    def wait_for_retirement(self, step: int, pauses_s: Sequence[float]) -> None:
-        """Wait until the bridge that answers takes the records that a new CA has signed again.
-
-        A bridge of an earlier version drops them until it has this step of the rotation.
-        """
-        for pause_s in (0.0, *pauses_s):
-            time.sleep(pause_s)
-            with suppress(RefusedError):  # after a theft, the bridge does not know the new CA until it is restarted
-                listed = self.ask("list", "list")
-                if listed.get("takes_new_signatures") or listed.get("step", 0) >= step:
-                    return
-        raise UnreachableError(f"the bridge at {self._bridges.preferred} has not learned of the retirement")
 
     def sync(self, *, is_restored: bool = False) -> Difference:
         """Write what the cluster lacks and then a new version, and return what the cluster lacked."""

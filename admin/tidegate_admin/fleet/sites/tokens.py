@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from tidegate_admin.fleet.sites.adoption import adopt
 from tidegate_admin.fleet.sites.labels import LABELS_MAX, Labels, nearest, parse_labels
 from tidegate_admin.fleet.sites.registry import REJECTED_HINT, SiteRegistry, describe_rejected
-from tidegate_admin.fleet.sites.sync import BridgeTooOldError, starts_now_s
+from tidegate_admin.fleet.sites.sync import starts_now_s
 from tidegate_runtime.enrolment.signing import Statement
 from tidegate_runtime.enrolment.tokens import REVOKED_TOKEN, SiteToken, nonce_of, token_id
 from tidegate_wire.errors import ConfigError
@@ -43,8 +43,6 @@ class ReusableTokens:
         pairs = [f"{key}={value}" for key, value in labels.items() if value]
         if len(pairs) > LABELS_MAX or len(ascii(pairs)) > _LABELS_CHARS_MAX:
             raise ConfigError("these labels don't fit in a token", hint="add some later, with `tidegate site label`")
-        if not self._registry.site_list.ask("list", "list").get("has_tokens"):
-            raise BridgeTooOldError("the bridge is too old for reusable tokens", hint="upgrade the server")
         self._registry.compare()
         while any(one.statement.starts_s == starts_now_s() for one in self._listed.tokens.values()):
             time.sleep(0.05)  # a site's certificate identifies its token by the start time

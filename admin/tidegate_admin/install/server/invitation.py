@@ -15,7 +15,6 @@ from tidegate_admin.trust.ca.bridge_addresses import BridgeAddresses
 from tidegate_admin.trust.ca.folder import CaFolder, Invitation
 from tidegate_admin.trust.server.token import ServerToken
 from tidegate_runtime.address import Address
-from tidegate_runtime.enrolment.errors import UnknownRequestError
 from tidegate_runtime.enrolment.signing import Statement, fingerprint, host_name
 from tidegate_runtime.enrolment.site_list import StoredSiteList
 from tidegate_runtime.tls.identity import TlsTrust
@@ -43,10 +42,7 @@ def invite(directory: Path, role: Literal["node", "bridge"], hosts: Sequence[str
     check_resolves(hosts[0])
     authority, bridges = read_authority(directory), bridges_of(directory)
     order = authority.state(Statement(kind="list", expires_s=int(time.time()) + ORDER_S))
-    try:
-        gateway = bridges.ask({"ask": "gateway", "statement": order})
-    except UnknownRequestError as error:
-        raise RefusedError("the bridges are too old to let a server join", hint="upgrade them first") from error
+    gateway = bridges.ask({"ask": "gateway", "statement": order})
     if role == "node" and (gateway["needs_login"] or not gateway["is_built_in"]):
         raise RefusedError(
             "this gateway's bridges use a Kafka cluster that Tidegate does not manage, so it takes no core node",
