@@ -328,3 +328,24 @@ def test_nothing_unfinished_is_committed() -> None:
     )
     lines = [line for line in found.stdout.splitlines() if not line.startswith("tests/test_architecture.py")]
     assert lines == []
+
+
+def _lazy_types_of_fields(source: str) -> list[str]:
+    tree = ast.parse(source)
+    imports = [node for node in tree.body if isinstance(node, ast.Import | ast.ImportFrom) and node.is_lazy]
+    lazy = {alias.asname or alias.name for node in imports for alias in node.names}
+    records = [
+        node
+        for node in ast.walk(tree)
+        if isinstance(node, ast.ClassDef)
+        and re.search("dataclass|NamedTuple|TypedDict", " ".join(map(ast.unparse, node.decorator_list + node.bases)))
+    ]
+    types = [field.annotation for record in records for field in record.body if isinstance(field, ast.AnnAssign)]
+    return [node.id for one in types for node in ast.walk(one) if isinstance(node, ast.Name) and node.id in lazy]
+
+
+def test_no_field_defeats_a_lazy_import() -> None:
+    """A dataclass evaluates the types of its fields when it is defined."""
+    assert _lazy_types_of_fields("lazy from a import A, B\n@dataclass\nclass C:\n a: list[A]\nclass D:\n b: B") == ["A"]
+    found = [f"{path}: {name}" for path in _sources() for name in _lazy_types_of_fields(path.read_text("utf-8"))]
+    assert found == [], "give the field's type a `type` alias, which is evaluated only when it is used"

@@ -15,6 +15,8 @@ from tidegate_wire.uplink.event import CLOCK_OFFSET_MS_MAX
 from tidegate_wire.uplink.upgrade import UpgradeState
 lazy from tidegate_wire.uplink.status_report import StatusReport
 
+type _StatusReport = StatusReport  # without this alias, a field of that type would load the lazy import
+
 _MINUTE_MS: Final = 60_000
 _DAY_MS: Final = 86_400_000
 
@@ -40,7 +42,7 @@ class Cause:
     alerts: tuple[str, ...] = ()
     """The Prometheus alerts that report it, without the prefix `Tidegate`."""
     _: KW_ONLY
-    test: Callable[[StatusReport], object] | None = None
+    test: Callable[[_StatusReport], object] | None = None
     """Whether an edge's status report shows the cause, if one report is enough to tell."""
     lasts_offline: bool = False
     """Whether the result of `test` still counts while the edge is offline."""

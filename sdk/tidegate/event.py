@@ -37,6 +37,8 @@ from tidegate_wire.uplink.event import (
 lazy from tidegate.mappings import TopicMappings
 lazy from tidegate_wire.sparkplug.codec import decode
 
+type _TopicMappings = TopicMappings  # without this alias, a field of that type would load the lazy import
+
 Header = tuple[str, bytes | None]
 
 _OWN_HEADERS: Final = frozenset(
@@ -156,7 +158,7 @@ class Event(_LazyHeaders):
     """Whether the record is a tombstone, which has a null value and deletes its key."""
     sparkplug_context: Context | None = field(default=None, repr=False, compare=False)
     """What `sparkplug()` needs to resolve aliases. A consumer with `sparkplug=True` sets it in Sparkplug events."""
-    mappings: TopicMappings | None = field(default=None, repr=False, compare=False)
+    mappings: _TopicMappings | None = field(default=None, repr=False, compare=False)
     """The gateway's mappings when the event was read, which `values_of` applies. A consumer sets them."""
 
     @classmethod
@@ -464,7 +466,7 @@ class _Draft(_LazyHeaders):
     headers: Sequence[Header]
     deleted: bool
     sparkplug_context: Context | None
-    mappings: TopicMappings | None
+    mappings: _TopicMappings | None
 
 
 def has_site_key(event: _LazyHeaders) -> bool:

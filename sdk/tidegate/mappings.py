@@ -19,6 +19,8 @@ from tidegate.mapping_fields import ALWAYS_MS, FieldMeaning, Meanings, Since, pe
 from tidegate_wire.mqtt.errors import MalformedPacketError
 from tidegate_wire.mqtt.topics import SHARE_PREFIX, check_topic_filter, filter_matches
 
+type _JSONPath = JSONPath  # without this alias, a field of that type would load the lazy import
+
 EVENT_TIME: Final = "$event"
 """As the setting `time`, it makes the values take the event's time, whatever the payload says."""
 NO_PLACE: Final = "$none"
@@ -48,7 +50,7 @@ class Reference(NamedTuple):
     """Where a mapping finds one part of a record, such as its name."""
 
     origin: Literal["record", "payload", "topic", "key", "constant"]
-    query: JSONPath | None
+    query: _JSONPath | None
     text: str
     """The constant, or else the reference as the operator wrote it."""
 

@@ -7,6 +7,8 @@ from tidegate.alarms import STATUS_RULE, Alarm
 from tidegate_runtime.desired.scope import Labels
 lazy from tidegate_alarms.notify import Notify
 
+type _Notify = Notify  # without this alias, a field of that type would load the lazy import
+
 _FALLBACK: Final = 4
 """From this rank on, a destination gets an alarm only because none has asked for it."""
 
@@ -24,8 +26,8 @@ class Audience(NamedTuple):
 class Route(NamedTuple):
     """One `[[notify]]` table among all of them."""
 
-    table: Notify
-    tables: Sequence[Notify]
+    table: _Notify
+    tables: Sequence[_Notify]
 
     def wants(self, alarm: Alarm, labels: Labels) -> bool:
         """Whether the destination gets an alarm of a site with these labels."""

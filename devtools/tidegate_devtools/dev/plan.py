@@ -11,6 +11,8 @@ from tidegate_devtools.dev.sites import Site
 from tidegate_devtools.dev.state import Ports
 lazy from tidegate.mappings import TopicMapping
 
+type _TopicMapping = TopicMapping  # without this alias, a field of that type would load the lazy import
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
@@ -23,7 +25,7 @@ class Plan:
     """`cut-uplink` interrupts the uplink of the first one."""
     rules: dict[str, Any] | None = None
     """The content of the alarm rules' file. None if the alarm service does not run."""
-    mappings: Sequence[TopicMapping] = ()
+    mappings: Sequence[_TopicMapping] = ()
     postgres: Postgres | None = None
 
     def edge_logs(self) -> list[EdgeLog]:

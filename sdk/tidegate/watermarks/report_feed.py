@@ -10,6 +10,8 @@ from tidegate.event import Event
 from tidegate_wire.uplink.event import EDGES_STREAM
 lazy from tidegate_wire.uplink.status_report import StatusReport
 
+type _StatusReport = StatusReport  # without this alias, a field of that type would load the lazy import
+
 STALLED_S: Final = 30.0
 _POLL_S: Final = 0.05
 
@@ -18,7 +20,7 @@ class ReportRecord(NamedTuple):
     """A record of `tidegate.edges`. A tombstone has no report."""
 
     event: Event
-    report: StatusReport | None
+    report: _StatusReport | None
 
 
 class ReportListener(Protocol):

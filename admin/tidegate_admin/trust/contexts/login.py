@@ -9,6 +9,8 @@ lazy from tidegate_admin.trust.contexts.store import Context
 lazy from tidegate_runtime.kafka_client.login import Login
 lazy from tidegate_runtime.tls.identity import TlsIdentity
 
+type _Context = Context  # without this alias, a field of that type would load the lazy import
+
 
 def tls_identity(certificate: Path | None, key: Path | None, authorities: Path | None) -> TlsIdentity | None:
     """Return the command's TLS identity, or None if no TLS option was given.
@@ -30,7 +32,7 @@ class LoginOptions:
     """The values by option name. None of them is a secret."""
     context_name: str | None = None
     """The value of --context."""
-    context: Context | None = None
+    context: _Context | None = None
     """The context that `find_cluster` has applied, if any."""
 
     def resolve(self) -> Login:

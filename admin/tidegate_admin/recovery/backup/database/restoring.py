@@ -17,12 +17,14 @@ from tidegate_runtime.hints import as_root
 from tidegate_wire.errors import RefusedError, TidegateError
 lazy from tidegate_admin.recovery.backup.database.loading import Load, plan_load
 
+type _Load = Load  # without this alias, a field of that type would load the lazy import
+
 
 @dataclass(slots=True)
 class Databases:
     """The databases that a restore is going to load."""
 
-    loads: list[Load] = field(default_factory=list)
+    loads: list[_Load] = field(default_factory=list)
     notices: list[Notice] = field(default_factory=list)
 
     @classmethod
