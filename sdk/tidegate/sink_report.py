@@ -24,6 +24,9 @@ PROBLEM_LENGTH_MAX: Final = 200
 MAPPINGS_UNREAD: Final = "mappings"
 """The kind of notice that says why the sink does not have all of the gateway's mappings."""
 
+TABLES_WAIT: Final = "tables"
+"""The kind of notice that says why a sink can't use its tables, and what to do. Such a sink stores nothing."""
+
 RETENTION_WAITS: Final = "retention_waits"
 RETENTION_FAILS: Final = "retention_fails"
 """The kinds of notice about a retention in PostgreSQL. Their topic is the name of a `StoreUsage`, such as `values`."""

@@ -64,6 +64,11 @@ class Holding:
                     return
             await asyncio.sleep(RETRY_S)
 
+    async def report_waiting(self, report: SinkReport) -> None:
+        """Store the hold and the notices of a sink that waits for its destination. Raises what `begin` raises."""
+        async with self._admin() as admin:
+            await sink_groups.report_waiting(admin, self._group, report)
+
     async def _release_earlier(self) -> None:
         folder = Path(os.environ.get("STATE_DIRECTORY", "").partition(":")[0])
         if not folder.name.startswith("sink-"):  # another program's service may run several sinks

@@ -401,18 +401,20 @@ class Runner:
     # --- for `tidegate status` and the monitor
 
     async def _register(self) -> None:
-        """Create the group of a service whose destination is unavailable from the start."""
+        """Hold the streams and report for a service whose destination is unavailable from the start."""
         settings = self._settings
-        core = ",".join(settings.core)
+        core, stored = ",".join(settings.core), None
         while not settings.until_end:
             await asyncio.sleep(UNAVAILABLE_S)
+            if self._report() == stored:
+                continue
             with suppress(TidegateError):  # the consumer reports the same failure later
                 await self.selection.update()
                 report, streams = self._report(), self.selection.names
                 is_known = await register(report, streams, self._start, core=core, login=self._login, group=self._group)
                 await self._holding.complete()
-                if is_known:
-                    return
+                await self._holding.report_waiting(report)
+                stored = report if is_known else None
 
     async def _recall_usage(self) -> None:
         """Keep the disk's forecast over a restart. If that fails, the sink measures again from its next events."""

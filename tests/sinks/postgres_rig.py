@@ -3,6 +3,8 @@
 import json
 import os
 import pickle
+import re
+import shlex
 import subprocess
 import sys
 from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
@@ -11,12 +13,12 @@ from pathlib import Path
 
 import psycopg
 import pytest
+from psycopg.conninfo import conninfo_to_dict
 
 from tests.machines.roots import run, unpacked_root
-from tests.sinks.rig import DEADLINE_S, PARTITION, SOURCES, batch_of, event
+from tests.sinks.rig import DEADLINE_S, PARTITION, SOURCES, batch_of, event, tidegate
 from tests.support.postgres import Postgres, query, row_count
 from tests.support.waiting import wait_until
-from tidegate.errors import RefusedError
 from tidegate.mappings import TopicMapping, TopicMappings
 from tidegate_sinks.postgres import upkeep
 from tidegate_sinks.postgres.database import Database, transaction
@@ -126,8 +128,7 @@ async def keep_up(dsn, mappings=(), *, confirms=True, **settings):
 
     all_settings = PostgresSettings(core=["127.0.0.1:1"], dsn=dsn, **settings)
     if confirms and (retentions := {kind: days for kind, days in wanted_days(all_settings).items() if days}):
-        with suppress(RefusedError):  # tables 2 take no confirmation
-            await store_answers(all_settings, retentions, is_confirmed=True)
+        await store_answers(all_settings, retentions, is_confirmed=True)
     async with aclosing(upkeep.Upkeep(all_settings, read_mappings)) as work:
         return await work.run_once()
 
@@ -154,8 +155,17 @@ def create_earlier_tables(dsn):
     query(dsn, Path(__file__).with_name("tables_of_0_2_0.sql").read_text())
 
 
+def run_advice(text, postgres, dsn):
+    """Run the pipeline that a message recommends, with the login of the tables' owner."""
+    printing, psql = map(shlex.split, re.search(r"`tidegate (sink postgres schema .*?) \| (psql .*?)`", text).groups())
+    login = conninfo_to_dict(dsn)
+    environment = os.environ | {f"PG{name.upper()}": login[name] for name in ("host", "port", "user", "password")}
+    script = tidegate(*printing).stdout
+    subprocess.run([postgres.programs / "psql", *psql[1:]], input=script, text=True, env=environment, check=True)
+
+
 def insert_raw(dsn, events):
-    """As a sink of an earlier version does."""
+    """As a user's program does, and as the sink of tables 1 did."""
     statement = f"COPY readings ({', '.join(COLUMNS)}) FROM STDIN (FORMAT binary)"
     with psycopg.connect(dsn) as connection, connection.cursor().copy(statement) as copy:
         copy.write(b"".join([COPY_HEADER, *RowEncoder().encode(events), COPY_TRAILER]))

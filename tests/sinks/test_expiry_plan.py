@@ -31,10 +31,8 @@ def table_of(*bounds, kind="partitioned"):
 TABLE = table_of(-math.inf, 68, 70, 72, 74, math.inf)
 
 
-def plan(today, table=TABLE, observers=NOBODY, *, can_drop=True, days=30, is_locked=False):
-    return plan_expiry(
-        table, observers, can_drop=can_drop, retention_days=days, now_s=today * DAY_S, is_locked=is_locked
-    )
+def plan(today, table=TABLE, observers=NOBODY, *, days=30, is_locked=False):
+    return plan_expiry(table, observers, retention_days=days, now_s=today * DAY_S, is_locked=is_locked)
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -72,10 +70,6 @@ def test_rows_do_not_wait_for_a_partition_that_is_too_wide_for_their_retention(b
 def test_a_drop_takes_no_row_whose_delete_would_be_seen(observer):
     planned = plan(101.5, observers=NOBODY._replace(**{observer: True}))
     assert planned == ExpiryPlan(TABLE.partitions[:2], None, 71.5 * DAY_S, 71.5 * DAY_S)
-
-
-def test_tables_from_before_partitions_only_have_rows_deleted():
-    assert plan(101.5, can_drop=False) == ExpiryPlan([], None, 71.5 * DAY_S, 71.5 * DAY_S)
 
 
 @pytest.mark.parametrize(("days", "waited_days"), [(30, 0.25), (1, 0.125)])

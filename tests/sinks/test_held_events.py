@@ -15,11 +15,12 @@ from confluent_kafka import KafkaError, Producer
 from tests.cli.commands.stream_checks import Operator
 from tests.cli.commands.tidegate import in_process
 from tests.sdk.streams import Core
+from tests.sinks.postgres_rig import run_advice
 from tests.sinks.rig import DEADLINE_S, copy_to_end, create_stream, running_core, sink
 from tests.support.clock import JumpingClock
 from tests.support.cluster import Cluster
 from tests.support.commits import V0_6_0, parts_of
-from tests.support.postgres import Postgres, row_count
+from tests.support.postgres import PASSWORD, Postgres, query, row_count
 from tests.support.processes import TidegatePart
 from tests.support.tmpfs import small_disk
 from tests.support.waiting import wait_until
@@ -164,6 +165,39 @@ def test_at_the_upgrade_only_an_abandoned_sink_stops_holding(tmp_path, silent_da
         aging.cluster.start()
         aging.skip_days(8)
         aging.expect(events=left, unread=0)
+
+
+def test_a_sink_that_waits_for_its_tables_after_the_upgrade_loses_nothing(postgres, dsn, tmp_path):
+    query(dsn, Path(__file__).with_name("tables_of_0_3_0.sql").read_text())
+    query(dsn, f"CREATE USER waiting PASSWORD '{PASSWORD}'; GRANT ALL ON ALL TABLES IN SCHEMA public TO waiting")
+    aging, stored = Aging(tmp_path), row_count(dsn)
+    arguments = ["sink", "postgres", f"--core={aging.core.address}", "--stream=*", "--group=copy"]
+    arguments.append(f"--dsn={dsn.replace('tidegate:', 'waiting:')}")
+    with aging.cluster:
+        with parts_of(V0_6_0.python_path()):
+            aging.cluster.start()
+        aging.fill("copied")
+        with TidegatePart(arguments, tmp_path, name="old", env={"PYTHONPATH": V0_6_0.python_path()}) as old:
+            wait_until(lambda: row_count(dsn) == stored + 10, DEADLINE_S, "0.6.0 writes to the earlier tables")
+            report = wait_until(lambda: report_of(aging.core, "copy"), DEADLINE_S, "the sink reports")
+            assert (report.holds, old.terminate()) == (False, 0)
+        aging.cluster.stop(1)
+        aging.cluster.start()
+        with TidegatePart(arguments, tmp_path, name="new"):
+            aging.core.produce("copied", 5, partitions=1, first=11)
+            aging.fill("later")
+            attention = wait_until(aging.attention, DEADLINE_S, "status", every_s=1, holds=lambda text: "psql" in text)
+            assert "group copy waits, and stores nothing: the tables of readings need an upgrade" in attention
+            assert ("It holds 15 events" in attention, "is stopped" in attention) == (True, False)
+            assert report_of(aging.core, "copy").holds
+
+            aging.fill("control", options="--retention 7d")
+            aging.skip_days(100)
+            aging.expect(copied=15, later=10, control=0)
+            assert row_count(dsn) == stored + 10
+            run_advice(attention, postgres, dsn)
+            wait_until(lambda: row_count(dsn) == stored + 25, DEADLINE_S, "the sink continues by itself")
+            wait_until(lambda: "psql" not in aging.attention(), DEADLINE_S, "status no longer asks", every_s=1)
 
 
 def test_every_node_knows_the_holds_of_other_coordinators(tmp_path):

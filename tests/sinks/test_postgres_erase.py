@@ -222,7 +222,7 @@ async def test_obstacles_are_reported_before_anything_is_deleted(dsn):
         with pytest.raises(RefusedError, match=words):
             await erasing.preview(settings_of(login), scope)
 
-    await assert_refused("missing, or are those of an earlier version")
+    await assert_refused("the table readings does not exist; nothing was erased")
     await fill(dsn, [sent(0, 0, {"a": 1})])
     await assert_refused("no readings of this device", scope=Scope("plant-7", "typo"))
     query(dsn, f"CREATE USER {(role := f'sink_{uuid4().hex}')} PASSWORD '{PASSWORD}'")

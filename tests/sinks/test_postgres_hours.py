@@ -3,8 +3,6 @@
 import asyncio
 import os
 import random
-import subprocess
-import sys
 import time
 from collections import defaultdict
 from decimal import Decimal
@@ -13,10 +11,9 @@ import psycopg
 import pytest
 from structlog.testing import capture_logs
 
-from tests.sinks.postgres_rig import add_trigger, expire, keep_up, opened, reading, replay, write_as_released
+from tests.sinks.postgres_rig import add_trigger, expire, keep_up, opened, reading, replay
 from tests.sinks.rig import DEADLINE_S, batch_of
-from tests.support.commits import V0_5_0
-from tests.support.postgres import PASSWORD, query, row_count
+from tests.support.postgres import query, row_count
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres")]
@@ -24,12 +21,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres")]
 HOUR_MS, DAY_MS = 3_600_000, 86_400_000
 START_MS = 1_700_006_400_000
 HOURLY = "SELECT extract(epoch FROM hour)::bigint * 1000, count, minimum, maximum, sum FROM readings_hourly ORDER BY 1"
-CLOSE_AS_RELEASED = """
-import asyncio, sys
-from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_sinks.postgres.upkeep import Upkeep
-asyncio.run(Upkeep(PostgresSettings(core=["127.0.0.1:1"], dsn=sys.argv[1])).run_once())
-"""
 
 
 def modelled(events):
@@ -124,28 +115,3 @@ async def test_a_retried_event_counts_in_an_hour_whose_other_values_are_gone(dsn
     for _ in ("listed", "closed"):
         assert query(dsn, HOURLY) == modelled(events)
         await keep_up(dsn)
-
-
-async def test_a_sink_of_0_5_0_adds_to_the_listed_hours_and_closes_them(dsn):
-    events = [reading(n, 2**n, START_MS + n % 2 * HOUR_MS + n) for n in range(5)]
-    async with opened(dsn) as target:
-        await target.write(batch_of(events[:4]))
-    write_as_released(V0_5_0.python_path(), dsn, events[4:])
-    assert query(dsn, HOURLY) == modelled(events)
-    environment = os.environ | {"PYTHONPATH": V0_5_0.python_path()}
-    subprocess.run([sys.executable, "-c", CLOSE_AS_RELEASED, dsn], env=environment, check=True, timeout=90)  # noqa: ASYNC221
-    assert row_count(dsn, "readings_changes") == 0
-    query(dsn, "DELETE FROM readings_values")
-    assert query(dsn, HOURLY) == modelled(events)
-
-
-async def test_the_tables_of_0_5_0_stay_fresh_if_the_role_may_not_upgrade_them(dsn):
-    events = [reading(n, 2**n, round(time.time() * 1000)) for n in range(4)]
-    write_as_released(V0_5_0.python_path(), dsn, events[:1])
-    query(dsn, f"CREATE USER keeps_5 PASSWORD '{PASSWORD}'; GRANT ALL ON ALL TABLES IN SCHEMA public TO keeps_5")
-    async with opened(dsn.replace("tidegate:", "keeps_5:")) as target:
-        for one in events[1:]:
-            await target.write(batch_of([one]))
-    assert query(dsn, HOURLY) == modelled(events)
-    with pytest.raises(psycopg.errors.UndefinedTable):
-        query(dsn, "TABLE readings_timeline")

@@ -23,7 +23,6 @@ from tidegate_sinks.postgres.remapping.remap import replace_values
 from tidegate_sinks.postgres.remapping.remap_scans import Selection
 from tidegate_sinks.postgres.settings import TABLE_NAME_BYTES_MAX, PostgresSettings
 from tidegate_sinks.postgres.tables.kind_definitions import KIND_VIEWS
-from tidegate_sinks.postgres.tables.schema import Schema
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres")]
 
@@ -383,34 +382,17 @@ async def test_a_replacement_on_another_topic_ends_the_state_of_a_named_sensor(d
 
 
 @pytest.mark.parametrize("release", [V0_3_0, V0_4_0, V0_5_0], ids=lambda one: one.name)
-async def test_released_tables_are_upgraded_and_their_sink_and_readers_continue(dsn, release):
+async def test_released_tables_are_upgraded_and_their_readers_continue(dsn, release):
     feed, reader = Feed(None), f"reader_{release.commit}"
     write_as_released(release.python_path(), dsn, [feed.event(600 * n, n) for n in range(3)])
     query(dsn, f"CREATE ROLE {reader} LOGIN PASSWORD '{PASSWORD}'; GRANT SELECT ON readings_fields TO {reader}")
     async with opened(dsn) as feed.target:
         feed.fields = [COUNTER]
-        await feed.write([(1800, 3)])
-    write_as_released(release.python_path(), dsn, [feed.event(2400, 9)])
+        await feed.write([(1800, 3), (2400, 9)])
     await delete_values(dsn)
     reading = dsn.replace("tidegate:", f"{reader}:")
     assert query(reading, HOURLY) == [(0, 9)]
     assert [row_count(reading, f"readings_{view}") for view in KIND_VIEWS] == [0, 0, 0, 0, 1, 1]
-
-
-async def test_a_role_that_may_not_upgrade_tables_5_keeps_writing_until_their_owner_has(dsn):
-    feed = Feed(None)
-    write_as_released(V0_5_0.python_path(), dsn, [feed.event(0, "ON")])
-    grants = "SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public"
-    query(dsn, f"CREATE ROLE writer_5 LOGIN PASSWORD '{PASSWORD}'; GRANT {grants} TO writer_5")
-    limited, feed.fields = dsn.replace("tidegate:", "writer_5:"), [STATE]
-    async with opened(limited) as feed.target:
-        await feed.write([(600, "TRIPPED"), (1200, "OFF")])
-        assert await keep_up(limited)
-        assert query(dsn, "SELECT value FROM readings_current") == [(0,)]
-        query(dsn, Schema("readings").script(writer=None, readers=(), deletes_events=False))
-        await feed.write([(1800, "ON")])
-    await delete_values(limited)
-    assert [row[0] for row in query(limited, PERIODS)] == ["1", "TRIPPED", "0", "ON"]
 
 
 @pytest.mark.timeout(900)

@@ -1,9 +1,7 @@
-"""The upgrade of tables 2 while the sink runs. `tables_of_0_3_0.sql` has what that sink made of `STORED`."""
+"""The upgrade of earlier tables. `tables_of_0_3_0.sql` has what that sink made of `STORED`."""
 
 import asyncio
 import subprocess
-import time
-from dataclasses import replace
 from pathlib import Path
 
 import psycopg
@@ -21,10 +19,9 @@ from tests.sinks.postgres_rig import (
     write_as_released,
     write_each,
 )
-from tests.sinks.rig import PARTITION, batch_of
+from tests.sinks.rig import batch_of
 from tests.support.commits import V0_3_0, V0_4_0
 from tests.support.postgres import PASSWORD, query, row_count
-from tidegate.gap import Gap
 from tidegate_sinks.postgres.database import transaction
 from tidegate_sinks.postgres.tables.definitions import VIEWS
 from tidegate_sinks.postgres.tables.schema import Schema
@@ -180,35 +177,6 @@ async def test_a_reader_of_tables_1_can_use_the_dashboard_unless_it_saw_only_som
         assert found == {"readings"} if has_policy else found > {"series", "hourly", "gaps", "problems"}
 
 
-async def test_a_role_that_may_not_upgrade_keeps_storing_values_and_is_told(released):
-    limited = as_role(released, "limited", "SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public")
-    async with opened(limited) as target:
-        batch = batch_of([message(20 + n, {"celsius": 72 + n}, topic="boiler") for n in range(2)])
-        await target.write(replace(batch, gaps=[Gap(PARTITION, 11, 19, "expired")]))
-        assert await keep_up(limited, values_retention_days=99_999, hourly_retention_days=99_999)
-        assert query(released, "SELECT count, mean FROM readings_hourly WHERE topic = 'boiler'") == [(3, 72)]
-        assert row_count(released, "readings_gaps") == 1
-        (notice,) = await notices(limited)
-        assert "tidegate sink postgres schema" in notice.detail
-        query(released, Schema("readings").script(writer=None, readers=(), deletes_events=False))
-        await write_each(target, [message(22 + n, {"sensor_id": name, "c": n}) for n, name in enumerate("ab")])
-    assert values(released, "t") == [("c", None, 0), ("b/c", None, 1)]
-    assert await notices(limited) == []
-
-
-async def test_a_long_query_delays_the_upgrade_but_neither_the_sink_nor_other_queries(released):
-    with psycopg.connect(released) as reader:
-        reader.execute("SELECT count(*) FROM readings_fields")
-        began_s = time.monotonic()
-        async with opened(released) as target:
-            await target.write(batch_of([message(11, {"celsius": 72}, topic="boiler")]))
-        assert time.monotonic() - began_s < 20, "it has waited for the usual lock_timeout"
-        assert len(values(released, "boiler")) == 2
-        assert [one.kind for one in await notices(released)] == ["upgrade"]
-    await keep_up(released)
-    assert await notices(released) == []
-
-
 async def test_a_site_that_one_topic_has_filled_before_the_upgrade_admits_a_new_sensor(released):
     greedy = "SELECT n, 'plant-7', 'events', n, 'greedy', 'c' FROM generate_series(1, %s) AS n"
     query(released, f"INSERT INTO readings_series {greedy}", 99 - row_count(released, "readings_series"))
@@ -222,12 +190,3 @@ async def test_a_site_that_one_topic_has_filled_before_the_upgrade_admits_a_new_
         ("new0",),
         ("new2",),
     ]
-
-
-async def test_the_released_sink_can_write_to_upgraded_tables(released):
-    python_path = V0_3_0.python_path()
-    async with opened(released):
-        write_as_released(python_path, released, [message(11, {"celsius": 73, "bar": 2}, topic="boiler")])
-    await keep_up(released)
-    means = "SELECT field, mean FROM readings_hourly WHERE topic = 'boiler' ORDER BY 1"
-    assert query(released, means) == [("bar", 2), ("celsius", 72)]

@@ -399,7 +399,7 @@ async def test_tables_of_0_4_0_are_converted_in_place_with_all_that_their_user_h
         assert described() == before[0]
         assert (contents(dsn), query(dsn, file)) == before[1:]
         await replay(target, [*events, reading(2002, 3, NOW_MS + 3 * DAY_MS, NOW_MS)])
-    write_as_released(V0_4_0.python_path(), owner, [reading(2003, 4, NOW_MS)])
+        await target.write(batch_of([reading(2003, 4, NOW_MS)]))
     query(owner, "REFRESH MATERIALIZED VIEW total")
     assert (row_count(tenant, "mine"), row_count(tenant), row_count(dsn, "audit")) == (2004, 4, 2)
     assert query(dsn, "TABLE total") == query(dsn, COUNTED) == [(6004,)]

@@ -8,12 +8,11 @@ from tests.sdk.sensor_events import EventFactory, mappings_of
 from tests.sinks.postgres_rig import keep_up, notices, opened, replay, write_as_released, write_each
 from tests.sinks.rig import batch_of
 from tests.support.commits import V0_3_0, V0_4_0, V0_5_0
-from tests.support.postgres import PASSWORD, query
+from tests.support.postgres import query
 from tidegate.mappings import TopicMappings
 from tidegate_sinks.postgres.remapping.remap import replace_values
 from tidegate_sinks.postgres.remapping.remap_scans import Selection
 from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_sinks.postgres.tables.schema import Schema
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres"), pytest.mark.peer("git")]
 
@@ -142,18 +141,6 @@ async def test_a_word_ends_a_number_and_a_field_of_words_gets_no_series(dsn, siz
         assert query(dsn, "SELECT field, value, quality FROM readings_current") == [("c", None, "uncertain")]
         assert query(dsn, periods) == [(1, 600), (-18, 600)]
         await remap(dsn)
-
-
-async def test_a_role_that_may_not_upgrade_tables_3_keeps_writing(dsn):
-    site = EventFactory()
-    write_as_released(V0_4_0.python_path(), dsn, [site.send(HUBS[0], c=1)])
-    query(dsn, f"CREATE ROLE tables3 LOGIN PASSWORD '{PASSWORD}'; GRANT ALL ON ALL TABLES IN SCHEMA public TO tables3")
-    async with opened(limited := dsn.replace("tidegate:", "tables3:")) as target:
-        await write_each(target, [site.send(HUBS[1], c=3)])
-        assert [one.kind for one in await notices(limited)] == ["upgrade"]
-        query(dsn, Schema("readings").script(writer=None, readers=(), deletes_events=False))
-        await write_each(target, [site.send(HUBS[2], c=4)])
-    assert (series(dsn), await notices(limited)) == ({f"t {HUBS[0]} c": [1], f"t {HUBS[1]} c": [3, 4]}, [])
 
 
 async def test_a_remap_separates_what_0_3_0_mixed(dsn):

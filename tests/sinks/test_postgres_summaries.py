@@ -251,7 +251,7 @@ async def test_the_units_that_senml_sends_under_one_name_do_not_end_each_other(d
     assert query(dsn, "SELECT unit, value FROM readings_current ORDER BY 1") == [("lat", 60), ("lon", 26)]
 
 
-async def test_hours_of_tables_2_are_filled_where_their_values_exist_and_its_sink_leaves_no_wrong_figure(dsn):
+async def test_hours_of_tables_2_are_filled_where_their_values_exist_and_another_writer_leaves_no_wrong_figure(dsn):
     def write_as_before(*values):
         """The values and hours of minutes since the start, with the rights that the earlier sink had."""
         rows = ", ".join(f"(to_timestamp({START_S + 60 * minute}), {number}::float8)" for minute, number in values)

@@ -23,7 +23,6 @@ from tests.sinks.sparkplug_events import data
 from tests.support.postgres import query, row_count
 from tidegate import StreamPartition
 from tidegate_sinks.postgres import upkeep
-from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.values.value_writer import ValueWriter
 from tidegate_sinks.target import Batch
 from tidegate_wire.sparkplug.codec import encode
@@ -177,7 +176,7 @@ async def test_an_event_keeps_its_values_when_another_site_has_one_with_its_sequ
     assert found == [("lima", 1), ("plant-7", 1), ("plant-7", 2)]
 
 
-async def test_earlier_tables_are_upgraded_beside_two_sinks_and_through_a_crash(postgres, dsn, monkeypatch):
+async def test_earlier_tables_are_upgraded_beside_other_writers_and_through_a_crash(postgres, dsn, monkeypatch):
     events = [one for one in hostile_events() if one.payload not in NOT_JSONB]
     events += [data(90, Metric(None, "Int16", -12, 2_000, alias=1))]
     events += [replace(event(91), headers=()), event(92, b"2"), event(93, b"3")]
@@ -213,17 +212,3 @@ async def test_earlier_tables_are_upgraded_beside_two_sinks_and_through_a_crash(
     assert query(
         dsn, "SELECT relreplident FROM pg_class WHERE relname IN ('readings', 'readings_rejected') ORDER BY 1"
     ) == [("f",), ("i",)]
-
-
-async def test_a_role_that_may_not_upgrade_stores_events_until_the_owner_runs_the_script(dsn):
-    create_earlier_tables(dsn)
-    query(dsn, "CREATE ROLE early LOGIN PASSWORD 'correct-horse'; REVOKE CREATE ON SCHEMA public FROM public")
-    query(dsn, "GRANT SELECT, INSERT, UPDATE ON ALL TABLES IN SCHEMA public TO early")
-    limited = dsn.replace("tidegate:", "early:")
-    async with opened(limited) as target:
-        await target.write(batch_of([event(0)]))
-        assert not await keep_up(limited)
-        query(dsn, Schema("readings").script(writer="early", readers=(), deletes_events=False))
-        await target.write(batch_of([event(1)]))
-    assert await keep_up(limited)
-    assert query(dsn, HOURLY) == [(2, 1, 1, 1)]

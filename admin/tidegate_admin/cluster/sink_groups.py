@@ -71,6 +71,18 @@ async def hold(admin: KafkaAdmin, group: str, report: SinkReport) -> bool:
     return bool(commits or new)
 
 
+async def report_waiting(admin: KafkaAdmin, group: str, report: SinkReport) -> None:
+    """Store the time and the notices of a sink that has not joined its group. No offset changes.
+
+    A process that is a member stores its own reports, and then the cluster would refuse this one.
+    """
+    if not await is_running(admin, group):
+        await hold(admin, group, report)
+        commits = {key: one for key, one in (await read_commits(admin, group)).items() if one.offset >= 0}
+        fields: dict[str, Any] = {"time_ms": report.time_ms, "notices": report.notices, "more_notices": 0}
+        await _commit(admin, group, _changed(commits, lambda old: replace(old, **fields)))
+
+
 async def is_running(admin: KafkaAdmin, group: str) -> bool:
     """Return whether the group has members."""
     return bool((await describe_group(admin, group)).members)

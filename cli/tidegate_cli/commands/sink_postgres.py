@@ -207,9 +207,6 @@ def _erase(call: ComponentCall, *, yes: bool, is_dry_run: bool, **selection: Any
 
 def _reload(call: ComponentCall, *, accepts_loss: bool) -> None:
     counts = asyncio.run(service.reload(_settings(call), accepts_loss=accepts_loss))
-    if counts is None:
-        typer.echo("The reload is complete. The running sink did part of it, so the counts are not known.")
-        return
     typer.echo(
         f"Events added: {counts.written:,}. Already stored: {counts.duplicates:,}. Set aside: {counts.rejected:,}."
     )

@@ -64,7 +64,7 @@ class PartitionFiles:
             return self._read_progress()
 
     def checkpoint(self, offset: int) -> Checkpoint:
-        """Return an offset with its evidence. The progress file of a released version has at most the last id."""
+        """Return an offset with its evidence. A progress file without the field `evidence` has at most the last id."""
         is_last = self.next_offset() == offset and self._last_id
         return self._evidence.at(offset, [Fingerprint.of(offset - 1, self._last_id)] if is_last else [])
 
@@ -117,7 +117,6 @@ class PartitionFiles:
                 self._name = self._unshared_name
                 return self._read_progress()
             self._last_id, self._rewinds = str(progress.get("last_id", "")), int(progress.get("rewinds", 0))
-            # A released version drops the evidence when it rewinds, because it writes only the fields that it knows.
             self._evidence = Checkpoint.decode(progress.get("evidence", "0;;"))
             if "pending_file" in progress and self._was_written(progress["pending_file"]):
                 self._last_id = str(progress.get("pending_last_id", ""))

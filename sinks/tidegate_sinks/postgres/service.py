@@ -41,17 +41,14 @@ async def run(settings: PostgresSettings) -> None:
     await _copy(settings, PostgresTarget(settings, reconcile))
 
 
-async def reload(settings: PostgresSettings, *, accepts_loss: bool) -> Counts | None:
+async def reload(settings: PostgresSettings, *, accepts_loss: bool) -> Counts:
     """Copy the streams from their start, or with `accepts_loss` from the stored offsets. Raises what `run` raises.
 
     Returns:
-        What all sinks did meanwhile. None if another sink took part, and the tables are too old to count its share.
+        What all sinks did meanwhile.
     """
     note_write(Write.NOT_REPEATED)
     target, lease = PostgresTarget(settings, reconcile), Lease(settings, "reload")
-
-    async def can_count(_: Connection, schema: Schema) -> bool:
-        return schema.has.repairs
 
     async def read_counts(connection: Connection, _: Schema) -> Counts:
         async with transaction(connection):
@@ -59,17 +56,17 @@ async def reload(settings: PostgresSettings, *, accepts_loss: bool) -> Counts | 
 
     async with AsyncExitStack() as stack:
         stack.push_async_callback(target.close)
-        if is_counted := await target.repair(can_count):
-            await stack.enter_async_context(lease.held())
+        await target.prepare()
+        await stack.enter_async_context(lease.held())
         before = await target.repair(read_offsets)
         await target.repair(accept_loss if accepts_loss else rewind)
-        was_alone = await _replay(settings, target, before)
-        return await target.repair(read_counts) if is_counted else target.counts if was_alone else None
+        await _replay(settings, target, before)
+        return await target.repair(read_counts)
 
 
-async def _replay(settings: PostgresSettings, target: PostgresTarget, before: Offsets) -> bool:
-    """Copy until all partitions are back at these offsets. Return whether no other sink had any of them."""
-    was_alone, stuck_at = True, None
+async def _replay(settings: PostgresSettings, target: PostgresTarget, before: Offsets) -> None:
+    """Copy until all partitions are back at these offsets."""
+    stuck_at = None
     while True:
         sources = await _copy(settings, target)
         theirs = {
@@ -77,9 +74,8 @@ async def _replay(settings: PostgresSettings, target: PostgresTarget, before: Of
             for (source, partition), offset in before.items()
             if offset and sources.get(source.stream) == source and (source.stream, partition) not in target.partitions
         }
-        was_alone &= not theirs
         if not (left := await _wait_for(target, theirs)):
-            return was_alone
+            return
         if left == stuck_at:
             raise RefusedError(
                 f"the sink that is running has taken over part of the reload, and has stopped {left:,} offsets short",

@@ -1,4 +1,4 @@
-"""The work beside the writing of events: upgrades, values of others' rows, partitions and retention.
+"""The work beside the writing of events: values of others' rows, summaries, partitions and retention.
 
 Each step is a transaction that stores its own progress, so ingestion continues, and a crash loses nothing.
 """
@@ -10,7 +10,6 @@ from functools import partial
 from typing import Any, Final
 
 import structlog
-from psycopg import errors
 
 from tidegate.errors import RefusedError, TidegateError
 from tidegate.mapping_store import read_mappings
@@ -147,9 +146,9 @@ class Upkeep:
 
     async def run_once(self, *, summarizes: bool = True) -> bool:
         """Do all that is due. Return False if the tables can't be used yet."""
-        if await self._attempt(self._upgrade) is None:
+        if await self._attempt(self._add_trigger) is None:
             return False
-        steps = [self._add_trigger, self._restrict_functions, self._set_replica_identities, self._add_values]
+        steps = [self._restrict_functions, self._set_replica_identities, self._add_values]
         steps.append(self._summarize if summarizes else self._follow_gaps)
         for step in (*steps, self._replace_views, self._review_problems):
             await self._attempt(step)
@@ -165,10 +164,10 @@ class Upkeep:
     def _compactions_now(self) -> dict[str, Compaction]:
         """Return those of the tables that exist."""
         schema = self._schema
-        exists = {"marks": schema.has.kinds, "packed": schema.is_packed, "values": not self._packing.is_unfinished}
+        exists = {"packed": schema.is_packed, "values": not self._packing.is_unfinished}
         self._emptied.rest_s = 0 if self._packing.lacks_room else _SHRINK_INTERVAL_S
         compactions = self._compactions | ({"values": self._emptied} if schema.is_packed else {})
-        return {name: one for name, one in compactions.items() if schema.has.spans and exists.get(name, True)}
+        return {name: one for name, one in compactions.items() if exists.get(name, True)}
 
     async def aclose(self) -> None:
         """Release the connection."""
@@ -191,20 +190,7 @@ class Upkeep:
         self._logged_reasons.pop(name, None)
         return has_begun or None
 
-    # --- the upgrade
-
-    async def _upgrade(self, connection: Connection) -> None:
-        """Try again to upgrade earlier tables, which may have been in use when the sink started."""
-        if self._schema.is_latest or isinstance(self._schema.upgrade_error, errors.InsufficientPrivilege):
-            return
-        async with turn(connection, schema := self._schema):
-            await schema.create(connection)
-            await schema.is_current(connection)
-        if schema.is_latest:
-            _log.info("sink_tables_upgraded")
-        elif self._logged_reasons.get("tables") != schema.upgrade_advice:
-            self._logged_reasons["tables"] = schema.upgrade_advice
-            _log.warning("sink_tables_not_upgraded", reason=schema.upgrade_advice)
+    # --- what follows an upgrade or a restore
 
     async def _add_trigger(self, connection: Connection) -> None:
         """The trigger reports every later row, and the scan finds every earlier one."""
@@ -256,19 +242,17 @@ class Upkeep:
 
     async def _follow_gaps(self, connection: Connection) -> None:
         """Copy the gaps if they have changed."""
-        if self._schema.has.spans:
-            async with turn(connection, self._schema):
-                ((gaps,),) = await fetch(connection, self._statement(DESCRIBE_GAPS))
-                if gaps != self._copied_gaps:
-                    await copy_gaps(connection, self._schema)
-            self._copied_gaps = gaps
+        async with turn(connection, self._schema):
+            ((gaps,),) = await fetch(connection, self._statement(DESCRIBE_GAPS))
+            if gaps != self._copied_gaps:
+                await copy_gaps(connection, self._schema)
+        self._copied_gaps = gaps
 
     async def _summarize(self, connection: Connection) -> None:
-        if self._schema.has.spans:
-            self._copied_gaps = None
+        self._copied_gaps = None
+        await self._follow_gaps(connection)
+        async for _ in close_hours(connection, self._schema):
             await self._follow_gaps(connection)
-            async for _ in close_hours(connection, self._schema):
-                await self._follow_gaps(connection)
 
     async def _refresh_mappings(self) -> None:
         """Call this outside any transaction. If the core does not answer, no event is read without its mapping."""
@@ -321,10 +305,7 @@ class Upkeep:
     # --- problems
 
     async def _review_problems(self, connection: Connection) -> None:
-        if not self._schema.has.problems:
-            return
         async with turn(connection, self._schema):
             await expire_problems(connection, self._schema, self._settings)
             await connection.execute(self._statement(DELETE_OLD_MAPPINGS))
-            if self._schema.has.senders:
-                await connection.execute(self._statement(DELETE_UNUSED_HISTORIES))
+            await connection.execute(self._statement(DELETE_UNUSED_HISTORIES))

@@ -24,7 +24,6 @@ from tidegate_sinks.postgres.erasing.erasure import Erasures
 from tidegate_sinks.postgres.parsed_events import ParsedEvents
 from tidegate_sinks.postgres.rows import NULL, POSTGRES_EPOCH_US, encoded, text_field, time_field
 from tidegate_sinks.postgres.stored_event import StoredEvent
-from tidegate_sinks.postgres.tables.features import Features
 from tidegate_sinks.values import SEQUENCE_MAX, TIME_MS_MAX, TIME_MS_MIN
 from tidegate_wire.fleet_size import SITES_MAX
 
@@ -118,7 +117,7 @@ class Sent:
 
 
 class Senders:
-    """Remembers senders across transactions. Each follows from its event, the mappings and the tables' version alone.
+    """Remembers senders across transactions. Each follows from its event and the mappings alone.
 
     When it is full, it keeps those that it has for a while. A fleet publishes in turns, so the oldest is due next.
     """
@@ -126,21 +125,19 @@ class Senders:
     def __init__(self) -> None:
         self._by_key: dict[SenderKey, Sent] = {}
         self._mappings: TopicMappings | None = None
-        self._has_sources, self._cleared_s = True, time.monotonic()
+        self._cleared_s = time.monotonic()
 
-    def of(self, key: SenderKey, event: Event, read: PayloadValues, *, has_sources: bool) -> Sent:
+    def of(self, key: SenderKey, event: Event, read: PayloadValues) -> Sent:
         """Return the sender of an event's values."""
-        if event.mappings is not self._mappings or has_sources != self._has_sources:
-            self._by_key, self._mappings, self._has_sources = {}, event.mappings, has_sources
+        if event.mappings is not self._mappings:
+            self._by_key, self._mappings = {}, event.mappings
         sent = self._by_key.get(key)
         if sent is not None and sent.source == read.source_fields and event.__class__ is Event:
             return sent
         _, _, device, since_ms, _ = key
         sensor = Sensor.of(Sender.of(event, read, device), event.mappings, since_ms)
         sender = sensor.sender.under(event.mappings, since_ms)
-        sent = Sent(
-            event, sensor, sender if has_sources else sender._replace(source="", source_id=""), read.source_fields
-        )
+        sent = Sent(event, sensor, sender, read.source_fields)
         if len(self._by_key) >= _SENDERS_MAX and time.monotonic() - self._cleared_s > _SENDERS_KEPT_S:
             self._by_key, self._cleared_s = {}, time.monotonic()
         size = sum(map(len, (*sensor.sender[:3], event.client_id, event.device, read.source)))
@@ -248,7 +245,7 @@ class ValueEncoder:
     With `streams`, the rows of known series are collected in `ready`. Any other series keeps its rows.
     """
 
-    def __init__(self, memory: Memory, has: Features, *, streams: bool) -> None:
+    def __init__(self, memory: Memory, *, streams: bool) -> None:
         self.events: list[Event] = []
         self.series: list[Series] = []
         self.ready: list[bytes] = []
@@ -265,7 +262,6 @@ class ValueEncoder:
         self._by_event: dict[SenderKey, tuple[Sent, dict[str, Series], bool]] = {}
         """A sender, its series by name, and whether the advisor can take its events at once."""
         self._by_sender: dict[int, tuple[Sent, dict[str, Series], bool]] = {}
-        self._separates_sources, self._has_kinds = has.sources, has.kinds
 
     def add(
         self, events: Iterable[Event], parsed: ParsedEvents, step_values: int, values_max: float = math.inf
@@ -367,7 +363,6 @@ class ValueEncoder:
                 end = end if quality == "good" else receive_field + text_field(quality) + NULL
                 series.rows.append(_start_without_number(7, 8, series.id, 8, time_us, 8, value_id) + NULL + end)
             else:
-                end = end if self._has_kinds else good_end  # earlier views hide a number that has a text
                 series.rows.append(_start_with_number(7, 8, series.id, 8, time_us, 8, value_id, 8, number) + end)
                 if unit or not series.id:
                     series.points.append((time_ms, value_id, receive_ms))
@@ -380,7 +375,7 @@ class ValueEncoder:
 
     def _add_sender(self, key: SenderKey, event: Event, read: PayloadValues) -> tuple[Sent, dict[str, Series], bool]:
         """Several keys may lead to one sender, such as two probes that a mapping gives one name."""
-        sent = self._senders.of(key, event, read, has_sources=self._separates_sources)
+        sent = self._senders.of(key, event, read)
         fields: dict[str, Series] = {}
         entry = sent, fields, not sent.is_stored and self._advisor.knows(sent.origin[0], sent.origin[3])
         entry = self._by_event[key] = self._by_sender.setdefault(sent.key, entry)

@@ -20,6 +20,7 @@ from tidegate_admin.observe.state.login_causes import logins
 from tidegate_admin.observe.state.model import EdgeView, GroupView, Health, LossView, Snapshot, Source
 from tidegate_admin.observe.state.resend_causes import core_losses, open_checks
 from tidegate_admin.observe.state.sink_causes import (
+    awaited_tables,
     left_out_streams,
     possible_sinks,
     sink_gaps,
@@ -378,7 +379,10 @@ def sinks(snapshot: Snapshot) -> Iterator[Finding]:
         sink = f"The {reports[0].sink} sink of group {group.name}"
         hint = f"{where_services_are_managed()}, {read_log(str(sink_service(group)))}."
         held, release = held_text(group), release_hint(group)
-        if _is_stopped_sink(group):
+        if reason := awaited_tables(group, now_ms):
+            text = f"{sink} waits, and stores nothing: {reason}.{held}"
+            yield Finding(causes.SINK_STUCK, subject, text, "The sink continues by itself when it can use its tables.")
+        elif _is_stopped_sink(group):
             text = f"{sink} is stopped, or can't start." + (held or f" It lags by {_lag(group)}.")
             yield Finding(causes.SINK_STOPPED, subject, text, hint + (release or f" {_if_unused(group)}"))
         elif group.members and (stuck := next((one for one in reports if one.stuck_since_ms), None)):

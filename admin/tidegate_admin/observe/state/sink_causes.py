@@ -29,7 +29,7 @@ _HEADLINES: Final = {
     "clock": "gets values from a wrong clock",
     "mixed": "has series that may mix sensors",
     "unfinished": "has an unfinished remap",
-    "upgrade": "has an unfinished upgrade",
+    "upgrade": "has an unfinished upgrade",  # from a sink of 0.6.0
     "layout": "has values that are not in the chosen layout",
     "replication": "has tables that can't be replicated",
     "erase_fails": "may hold readings that were erased",
@@ -141,6 +141,8 @@ def sink_notices(snapshot: Snapshot) -> Iterator[Finding]:
         current = reports if len(group.members) > 1 else reports[:1]
         notices = {(one.kind, one.edge, one.topic): one for report in current[::-1] for one in report.notices}
         for key, notice in notices.items():
+            if notice.kind == sink_report.TABLES_WAIT:  # it is reported as the reason why the sink is stuck
+                continue
             kind = " ".join(filter(None, ("sink notice", *key)))
             service = ServiceName("sink-postgres", sink_service(group).instance)
             headline, hint = _of_retention(notice, service) or (_headline(notice), _next_step(notice, service))
@@ -149,6 +151,13 @@ def sink_notices(snapshot: Snapshot) -> Iterator[Finding]:
             text = f"{sink} has {number_of(more, 'more notices')}."
             hint = "The view readings_problems, which is named after the sink's table, lists all sites and topics."
             yield Finding(causes.SINK_NOTICE, subject, text, hint if reports[0].sink == "postgres" else "")
+
+
+def awaited_tables(group: GroupView, now_ms: int) -> str | None:
+    """Return why a running sink can't use its tables, and what to do. Such a sink may not have joined its group."""
+    fresh = (one for one in group.sink_reports[:1] if now_ms - one.time_ms < causes.SINK_STUCK_MS)
+    notices = (notice for one in fresh for notice in one.notices)
+    return next((one.detail for one in notices if one.kind == sink_report.TABLES_WAIT), None)
 
 
 def failing_retentions(group: GroupView) -> set[str]:
@@ -173,7 +182,7 @@ def _headline(notice: SinkNotice) -> str:
 
 
 def _next_step(notice: SinkNotice, service: ServiceName) -> str:
-    # Released sinks have no field for the command that they propose. It is in the detail, unless that was truncated.
+    # A notice has no field for the command that a sink proposes. It is in the detail, unless that was truncated.
     if "`tidegate mapping set " in notice.detail and not notice.detail.endswith("..."):
         return "See `tidegate manual data/sensors`."
     is_typable = notice.topic and notice.topic.isprintable() and "`" not in notice.topic

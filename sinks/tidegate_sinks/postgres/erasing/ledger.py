@@ -1,7 +1,7 @@
 """Keeps the erasures in the database. The caller opens a transaction, and the tables have `repairs`.
 
 They are rows of the table of repairs, as the retentions' records are. So a dump has the erasures that its rows lack,
-the sink's role needs no further right, and earlier versions ignore them. A row's `command` is one of:
+the sink's role needs no further right. A row's `command` is one of:
 
     erasure KEY NUMBER TEXT   a part of an erasure. The column is the primary key, which limits its length
     erasing KEY               the erasure has come from the core, and its rows have yet to be deleted
@@ -38,9 +38,7 @@ class Ledger:
         self._pending: set[str] = set()
 
     async def refresh(self, connection: Connection) -> bool:
-        """As `follow`, with a statement of its own. It does nothing for tables that can't have erasures."""
-        if not self._schema.has.repairs:
-            return False
+        """As `follow`, with a statement of its own."""
         ((stamp,),) = await fetch(connection, self._schema.statement(f"SELECT {STAMP}"))
         return await self.follow(connection, stamp)
 

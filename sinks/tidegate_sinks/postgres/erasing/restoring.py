@@ -67,7 +67,7 @@ async def _exchange(settings: PostgresSettings, identity: str, copies: Copies) -
     """Give each side the erasures that it lacks. Return the pending ones, the oldest first."""
     address, schema = digest_of(identity), Schema(settings.table)
     async with connected(settings) as connection, transaction(connection):
-        if not await schema.is_current(connection) or not schema.has.repairs:
+        if not await schema.is_current(connection):
             return []
         addresses = await ledger.note_address(connection, schema, address)
         erasures = dict((await ledger.read_erasures(connection, schema)).by_key)

@@ -23,6 +23,7 @@ from tidegate_sinks.postgres.retention.rows import referring_keys
 from tidegate_sinks.postgres.tables.marker import Marker, TableLostError
 from tidegate_sinks.postgres.tables.packs import values_in_hour, values_of
 from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_sinks.postgres.tables.upgrade import refusal
 from tidegate_sinks.postgres.value_rows import GOLDEN_RATIO, REPEATS_END
 
 _IN_HOURS: Final = f"{IN_SERIES} AND hour > {START} - interval '1 hour' AND hour < {END}"
@@ -189,17 +190,14 @@ async def check_not_lost(connection: Connection, schema: Schema) -> None:
 
 async def check_upgraded(connection: Connection, schema: Schema) -> None:
     """Raise `RefusedError` unless the role can use the tables of this version."""
-    await schema.is_current(connection)
-    if schema.missing_right:
+    if (state := await schema.state(connection)).is_current:
+        return
+    if state.missing_right and not state.is_earlier:
         raise RefusedError(
-            f"nothing was erased, because the database role lacks {schema.missing_right}",
+            f"nothing was erased, because the database role lacks {state.missing_right}",
             hint="give --dsn the login of the tables' owner",
         )
-    if not schema.is_latest:
-        raise RefusedError(
-            f"nothing was erased, because the tables of {schema.table} are missing, or are those of an earlier version",
-            hint="check --table, and start this version's sink first, which upgrades them or logs why it can't",
-        )
+    raise refusal(schema, state, outcome="nothing was erased")
 
 
 async def _check_rights(connection: Connection, schema: Schema) -> None:

@@ -54,14 +54,7 @@ _READ_TIMES: Final = """
 """
 # ON CONFLICT DO UPDATE locks even a row that it leaves unchanged, and each lock goes into the write-ahead log.
 # So the statements below first leave out the unchanged rows.
-_STORE_TIMES: Final = """
-    INSERT INTO {complete} AS old (edge, complete_up_to, streams)
-    SELECT *, $3::text[] FROM unnest($1::text[], $2::timestamptz[]) AS given (edge, time)
-    WHERE time > ALL (SELECT complete_up_to FROM {complete} WHERE edge = given.edge AND streams = $3) ORDER BY 1
-    ON CONFLICT (edge, streams) DO UPDATE SET complete_up_to = excluded.complete_up_to
-    WHERE excluded.complete_up_to > old.complete_up_to
-"""
-# A sink of an earlier version writes only the table `complete`, with one row for each set of streams.
+# Tables 1 had only the table `complete`, with one row for each set of streams. Those times are taken over.
 _STORE_PROGRESS: Final = """
     WITH changed AS (
         SELECT edge, stream, max(time) AS time FROM (
@@ -182,10 +175,11 @@ class CompleteTable:
         statement = self._schema.statement
         async with self._database.connection() as connection:
             async with transaction(connection):
+                if not await self._schema.is_current(connection):  # the runner reports that
+                    return
                 offsets = await self._read_offsets(connection, sources)
-                is_current = await self._schema.is_current(connection)
                 copied = {row[0] for row in await fetch(connection, statement(_READ_OFFSETS))}
-                recreated = await recreated_streams(connection, self._schema, sources) if is_current else []
+                recreated = await recreated_streams(connection, self._schema, sources)
             for lost in recreated:
                 tracker.note_loss(lost)
             times, deleted = await tracker.complete_up_to(offsets), set[str]()
@@ -203,20 +197,15 @@ class CompleteTable:
                 deleted = await self._selection.deleted(copied.difference(sources))
                 if await self._selection.find() != self._streams:
                     return
-            # Tables without gaps can't record an unknown period.
-            held = set() if is_current else {one.edge for one in tracker.unknown_periods()}
-            known = {edge: time for edge, time in times.items() if time and "\0" not in edge and edge not in held}
+            known = {edge: time for edge, time in times.items() if time and "\0" not in edge}
             streams = sorted({*self._streams, *deleted})
-            if is_current:
-                await self._losses.copy(connection, offsets)
+            await self._losses.copy(connection, offsets)
             async with transaction(connection):  # through a pooler, this may be another server since a failover
                 await connection.execute(statement(LOCK_COMPLETE))
                 current = await self._read_offsets(connection, sources)
                 if any(current.get(partition, 0) < offset for partition, offset in offsets.items()):
                     return
-                if not is_current:
-                    await connection.execute(statement(_STORE_TIMES), [list(known), list(known.values()), streams])
-                elif not await Marker(self._schema).is_lost(connection):
+                if not await Marker(self._schema).is_lost(connection):
                     if deleted:
                         await connection.execute(statement(_STORE_DELETED), [sorted(deleted)])
                     await self._ledger.refresh(connection)

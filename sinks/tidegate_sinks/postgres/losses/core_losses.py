@@ -27,7 +27,7 @@ from tidegate_wire.fleet_size import SITES_MAX
 OPEN_MAX: Final = 2 * SITES_MAX
 """The most ranges with withheld events that are remembered. The gaps of others stay after a resend."""
 
-# A sink of version 0.3.0 stores these records as `dropped`. A record of a resend is settled from the start.
+# A sink of version 0.3.0 has stored these records as `dropped`. A record of a resend is settled from the start.
 _STORE: Final = """
     INSERT INTO {losses} AS old (
         id, edge, stream, from_time, to_time, count, cause, reason, first_sequence, last_sequence
@@ -80,8 +80,8 @@ _COMPARED: Final = "UPDATE {losses} SET first_offset = 0 WHERE id = ANY($1::text
 _HIDE_EMPTY: Final = f"{_HIDE} AND count = 0"
 
 # A site that the restored core does not know is in doubt too, if the table knows that it was alive after the backup.
-# Compaction leaves only the last will of an offline site, so `_NOTE_CHECKED` remembers that the site has checked. For a
-# sink of 0.4.0, only its complete time shows that. If a slow clock has dated the restore, the gap ends now.
+# Compaction leaves only the last will of an offline site, so `_NOTE_CHECKED` remembers that the site has checked. In the
+# rows of 0.4.0, only its complete time shows that. If a slow clock has dated the restore, the gap ends now.
 _STORE_UNKNOWN: Final = """
     INSERT INTO {losses} (id, edge, stream, from_time, to_time, cause, reason)
     SELECT concat_ws('/', kind, $2::bigint, stream, edge), edge, stream,

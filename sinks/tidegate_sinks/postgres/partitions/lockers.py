@@ -50,6 +50,11 @@ async def has_long_transaction(connection: Connection, schema: Schema, oid: int)
     return await _outlasts(connection, schema, None, [oid], any_snapshot=True)
 
 
+async def is_in_long_use(connection: Connection, schema: Schema, oids: list[int]) -> bool:
+    """Whether a transaction that uses one of these relations is still open after half a second."""
+    return await _outlasts(connection, schema, None, oids, any_snapshot=False)
+
+
 async def _outlasts(
     connection: Connection, schema: Schema, parent: int | None, oids: list[int], *, any_snapshot: bool
 ) -> bool:

@@ -97,7 +97,7 @@ class Partitioner:
     async def prepare_for(self, connection: Connection, events: Sequence[Event]) -> None:
         """Give the days of a batch their partitions. A day counts if its events were received within a month of it."""
         new_days = {event.event_time_ms // _DAY_MS for event in events} - self._prepared_days
-        if not new_days or not self._schema.has.partitions or time.monotonic() < self._retry_s:
+        if not new_days or time.monotonic() < self._retry_s:
             return
         days = {one.event_time_ms // _DAY_MS for one in events if received_ms(one) - one.event_time_ms < 31 * _DAY_MS}
         try:
@@ -120,8 +120,6 @@ class Partitioner:
 
     async def maintain(self, connection: Connection, relation: str) -> None:
         """Convert and analyse the table. If it gets rows, cut the partitions of the coming days."""
-        if not self._schema.has.partitions:
-            return
         table = await self._convert(connection, relation, await self._read(connection, relation))
         statement = self._schema.statement
         if table.kind == "partitioned":
@@ -133,9 +131,8 @@ class Partitioner:
                 await self._cut(connection, relation, days_ahead(today) if is_active else ())
             except psycopg.errors.LockNotAvailable as error:
                 self._log_delay(error)
-            if self._schema.has.narrowing:
-                async with transaction(connection, is_long=True):
-                    await connection.execute(statement(_ANALYZE), [table.oid])
+            async with transaction(connection, is_long=True):
+                await connection.execute(statement(_ANALYZE), [table.oid])
         elif table.kind == "hypertable" and relation == "events" and (days := self._retention_days[relation]):
             # The chunks of values stay a week wide, because one event's values may span five years.
             async with turn(connection, self._schema):
@@ -206,9 +203,7 @@ class Partitioner:
                 self._narrowed.add(partition.oid)
 
     def _next_cut(self, relation: str, table: Table, days: Collection[int]) -> tuple[Partition, list[float]] | None:
-        """The functions of earlier tables would copy all of a partition's rows."""
         for partition, bounds in cuts(table.partitions, days, int(table.now_day), self._retention_days[relation]):
-            is_cheap = self._schema.has.narrowing or partition.size_bytes <= MOVED_BYTES_MAX
-            if is_cheap and partition.oid not in self._narrowed:
+            if partition.oid not in self._narrowed:
                 return partition, bounds
         return None

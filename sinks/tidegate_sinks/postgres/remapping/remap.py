@@ -36,6 +36,7 @@ from tidegate_sinks.postgres.remapping.remap_scans import Scans, Selection, chun
 from tidegate_sinks.postgres.rows import POSTGRES_EPOCH_US, as_arrays, unnest_of
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_sinks.postgres.tables.upgrade import require_current
 from tidegate_sinks.postgres.turns import TAKE_ALL_TURNS
 from tidegate_sinks.postgres.value_rows import SENT_COLUMNS
 from tidegate_sinks.postgres.values import summaries
@@ -106,7 +107,8 @@ async def replace_values(
     async with AsyncExitStack() as stack:
         stack.push_async_callback(database.close)
         connection = await stack.enter_async_context(database.connection())
-        await _check_tables(connection, schema)
+        async with transaction(connection):
+            await require_current(connection, schema)
         if lease is not None:
             await stack.enter_async_context(lease.held())
 
@@ -140,15 +142,6 @@ async def _note_finished(connection: Connection, schema: Schema, selection: Sele
         await clear_problems(connection, schema, selected, of_history=True)
         is_all = not (selection.topics or selection.sites)
         await connection.execute(schema.statement(NOTE_FINISHED), [str(selection), is_all])
-
-
-async def _check_tables(connection: Connection, schema: Schema) -> None:
-    async with transaction(connection):
-        if not await schema.is_current(connection) or not schema.has.senders:
-            raise RefusedError(
-                f"the tables of {schema.table} are missing, are those of an earlier version, or may not be written",
-                hint="check --table, and start this version's sink first, which upgrades them or logs why it can't",
-            )
 
 
 @dataclass(slots=True)

@@ -128,7 +128,6 @@ class Scans:
     def __init__(self, connection: Connection, schema: Schema, selection: Selection) -> None:
         self._connection = connection
         self._schema = schema
-        self._hour_scans = (_NEXT_HOURS, _NEXT_MARKED_HOURS) if schema.has.kinds else (_NEXT_HOURS,)
         self._selection = selection
 
     async def _fetch(self, template: str, *parameters: object) -> list[tuple[Any, ...]]:
@@ -174,7 +173,7 @@ class Scans:
 
     async def index_hours(self, index: RemapIndex) -> AsyncIterator[tuple[int, int]]:
         """Add the summaries that have lost values. Yield how many each step has checked, and how many must be kept."""
-        for template in self._hour_scans:
+        for template in (_NEXT_HOURS, _NEXT_MARKED_HOURS):
             async for rows, topics in self._of_each_series(index, template, _SCAN_HOURS):
                 kept = sum(
                     index.add_partial_hour(series, hour, topics[series], first_ms, last_ms)

@@ -139,7 +139,7 @@ class Compaction:
                 files = await self._describe(connection, oid, parent)  # now no column or foreign key can be added
             if not files or not compaction_plan.may_move_rows(files):
                 return False
-            silenced = [TRIGGER_NAME, *([NOTING_TRIGGER] if self._schema.has.closing else [])]
+            silenced = [TRIGGER_NAME, NOTING_TRIGGER]
             switches = await fetch(connection, self._schema.statement(_SWITCH_TRIGGERS), oid, silenced)
             async with connection.transaction() as savepoint:
                 try:

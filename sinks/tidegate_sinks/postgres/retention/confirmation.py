@@ -4,13 +4,13 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from typing import NamedTuple
 
-from tidegate.errors import RefusedError
 from tidegate_sinks.postgres.database import Connection, connected, fetch, transaction
 from tidegate_sinks.postgres.retention import guard
 from tidegate_sinks.postgres.retention.expired import count_expired, read_clock
 from tidegate_sinks.postgres.retention.records import read_records, store_answer
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_sinks.postgres.tables.upgrade import refusal, require_current
 
 
 class Shorter(NamedTuple):
@@ -32,14 +32,14 @@ async def shorter_retentions(
     `earlier_days` stands in for the retentions in force, if no sink has recorded them.
 
     Raises:
-        TidegateError: the database does not answer, or refuses the login.
+        TidegateError: the database does not answer or refuses the login, or the tables need an upgrade.
     """
     found: dict[str, Shorter] = {}
     async with _transaction(settings) as (connection, schema):
-        if not await schema.is_current(connection):
-            if schema.missing_right:
-                raise RefusedError(f"the sink's role lacks {schema.missing_right}", hint=schema.upgrade_advice)
+        if not (state := await schema.state(connection)).has_events:
             return found
+        if not state.is_current:
+            raise refusal(schema, state)
         records, clock = await read_records(connection, schema), await read_clock(connection, schema)
         for kind, wanted in guard.wanted_days(settings).items():
             standings = records.of_kind(kind)
@@ -56,12 +56,10 @@ async def store_answers(settings: PostgresSettings, retentions: Mapping[str, flo
     """Tell the sinks whether the operator has confirmed these retentions.
 
     Raises:
-        TidegateError: the database fails, or the tables have no place for a confirmation.
+        TidegateError: the database fails, or the tables are not those of this version.
     """
     async with _transaction(settings) as (connection, schema):
-        await schema.is_current(connection)
-        if not schema.has.repairs and is_confirmed:
-            raise RefusedError("the tables are too old to take a confirmation", hint=schema.upgrade_advice)
+        await require_current(connection, schema)
         ((now_s,),) = await fetch(connection, schema.statement("SELECT date_part('epoch', now())"))
         for kind, days in retentions.items():
             await store_answer(connection, schema, kind, guard.Answer(days, is_confirmed, now_s))

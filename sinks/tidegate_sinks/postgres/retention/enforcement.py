@@ -93,7 +93,7 @@ class Retention:
         if standing.waiting_days and (is_start or not standing.expired_rows):
             rows = await count_expired(connection, schema, kind, guard.expired_cutoff_s(standing.waiting_days, clock))
             standing = replace(standing, expired_rows=rows)
-            hint = self._service.retention_advice if schema.has.repairs else schema.upgrade_advice
+            hint = self._service.retention_advice
             _log.warning("sink_retention_waits", reason=guard.describe_waiting(kind, standing), hint=hint)
         return guard.spending(standing, answer, days, is_start=is_start)
 
@@ -124,7 +124,7 @@ class Retention:
         return await oldest_expired_s(connection, schema, kind, cutoff_s)
 
     async def _begin(self, connection: Connection, schema: Schema, kind: str) -> None:
-        if kind == "values" and schema.has.closing:
+        if kind == "values":
             async with turn(connection, schema):
                 await connection.execute(schema.statement(STORE_FUTURE_SUMMARIES))
         async with transaction(connection, is_long=True):

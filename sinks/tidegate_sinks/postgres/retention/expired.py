@@ -109,7 +109,7 @@ def _gathered(schema: Schema, kind: str, times: str, total: str, each: str) -> s
         parts = [f"SELECT {each} AS found FROM {table} WHERE {is_due} AND series = s.id {order}"]
         if kind == "values" and schema.is_packed and times == _RANGES[0]:
             parts.append(_IN_PACKS[each])
-        elif kind == "hourly" and schema.has.closing:
+        elif kind == "hourly":
             parts.append(f"SELECT {each} FROM {_LISTED_HOURS} WHERE {is_due} {order}")
         source = f"{{series}} AS s, LATERAL ({' UNION ALL '.join(f'({part})' for part in parts)})"
     return f"SELECT {total} FROM {source} AS expired".replace("TIME", column)

@@ -95,12 +95,7 @@ class Expiry:
             table = await read_table(connection, schema, self._relation)
             (observers,) = await fetch(connection, schema.statement(_READ_OBSERVERS), table.oid)
         return plan_expiry(
-            table,
-            Observers(*observers),
-            can_drop=schema.has.partitions,
-            retention_days=retention_days,
-            now_s=now_s,
-            is_locked=self._is_locked,
+            table, Observers(*observers), retention_days=retention_days, now_s=now_s, is_locked=self._is_locked
         )
 
     async def _drop(

@@ -48,15 +48,15 @@ class ExpiryPlan(NamedTuple):
 
 
 def plan_expiry(
-    table: Table, observers: Observers, *, can_drop: bool, retention_days: float, now_s: float, is_locked: bool
+    table: Table, observers: Observers, *, retention_days: float, now_s: float, is_locked: bool
 ) -> ExpiryPlan:
-    """Plan a round. Earlier tables can't drop a partition. With `is_locked`, the last drop has had to wait."""
+    """Plan a round. With `is_locked`, the last drop has had to wait."""
     cutoff_s = now_s - retention_days * DAY_S
     cutoff_day = cutoff_s / DAY_S
-    drops_rows = can_drop and not any(observers)
+    drops_rows = not any(observers)
     waited_day = cutoff_day - (min(_LOCKED_DAYS_MAX, retention_days / 8) if is_locked else 0)
     return ExpiryPlan(
-        [partition for partition in table.partitions if can_drop and partition.end_day <= cutoff_day],
+        [partition for partition in table.partitions if partition.end_day <= cutoff_day],
         _EPOCH + timedelta(cutoff_day) if drops_rows else None,
         cutoff_s,
         kept_whole_from(table.partitions if drops_rows else (), waited_day, retention_days) * DAY_S,

@@ -1,8 +1,7 @@
 """Keeps the state of the retentions, and the operators' answers, in the database. The caller opens a transaction.
 
 Each is a row of the table of repairs, whose `command` is the word `retention` and a JSON object. So a dump has the
-state that belongs to its rows, the sink's role needs no further right, and earlier versions ignore the rows. Tables 2
-lack that table, so nothing is kept for them.
+state that belongs to its rows, and the sink's role needs no further right.
 """
 
 import json
@@ -40,7 +39,7 @@ class Records:
 async def read_records(connection: Connection, schema: Schema) -> Records:
     """Return the records. One that can't be read counts as missing."""
     records = Records()
-    for (text,) in await fetch(connection, schema.statement(_READ)) if schema.has.repairs else ():
+    for (text,) in await fetch(connection, schema.statement(_READ)):
         with suppress(ValueError, KeyError, TypeError):
             record = json.loads(text.removeprefix(_WORD))
             kind, sink = record["key"]
@@ -62,10 +61,9 @@ async def store_answer(connection: Connection, schema: Schema, kind: str, answer
 
 
 async def _store(connection: Connection, schema: Schema, key: list[str | None], values: dict[str, Any]) -> None:
-    if schema.has.repairs:
-        await connection.execute(schema.statement(_LOCK))
-        await connection.execute(schema.statement(_DELETE), [_text({"key": key}).removesuffix("}")])
-        await connection.execute(schema.statement(_INSERT), [_text({"key": key, **values})])
+    await connection.execute(schema.statement(_LOCK))
+    await connection.execute(schema.statement(_DELETE), [_text({"key": key}).removesuffix("}")])
+    await connection.execute(schema.statement(_INSERT), [_text({"key": key, **values})])
 
 
 def _text(record: dict[str, Any]) -> str:

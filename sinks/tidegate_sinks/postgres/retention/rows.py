@@ -35,8 +35,9 @@ _DELETE_BY_SERIES: Final = """
         LATERAL (SELECT TIME AS up_to FROM TABLE WHERE series = wanted AND DUE ORDER BY 1 OFFSET 500 LIMIT 1) AS oldest
     )
 """
-_DELETE_VALUES: Final = _DELETE_BY_SERIES.replace("TABLE", "{values}").replace("DUE", EVENT_IS_DUE)
-_DELETE_SUMMARIZED_VALUES: Final = _DELETE_VALUES.replace("RANGE", f"RANGE AND {IS_SUMMARIZED}")
+_DELETE_VALUES: Final = _DELETE_BY_SERIES.replace("TABLE", "{values}").replace(
+    "DUE", EVENT_IS_DUE.replace("RANGE", f"RANGE AND {IS_SUMMARIZED}")
+)
 HOUR_IS_DUE: Final = f"RANGE AND (hour < {CUTOFF} - interval '1 hour' OR hour > now()) AND last_received < {CUTOFF}"
 _DELETE_HOURS: Final = _DELETE_BY_SERIES.replace("TABLE", "{hours}").replace("DUE", HOUR_IS_DUE)
 _DELETE_SPANS: Final = _DELETE_BY_SERIES.replace("TABLE", "{spans}").replace(
@@ -88,8 +89,7 @@ async def referring_keys(connection: Connection, schema: Schema, relation: str) 
 
 async def is_held(connection: Connection, schema: Schema, relation: str) -> bool:
     """Whether some values are not stored yet, a reload or remap is running, or a delete would hide a lost table."""
-    template = f"{IS_BEHIND} UNION ALL {_IS_REPAIRING}" if schema.has.repairs else IS_BEHIND
-    if await fetch(connection, schema.statement(template)):
+    if await fetch(connection, schema.statement(f"{IS_BEHIND} UNION ALL {_IS_REPAIRING}")):
         return True
     return relation == "events" and await Marker(schema).is_lost(connection)
 
@@ -100,20 +100,19 @@ async def delete_rows(connection: Connection, schema: Schema, relation: str, cut
         await _delete(connection, schema, "events", _DELETE_EVENTS, cutoff_s, end_s)
         await _delete(connection, schema, "times", _DELETE_TIMES, cutoff_s, end_s)
         return
-    template = _DELETE_SUMMARIZED_VALUES if schema.has.spans else _DELETE_VALUES
     async for page in series_pages(connection, schema):
         for first in (_DELETE_PACKS, _UNPACK_MIXED) if schema.is_packed else ():
             await _delete(connection, schema, "packed", first, cutoff_s, math.inf, page)
         # A row that waited for its partition would be packed again.
-        await _delete(connection, schema, "values", template, cutoff_s, math.inf if schema.is_packed else end_s, page)
+        kept_from_s = math.inf if schema.is_packed else end_s
+        await _delete(connection, schema, "values", _DELETE_VALUES, cutoff_s, kept_from_s, page)
 
 
 async def delete_summaries(connection: Connection, schema: Schema, plan: SummaryPlan) -> None:
     """Delete the expired summaries, and the series and gaps of which nothing else is left."""
     async for page in series_pages(connection, schema):
         await _delete(connection, schema, "hours", _DELETE_HOURS, plan.cutoff_s, math.inf, page)
-        if schema.has.spans:
-            await _delete(connection, schema, "spans", _DELETE_SPANS, plan.cutoff_s, math.inf, page)
+        await _delete(connection, schema, "spans", _DELETE_SPANS, plan.cutoff_s, math.inf, page)
         if plan.deletes_series:
             async with turn(connection, schema):  # if a sink is writing, the next round does it
                 if await fetch(connection, schema.statement(_TRY_TO_LOCK_SERIES)):

@@ -57,7 +57,7 @@ CREATE TABLE IF NOT EXISTS {complete} (
     edge text, streams text[], complete_up_to timestamptz NOT NULL, has_gaps boolean, PRIMARY KEY (edge, streams)
 )""",
 }
-"""The tables that every version has. They are enough to store events."""
+"""The tables that every version has."""
 
 ADDED_TABLES: Final = {
     # The id is a hash of the names, so it is the same after a restore, and on a logical replica. See `series.py`.
@@ -123,7 +123,7 @@ CREATE TABLE IF NOT EXISTS {findings} (
     is_open boolean NOT NULL, mapping bigint NOT NULL, limits text NOT NULL, noticed_time timestamptz NOT NULL,
     PRIMARY KEY (edge, key)
 ) WITH (fillfactor = 50)""",
-    # Only a sink of 0.4.0 uses this table.
+    # Nothing uses this table, but a sink of 0.6.0 takes tables without it for earlier ones.
     "doubts": """
 CREATE TABLE IF NOT EXISTS {doubts} (
     key bigint PRIMARY KEY, recent bytea NOT NULL, receive_ms bigint NOT NULL, sequence bigint NOT NULL,
@@ -140,12 +140,9 @@ CREATE TABLE IF NOT EXISTS {mappings} (
     key bigint PRIMARY KEY, settings text NOT NULL, first_used timestamptz NOT NULL
 )""",
 }
-"""The tables for values, gaps and problems, which tables 1 (commit 8fcca39) lack."""
+"""The tables for values, gaps and problems, which tables 1 lack."""
 
-TABLES_2: Final = ("series", "values", "hours", "times", "losses", "seen", "progress", "pending", "state")
-"""Those that tables 2 (commit 518f5a8) have. They are enough to store values and gaps."""
-
-# The defaults describe a series that a sink of tables 2 has added, or adds later.
+# The defaults describe a series that a sink of tables 2 has added.
 ADD_COLUMNS: Final = """
 ALTER TABLE {series} ADD COLUMN IF NOT EXISTS source text NOT NULL DEFAULT '',
     ADD COLUMN IF NOT EXISTS is_shared boolean NOT NULL DEFAULT false,
@@ -153,7 +150,7 @@ ALTER TABLE {series} ADD COLUMN IF NOT EXISTS source text NOT NULL DEFAULT '',
     ADD COLUMN IF NOT EXISTS may_be_mixed boolean NOT NULL DEFAULT true;
 ALTER TABLE {state} ADD COLUMN IF NOT EXISTS copies_all_streams boolean NOT NULL DEFAULT false"""
 _PREFIX: Final = f"coalesce(nullif(source, ''), '{WITHOUT_SOURCE}') || '/'"
-# `plain_field` is generated, so it is also right in a series that an earlier sink adds.
+# `plain_field` is generated, so it is also right in the series that an upgrade finds.
 ADD_SENDERS: Final = f"""
 ALTER TABLE {{series}} ADD COLUMN IF NOT EXISTS source_id text,
     ADD COLUMN IF NOT EXISTS is_declared boolean NOT NULL DEFAULT false,
@@ -274,7 +271,7 @@ LANGUAGE plpgsql SECURITY DEFINER SET search_path FROM CURRENT AS {queue_body};
 DROP TRIGGER IF EXISTS tidegate_queue_values ON {events};
 CREATE TRIGGER tidegate_queue_values AFTER INSERT ON {events} FOR EACH ROW
 WHEN (current_setting('tidegate.writes_values', true) IS DISTINCT FROM 'on') EXECUTE FUNCTION {queue}()"""
-"""Queues the events that a sink of an earlier version or a user inserts, so that the sink adds their values."""
+"""Queues the events that a user inserts, so that the sink adds their values."""
 
 FUNCTIONS: Final = PARTITION_FUNCTIONS | CONVERSION_FUNCTIONS | KIND_FUNCTIONS | HOUR_FUNCTIONS
 ADD_FUNCTIONS: Final = [

@@ -2,7 +2,7 @@
 
 Writers store no summary. They list the hours that they change in the table of changes, and the view computes a listed
 hour from its values. Removing an hour from that list stores its summary, by a trigger. So the list is the only record
-of what is out of date, also when a sink of an earlier version works on it.
+of what is out of date.
 
 A summary outlasts its values. If some of those that it has counted are gone, it is not computed again. It only takes
 the values that were received after its last one. So a replay, which brings deleted values back, counts nothing twice.

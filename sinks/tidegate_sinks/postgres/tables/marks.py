@@ -357,4 +357,4 @@ BEGIN
     END IF;
     RETURN NULL;
 END"""
-"""The body of the triggers on the table of spans. So a sink of an earlier version stores and deletes marks too."""
+"""The body of the triggers on the table of spans. So the marks change in the same statement as their spans."""

@@ -1,13 +1,13 @@
 """Names, creates and checks the sink's tables and views."""
 
 from collections.abc import Iterable
-from typing import Final
+from typing import Final, NamedTuple
 
 import psycopg
 from psycopg import errors, sql
 
 from tidegate.errors import ConfigError
-from tidegate_sinks.postgres.database import Connection, can_continue, fetch, reason_of
+from tidegate_sinks.postgres.database import Connection, can_continue, fetch
 from tidegate_sinks.postgres.rows import COLUMNS, unnest_of
 from tidegate_sinks.postgres.tables.definitions import (
     ADD_COLUMNS,
@@ -22,17 +22,18 @@ from tidegate_sinks.postgres.tables.definitions import (
     LITERALS,
     PRIVILEGES,
     RESTRICT_FUNCTIONS,
-    TABLES_2,
     TRIGGER,
     VIEWS,
 )
-from tidegate_sinks.postgres.tables.features import VERSION, Features, features_of, lack_of
 from tidegate_sinks.postgres.tables.hourly import ADD_CLOSING_TRIGGERS
-from tidegate_sinks.postgres.tables.kind_definitions import ADD_MARK_TRIGGERS, KIND_TABLES, KIND_VIEWS
+from tidegate_sinks.postgres.tables.kind_definitions import ADD_MARK_TRIGGERS, KIND_VIEWS
 from tidegate_sinks.postgres.tables.layouts import ADD_PACKS, BEGIN_SWITCH, END_SWITCH, IS_PACKED
 from tidegate_sinks.postgres.tables.packs import for_layout
 from tidegate_sinks.postgres.tables.rights import INHERITANCES, KEEP_RIGHTS, KEEP_RIGHTS_BODY, REMEMBER_RELATIONS
 from tidegate_sinks.postgres.tables.summary_definitions import SUMMARY_UPGRADE, SUMMARY_VIEWS
+
+VERSION: Final = 7
+"""The version of the tables that the sink writes. The catalog shows whether tables are earlier ones."""
 
 SET_REPLICA_IDENTITIES: Final = "\nDO {set_replica_identities}"
 _MAKE_HYPERTABLE: Final = "\nDO {make_events_hypertable}"
@@ -54,9 +55,16 @@ _NEEDED: Final = """
     has_table_privilege(to_regclass(name), privilege) AS is_granted
 """
 """`is_granted` is null if the table does not exist."""
-_UNUSABLE: Final = f"""
-    ARRAY(SELECT name FROM {_NEEDED} WHERE is_granted IS NOT TRUE),
-    (SELECT min(privilege || ' on ' || name) FROM {_NEEDED} WHERE NOT is_granted)
+# A later version whose tables this one must not write says so in the comment on the table of the state.
+_STATE: Final = f"""
+    SELECT to_regclass({{events_name}}) IS NOT NULL,
+        NOT (SELECT true = ALL(ARRAY[a, b, c, d, e]) FROM ({_HAS_COLUMNS}) AS has (a, b, c, d, e))
+        OR EXISTS (SELECT FROM {_NEEDED} WHERE is_granted IS NULL),
+        coalesce(substring(
+            obj_description(to_regclass({{state_name}}), 'pg_class') FROM '^Tidegate tables ([0-9]+)$'
+        )::numeric > {VERSION}, false),
+        (SELECT min(privilege || ' on ' || name) FROM {_NEEDED} WHERE NOT is_granted),
+        current_user, current_database()
 """
 _READS_TABLE: Final = """
     SELECT 1 FROM pg_rewrite AS r JOIN pg_depend AS d ON d.objid = r.oid AND d.classid = 'pg_rewrite'::regclass
@@ -64,7 +72,24 @@ _READS_TABLE: Final = """
 """
 # Queries queue behind a waiting ALTER. Giving up within `deadlock_timeout` also keeps them from being cancelled.
 _WAIT_BRIEFLY: Final = "SELECT current_setting('lock_timeout'), set_config('lock_timeout', '500ms', true)"
-_RUN_THE_SCRIPT: Final = "Have their owner run the SQL that `tidegate sink postgres schema --writer ROLE` prints."
+
+
+class TablesState(NamedTuple):
+    """What the catalog shows of the tables, and of the role's rights on them."""
+
+    has_events: bool
+    is_earlier: bool
+    """Whether a table, column, function or trigger of this version is missing."""
+    is_later: bool
+    missing_right: str | None
+    """A right that the role lacks on an existing table, such as `DELETE on x`."""
+    role: str
+    database: str
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the tables are those of this version, and the role may write to them."""
+        return not (self.is_earlier or self.is_later or self.missing_right)
 
 
 class Schema:
@@ -72,20 +97,15 @@ class Schema:
 
     def __init__(self, table: str, *, is_packed: bool = False) -> None:
         self.table = table
-        self._version = VERSION
-        self.has: Features = features_of(VERSION)
-        """What the tables had that the role could write to, when `is_current` last checked."""
         self.upgrade_error: psycopg.Error | None = None
         """Why `create` last left earlier tables as they were."""
-        self.missing_right: str | None = None
-        """A right that the role lacked on an existing table when `is_current` last checked, such as `DELETE on x`."""
         *self._schema, self._name = table.split(".")
         self._use_layout(is_packed)
 
     def _use_layout(self, is_packed: bool) -> None:
         """`{values}` is always the table that has the values as rows, and `{all_values}` is the released name."""
         self.is_packed = is_packed
-        """Whether the history was compact when `notice_layout` or `is_current` last checked."""
+        """Whether the history was compact when `notice_layout` or `state` last checked."""
         self._statements: dict[str, sql.Composed] = {}
         self._names: dict[str, sql.Composable] = {
             "event_columns": sql.SQL(EVENT_COLUMNS),
@@ -140,8 +160,8 @@ class Schema:
     async def create(self, connection: Connection, *, is_partitioned: bool = False) -> list[str]:
         """Create the relations that are missing, and return their keys. The caller opens a transaction.
 
-        Earlier tables are upgraded, without a long wait for their users. They stay as they are if the role may not
-        change them. Tables 2 also stay if the upgrade fails in another way, because they can take values and gaps.
+        Earlier tables are upgraded, without a long wait for their users. If that fails, they stay as they are, and
+        `upgrade_error` has the reason.
         With TimescaleDB, a new table of events is a hypertable. With `is_partitioned`, so is a new table of values.
 
         Raises:
@@ -169,7 +189,7 @@ class Schema:
         self.upgrade_error = await self._add(connection, self.keeping_rights(additions)) if additions else None
         if (error := self.upgrade_error) is None:
             return missing
-        if isinstance(error, errors.InsufficientPrivilege) or not {"events", *TABLES_2} & set(missing):
+        if isinstance(error, errors.InsufficientPrivilege) or "events" not in missing:
             return created
         if isinstance(error, errors.UndefinedColumn | errors.UndefinedFunction | errors.WrongObjectType):
             names = ", ".join(self.quoted(name) for name in ADDED_TABLES if name not in missing)
@@ -227,46 +247,17 @@ class Schema:
             return error
         return None
 
-    async def is_current(self, connection: Connection) -> bool:
-        """Whether the tables for values and gaps exist, and the role may write to them. It also updates `has`."""
+    async def state(self, connection: Connection) -> TablesState:
+        """Compare the tables with those of this version. It takes no lock on them."""
         await self.notice_layout(connection)
         needed = ("complete", *ADDED_TABLES)
-        statement = self.statement(f"{_HAS_COLUMNS}, {_UNUSABLE}")
         names, privileges = list(map(self.quoted, needed)), [PRIVILEGES[relation] for relation in needed]
-        ((has_gaps, has_sources, has_senders, has_functions, has_closing, unusable, self.missing_right),) = await fetch(
-            connection, statement, names, privileges
-        )
-        older = set(unusable) - set(map(self.quoted, KIND_TABLES))
-        if not has_gaps or any(self.quoted(relation) in unusable for relation in ("complete", *TABLES_2)):
-            self._version = 1
-        elif not has_sources or older - {self.quoted("histories")}:
-            self._version = 2
-        elif not has_senders or older:
-            self._version = 3
-        elif not has_functions:
-            self._version = 4
-        else:
-            self._version = 5 if unusable else VERSION if has_closing else 6
-        self.has = features_of(self._version)
-        return self.has.values
+        (row,) = await fetch(connection, self.statement(_STATE), names, privileges)
+        return TablesState(*row)
 
-    @property
-    def is_latest(self) -> bool:
-        """Whether the tables lacked nothing when `is_current` last checked."""
-        return self._version == VERSION
-
-    @property
-    def upgrade_advice(self) -> str:
-        """What earlier tables lack, and what to do about it, in whole sentences."""
-        lack = lack_of(self._version)
-        if self.missing_right:
-            return f"The sink's tables do not grant its role {self.missing_right}, so {lack}. {_RUN_THE_SCRIPT}"
-        start, error = f"The sink's tables are not upgraded, so {lack}.", self.upgrade_error
-        if isinstance(error, errors.LockNotAvailable | errors.DeadlockDetected):
-            return f"{start} A long query or transaction is using them. The sink tries again every minute."
-        if error is None or isinstance(error, errors.InsufficientPrivilege):
-            return f"{start} {_RUN_THE_SCRIPT}"
-        return f"{start} A table or view of yours may have one of their names: {reason_of(error)}."
+    async def is_current(self, connection: Connection) -> bool:
+        """As `TablesState.is_current`."""
+        return (await self.state(connection)).is_current
 
     def keeping_rights(self, templates: Iterable[str]) -> sql.Composed:
         """Statements that create or replace relations, with those that let the roles keep what they could do."""

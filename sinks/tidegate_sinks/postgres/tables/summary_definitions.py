@@ -1,8 +1,8 @@
 """The SQL that defines the tables and views of the summaries. `Schema.statement` fills in the names.
 
 The module `hourly` explains summaries, and `holding` explains sensors, points and spans. Writers store neither
-summaries nor spans. They list the hours that they change, and triggers do that for a sink of an earlier version. The
-view computes those hours from their values, until the module `closing` stores them.
+summaries nor spans. They list the hours that they change, and triggers do that for rows that others insert. The view
+computes those hours from their values, until the module `closing` stores them.
 """
 
 from typing import Final
@@ -334,7 +334,7 @@ SUMMARY_UPGRADE: Final = [
     "\nDO {index_sensors}",
     # All these rows change each hour. If a page has room for their next versions, no index entry is written.
     "\nALTER TABLE {complete} SET (fillfactor = 45);\nALTER TABLE {progress} SET (fillfactor = 45)",
-    # The function runs with its owner's rights, so the role of an earlier sink needs none on the new table.
+    # The function runs with its owner's rights, so a role that inserts values needs none on the table of changes.
     # A summary that a trigger stores is no change: its hour has just been closed.
     """
 SELECT set_config('search_path', current_setting('search_path') || ', pg_temp', true);

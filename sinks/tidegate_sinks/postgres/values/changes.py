@@ -5,7 +5,7 @@ from typing import Final
 
 from tidegate_sinks.postgres.database import Connection
 from tidegate_sinks.postgres.rows import EncodedArray, bigint_array
-from tidegate_sinks.postgres.tables.hourly import LOCK_HOURS, RECEIVED, SUMMARY_COLUMNS, TOTALS, added, store_summaries
+from tidegate_sinks.postgres.tables.hourly import RECEIVED, SUMMARY_COLUMNS, TOTALS, added
 from tidegate_sinks.postgres.tables.locks import HOURS_LOCK
 from tidegate_sinks.postgres.tables.packs import unpack
 from tidegate_sinks.postgres.tables.schema import Schema
@@ -30,7 +30,6 @@ _LIST: Final = f"""
     WHERE (SELECT true FROM {{changes}} WHERE due = given.hour AND series = given.series LIMIT 1) IS NULL
     ORDER BY 1, 2 ON CONFLICT DO NOTHING
 """
-_STORE: Final = store_summaries(f"SELECT * FROM {GIVEN_HOURS}")
 UNPACK: Final = unpack(f"SELECT * FROM {GIVEN_HOURS}")
 COUNT_RETRIED: Final = f"""
     UPDATE {{hours}} AS old SET ({SUMMARY_COLUMNS}) = (SELECT {added("old", "new")}) FROM (
@@ -48,18 +47,16 @@ async def open_hours(connection: Connection, schema: Schema, hours: Hours) -> No
     Raises:
         UniqueViolation: a pack has a value that this transaction has already inserted.
     """
-    if not schema.has.closing:
-        await connection.execute(schema.statement(f"SELECT {LOCK_HOURS}"))
-    elif hours:
+    if hours:
         await connection.execute(schema.statement(_SHARE_LOCK), [min(hour for _, hour in hours)])
         if schema.is_packed:
             await connection.execute(schema.statement(UNPACK), hour_arrays(hours))
 
 
 async def list_hours(connection: Connection, schema: Schema, hours: Hours) -> None:
-    """Note that open hours have new values. The views of earlier tables ignore the list, and get the summaries now."""
+    """Note that open hours have new values."""
     if hours:
-        await connection.execute(schema.statement(_LIST if schema.has.closing else _STORE), hour_arrays(hours))
+        await connection.execute(schema.statement(_LIST), hour_arrays(hours))
 
 
 def hour_arrays(hours: Hours) -> Sequence[EncodedArray]:

@@ -92,7 +92,7 @@ async def read_otherwise(
 
     `hosts` has the origins whose values may be in the series of an earlier client id, each with that id.
     """
-    used = await _used_mappings(connection, schema) if schema.has.problems else []
+    used = await _used_mappings(connection, schema)
     times_ms: defaultdict[Origin, set[int]] = defaultdict(set)
     matching: dict[str, list[TopicMappings]] = {}
     for event in events:

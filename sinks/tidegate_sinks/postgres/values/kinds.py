@@ -57,7 +57,7 @@ _MEASUREMENT: Final = _Declared("measurement")
 async def store_kinds(connection: Connection, schema: Schema, all_series: Sequence[Series], *, is_remap: bool) -> None:
     """Store the kinds of the series' values. Only a remap removes the kinds of a series that has lost its mapping."""
     relevant = [one for one in all_series if one.meanings or is_remap]
-    if not schema.has.kinds or not relevant:
+    if not relevant:
         return
     has_rows = any(_corrected({}, one.meanings) for one in relevant if any(one.meanings))
     if not has_rows and not await fetch(connection, schema.statement(_HAS_ANY)):

@@ -114,9 +114,6 @@ def _lack_of_room(disk: DiskWatch, *, unpacks: bool) -> str:
 
 async def _switch(connection: Connection, schema: Schema, *, is_packed: bool) -> str:
     """Return what prevents the switch, in whole sentences, or nothing."""
-    if not schema.is_latest:
-        option = " Add --compact-history to that command." if is_packed and "--writer" in schema.upgrade_advice else ""
-        return f"compact_history is not applied yet. {schema.upgrade_advice}{option}"
     async with transaction(connection):
         table = await read_table(connection, schema, "values")
     try:

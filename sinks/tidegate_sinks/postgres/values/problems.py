@@ -31,7 +31,6 @@ SHARED: Final = "shared"
 MIXED: Final = "mixed"
 UNFINISHED: Final = "unfinished"
 REPLICATION: Final = "replication"
-UPGRADE: Final = "upgrade"
 """The kinds that the sink adds to those of a payload's `Problem`."""
 
 EDGE_PROBLEMS_MAX: Final = 1_000
@@ -152,23 +151,19 @@ class Findings:
 async def record_problem(
     connection: Connection, schema: Schema, settings: PostgresSettings, event: Event, problem: Problem
 ) -> None:
-    """Record a problem that is not in the event's payload. Earlier tables have no place for it."""
-    if schema.has.problems:
-        findings = Findings()
-        findings.add(event, problem.kind, problem.detail, [received_ms(event)], needs_attention=problem.needs_attention)
-        await findings.store(connection, schema, settings, may_repeat=True)
+    """Record a problem that is not in the event's payload."""
+    findings = Findings()
+    findings.add(event, problem.kind, problem.detail, [received_ms(event)], needs_attention=problem.needs_attention)
+    await findings.store(connection, schema, settings, may_repeat=True)
 
 
 async def current_notices(connection: Connection, schema: Schema) -> list[SinkNotice]:
     """Return the problems that need attention now, the most important first."""
-    await schema.is_current(connection)
-    if not schema.has.problems:
-        return [SinkNotice(UPGRADE, "", "", schema.upgrade_advice)]
+    await schema.notice_layout(connection)
     rows = [
         (UNFINISHED, "", "", f"A remap of {what} did not finish, so their values are read in two different ways.")
         for (what,) in await fetch(connection, schema.statement(READ_UNFINISHED))
     ]
-    rows += [] if schema.is_latest else [(UPGRADE, "", "", schema.upgrade_advice)]
     rows += [(REPLICATION, "", "", advice) for advice in await advice_on_publications(connection, schema)]
     return [SinkNotice(*row) for row in (*rows, *await fetch(connection, schema.statement(_READ_NOTICES)))]
 

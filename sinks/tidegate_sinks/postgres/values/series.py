@@ -41,26 +41,29 @@ _REMEMBERED_MAX: Final = 500_000
 _ONLY_WORDS_S: Final = 300.0
 """For this long, a field that had no series is taken to have none. Only another sink or a remap can add one unseen."""
 
-_COLUMNS: Final = {
-    4: "id, field, nullif(unit, ''), source, is_shared, is_unit_open, source_id, is_declared, is_named, may_be_mixed",
-    3: "id, field, nullif(unit, ''), source, is_shared, is_unit_open, '', true, true, may_be_mixed",
-    2: "id, field, nullif(unit, ''), '', false, nullif(unit, '') IS NULL, '', true, true, true",
-}
-"""What a statement selects for a `_Row`, by the version of the tables. A missing column has nothing to learn."""
-_HASH_2: Final = "hashtextextended(coalesce(unit, ''), hashtextextended(field, id))"
-_HASH_3: Final = (
-    f"hashtextextended(source, {_HASH_2} # (is_shared::int + 2 * is_unit_open::int + 4 * may_be_mixed::int))"
+_COLUMNS: Final = (
+    "id, field, nullif(unit, ''), source, is_shared, is_unit_open, source_id, is_declared, is_named, may_be_mixed"
 )
-_FLAGS_4: Final = "is_declared::int + 2 * is_named::int + 4 * (source_id IS NULL)::int"
-_CHECKSUM: Final = {4: f"hashtextextended(coalesce(source_id, ''), {_HASH_3} # ({_FLAGS_4}))", 3: _HASH_3, 2: _HASH_2}
+"""What a statement selects for a `_Row`."""
+_CHECKSUM: Final = """hashtextextended(
+    coalesce(source_id, ''),
+    hashtextextended(
+        source,
+        hashtextextended(coalesce(unit, ''), hashtextextended(field, id))
+        # (is_shared::int + 2 * is_unit_open::int + 4 * may_be_mixed::int)
+    ) # (is_declared::int + 2 * is_named::int + 4 * (source_id IS NULL)::int)
+)"""
 """It covers all of `_COLUMNS`. Each transaction checks it, because reading the columns would take far longer."""
-_FIND_STALE: Final = "SELECT unnest($2::bigint[]) EXCEPT SELECT CHECKSUM FROM {series} WHERE id = ANY($1::bigint[])"
+_FIND_STALE: Final = f"""
+    SELECT unnest($2::bigint[]) EXCEPT SELECT {_CHECKSUM} FROM {{series}} WHERE id = ANY($1::bigint[])
+"""
 _READ_TAKEN: Final = "SELECT id FROM {series} WHERE id = ANY($1::bigint[])"
-_BY_NAME: Final = """
+_BY_NAME: Final = f"""
     SELECT number, found.* FROM unnest($1::text[], $2::text[], $3::text[], $4::text[], $5::text[], $6::integer[])
         AS given (e, s, d, t, f, number),
     LATERAL (
-        SELECT COLUMNS, CHECKSUM FROM {series} WHERE (edge, device, field, stream, topic) = (e, d, f, s, t) OFFSET 0
+        SELECT {_COLUMNS}, {_CHECKSUM} FROM {{series}}
+        WHERE (edge, device, field, stream, topic) = (e, d, f, s, t) OFFSET 0
     ) AS found
 """
 _READ_SOURCES: Final = """
@@ -84,33 +87,19 @@ _LOCK_EDGES: Final = """
     SELECT pg_advisory_xact_lock(hashtext('tidegate sink: new series of ' || {events_name}), number)
     FROM (SELECT DISTINCT hashtext(edge) & 31 AS number FROM unnest($1::text[]) AS edge ORDER BY 1) AS locks
 """
-_GIVEN: Final = """
-    unnest(
+_STORE: Final = f"""
+    INSERT INTO {{series}} (
+        edge, stream, device, topic, id, field, unit, source, is_shared, is_unit_open, source_id, is_declared, is_named,
+        may_be_mixed
+    )
+    SELECT *, false FROM unnest(
         $1::text[], $2::text[], $3::text[], $4::text[], $5::bigint[], $6::text[], $7::text[], $8::text[],
         $9::boolean[], $10::boolean[], $11::text[], $12::boolean[], $13::boolean[]
-    ) AS given (
-        edge, stream, device, topic, id, field, unit, source, is_shared, is_unit_open, source_id, is_declared, is_named
-    )
-"""
-_STORED_3: Final = "edge, stream, device, topic, id, field, unit, source, is_shared, is_unit_open"
-_UPDATED_3: Final = "unit = excluded.unit, source = excluded.source, is_unit_open = excluded.is_unit_open"
-_STORE: Final = {
-    4: f"""
-    INSERT INTO {{series}} ({_STORED_3}, source_id, is_declared, is_named, may_be_mixed)
-    SELECT *, false FROM {_GIVEN} ORDER BY id
-    ON CONFLICT (id) DO UPDATE SET {_UPDATED_3},
+    ) AS given (edge, stream, device, topic, id) ORDER BY id
+    ON CONFLICT (id) DO UPDATE SET unit = excluded.unit, source = excluded.source, is_unit_open = excluded.is_unit_open,
         source_id = excluded.source_id, is_declared = excluded.is_declared, is_named = excluded.is_named
-    """,
-    3: f"""
-    INSERT INTO {{series}} ({_STORED_3}, may_be_mixed) SELECT {_STORED_3}, false FROM {_GIVEN} ORDER BY id
-    ON CONFLICT (id) DO UPDATE SET {_UPDATED_3}
-    """,
-    2: f"""
-    INSERT INTO {{series}} (edge, stream, device, topic, id, field, unit)
-    SELECT edge, stream, device, topic, id, field, unit FROM {_GIVEN} ORDER BY id
-    ON CONFLICT (id) DO UPDATE SET unit = excluded.unit
-    """,
-}
+    RETURNING {_COLUMNS}, {_CHECKSUM}
+"""
 
 
 @dataclass(slots=True)
@@ -134,8 +123,8 @@ class _Row:
         return self.field.removeprefix(_prefix(self.source)) if self.is_shared else self.field
 
     def columns(self) -> tuple[Any, ...]:
-        released = self.id, self.field, self.unit, self.source, self.is_shared, self.is_unit_open
-        return *released, self.source_id, self.is_declared, self.is_named, self.may_be_mixed
+        first = self.id, self.field, self.unit, self.source, self.is_shared, self.is_unit_open
+        return *first, self.source_id, self.is_declared, self.is_named, self.may_be_mixed
 
 
 class _Wanted:
@@ -260,9 +249,8 @@ class SeriesCatalog:
         self, connection: Connection, some: Sequence[Series], hosts: dict[Sent, Host]
     ) -> tuple[list[_Wanted], dict[Sent, tuple[Doubt, ...]]]:
         """Give the series the names of their sensors. Also return the advice on each sender that 0.5.0 has joined."""
-        if self._schema.has.senders:
-            new = [one for one in some if one.sent not in hosts]
-            hosts = hosts | await find_hosts(connection, self._schema, new, self._advisor)
+        new = [one for one in some if one.sent not in hosts]
+        hosts = hosts | await find_hosts(connection, self._schema, new, self._advisor)
         for one in some:
             if host := hosts.get(one.sent):
                 one.rename(host.device, host.source)
@@ -272,14 +260,7 @@ class SeriesCatalog:
         """Stop remembering these series, because some of their keys now lead to others."""
         self.known = {key: known for key, known in self.known.items() if known.id not in ids}
 
-    @property
-    def _version(self) -> int:
-        """The version of the tables that last changed the table of series."""
-        has = self._schema.has
-        return 4 if has.senders else 3 if has.sources else 2
-
     async def _select(self, connection: Connection, template: str, *parameters: object) -> list[tuple[Any, ...]]:
-        template = template.replace("COLUMNS", _COLUMNS[self._version]).replace("CHECKSUM", _CHECKSUM[self._version])
         return await fetch(connection, self._schema.statement(template), *parameters)
 
     async def _load_rows(self, connection: Connection, wanted: Sequence[_Wanted]) -> None:
@@ -310,14 +291,13 @@ class SeriesCatalog:
         if not wanted:
             return {}
         await self._load_rows(connection, wanted + words)
-        shared = await self._share(connection, wanted, findings) if self._schema.has.sources else set()
+        shared = await self._share(connection, wanted, findings)
         await self._load_rows(connection, [one for one in wanted + words if one.origin in shared])
         # An earlier value may close the unit of a row that a later one counted on, so any of them may need a new row.
         unsettled = [one.series for one in wanted if (row := one.best_row()) is None or one.changes(row)]
         taken = {row[0] for row in await self._select(connection, _READ_TAKEN, [one.plain_id for one in unsettled])}
         room = await self._limits.room(connection, unsettled)
-        if self._schema.has.sources:
-            await self._report_positions(connection, wanted, findings)
+        await self._report_positions(connection, wanted, findings)
         found, changed = {}, {}
         for one in sorted(wanted, key=lambda one: one.takes_any_unit):
             if (row := one.best_row()) is None:
@@ -341,9 +321,7 @@ class SeriesCatalog:
             found[one] = row
         found |= {one: row for one in words if (row := one.best_row()) and not one.changes(row)}
         if rows := [(*origin, *row.columns()[:-1]) for origin, row in changed.values()]:
-            stored = await self._select(
-                connection, f"{_STORE[self._version]} RETURNING COLUMNS, CHECKSUM", *as_lists(rows)
-            )
+            stored = await self._select(connection, _STORE, *as_lists(rows))
             checksums = {one[:-1]: one[-1] for one in stored}
             for _, row in changed.values():  # one that the table holds differently is read again next time
                 row.checksum = checksums.get(row.columns(), 0)

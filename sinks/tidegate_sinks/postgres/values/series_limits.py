@@ -35,7 +35,7 @@ _COUNT: Final = """
     WHERE (edge, device) IN (SELECT * FROM unnest($1::text[], $2::text[])) GROUP BY 1, 2
 """
 _COUNT_BY_TOPIC: Final = """
-    SELECT topic, count(*), count(*) FILTER (WHERE IS_EARLIER) FROM {series}
+    SELECT topic, count(*), count(*) FILTER (WHERE may_be_mixed) FROM {series}
     WHERE edge = $1::text AND ($2::text IS NULL OR device = $2::text) GROUP BY 1
     ORDER BY topic = ANY($3::text[]) DESC, 2 DESC, 1 LIMIT cardinality($3::text[]) + 100
 """
@@ -136,8 +136,7 @@ class SeriesLimits:
         return Room(quotas, self._logged)
 
     async def _count_by_topic(self, connection: Connection, owner: _Owner, quota: _Quota, topics: list[str]) -> None:
-        template = _COUNT_BY_TOPIC.replace("IS_EARLIER", "may_be_mixed" if self._schema.has.sources else "true")
-        rows = await fetch(connection, self._schema.statement(template), *owner, topics)
+        rows = await fetch(connection, self._schema.statement(_COUNT_BY_TOPIC), *owner, topics)
         quota.by_topic.update({topic: count for topic, count, _ in rows})
         quota.added_reserve = min(quota.reserve, sum(earlier for _, count, earlier in rows if count >= quota.large))
 

@@ -29,13 +29,15 @@ _MARK_PARALLEL: Final = """
 """
 IS_EMPTY: Final = f"{has_no_values('s.id')} AND (SELECT true FROM {{hours}} WHERE series = s.id LIMIT 1) IS NULL"
 """Whether the series `s` has neither values nor summaries."""
-_DELETE_SERIES: Final = f"DELETE FROM {{series}} AS s WHERE id = ANY($1::bigint[]) AND {IS_EMPTY} "
-_HAS_NO_MARKS: Final = "AND (SELECT true FROM {marks} WHERE series = s.id LIMIT 1) IS NULL"
+_DELETE_SERIES: Final = f"""
+    DELETE FROM {{series}} AS s WHERE id = ANY($1::bigint[]) AND {IS_EMPTY}
+    AND (SELECT true FROM {{marks}} WHERE series = s.id LIMIT 1) IS NULL RETURNING id
+"""
 
 
 async def mark_parallel(connection: Connection, schema: Schema, all_series: Sequence[Series]) -> None:
     """Note the series that measure beside another unit of their field, so that neither ends the other's values."""
-    if schema.has.spans and (parallel := set(_parallel_series(all_series))):
+    if parallel := set(_parallel_series(all_series)):
         await connection.execute(schema.statement(_MARK_PARALLEL), [list(parallel)])
 
 
@@ -48,15 +50,13 @@ async def rebuild_hours(connection: Connection, schema: Schema, hours: Hours) ->
 
 async def delete_empty_series(connection: Connection, schema: Schema, series_ids: list[int]) -> None:
     """Delete those of the series that have neither values nor summaries."""
-    template = _DELETE_SERIES + (_HAS_NO_MARKS if schema.has.kinds else "")
-    deleted = await fetch(connection, schema.statement(f"{template} RETURNING id"), series_ids)
+    deleted = await fetch(connection, schema.statement(_DELETE_SERIES), series_ids)
     await forget(connection, schema, [row[0] for row in deleted])
 
 
 async def forget(connection: Connection, schema: Schema, series_ids: Sequence[int]) -> None:
     """Delete the summaries of series that are deleted."""
-    tables = ("{changes}", "{hours}", "{spans}") if schema.has.spans else ("{hours}",)
-    for table in (*tables, "{kinds}") if schema.has.kinds else tables:
+    for table in ("{changes}", "{hours}", "{spans}", "{kinds}"):
         statement = schema.statement(f"DELETE FROM {table} WHERE series = ANY($1::bigint[])")
         await connection.execute(statement, [list(series_ids)])
 

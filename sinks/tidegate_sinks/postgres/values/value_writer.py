@@ -113,7 +113,7 @@ class ValueWriter:
             expects_duplicates: Without it the faster COPY is used, and a duplicate raises `UniqueViolation`.
             is_retry: The events were set aside, so no hour has counted them.
         """
-        await self._notice_upgrade(connection)
+        await self._schema.notice_layout(connection)
         remaining, had_duplicates, parsed = iter(events), False, parsed or ParsedEvents()
         for first in remaining:  # each statement takes as many of the remaining events as fit
             encoder = self._encoder(streams=not expects_duplicates)
@@ -147,7 +147,7 @@ class ValueWriter:
 
     async def resolve(self, connection: Connection, events: Iterable[Event]) -> list[Series]:
         """Store all that `write` stores, except the values and their summaries. Return the series with their rows."""
-        await self._notice_upgrade(connection)
+        await self._schema.notice_layout(connection)
         admitted = await self._admit(connection, self._encoded(events))
         await self._store_remarks(connection, admitted, may_repeat=False)
         series = self._merged(admitted)
@@ -159,16 +159,6 @@ class ValueWriter:
         admitted = await self._admit(connection, self._encoded(events))
         await admitted.findings.store(connection, self._schema, self._settings, may_repeat=True)
 
-    async def _notice_upgrade(self, connection: Connection) -> None:
-        if not self._schema.is_latest:
-            await self._schema.is_current(connection)
-        else:
-            await self._schema.notice_layout(connection)
-
-    @property
-    def _columns(self) -> Mapping[str, str]:
-        return SENT_COLUMNS if self._schema.has.senders else VALUE_COLUMNS
-
     def _with_columns(self, template: str, columns: Mapping[str, str]) -> Composed:
         return self._statement(
             template.replace("COLUMNS", ", ".join(columns)).replace("GIVEN_ROWS", unnest_of(columns))
@@ -179,7 +169,7 @@ class ValueWriter:
         memory = Memory(
             catalog.known, catalog.only_words, self._senders, self._clocks, self._advisor, self._ledger.erasures
         )
-        return ValueEncoder(memory, self._schema.has, streams=streams)
+        return ValueEncoder(memory, streams=streams)
 
     def _encoded(self, events: Iterable[Event]) -> ValueEncoder:
         encoder = self._encoder(streams=False)
@@ -208,10 +198,10 @@ class ValueWriter:
         return [event for index, event in enumerate(encoder.events) if index not in stored] if stored else None
 
     def _merged(self, admitted: _Admitted) -> list[Series]:
-        """One series for each id, with the rows that are not written yet, in `_columns`."""
+        """One series for each id, with the rows that are not written yet, in `SENT_COLUMNS`."""
         merged: dict[int, Series] = {}
         for one in _with_ids(admitted):
-            if one.rows and self._schema.has.senders:
+            if one.rows:
                 one.rows = one.rows_with_sender()
             if (first := merged.setdefault(one.id, one)) is not one:
                 if one.rows:  # `ready` is empty now, and must stay so
@@ -224,7 +214,7 @@ class ValueWriter:
 
     async def _copy_rest(self, connection: Connection, series: Sequence[Series], hours: Hours) -> None:
         if rows := [row for one in series for row in one.rows]:
-            async with connection.cursor().copy(self._with_columns(_COPY, self._columns)) as copy:
+            async with connection.cursor().copy(self._with_columns(_COPY, SENT_COLUMNS)) as copy:
                 await copy.write(b"".join([COPY_HEADER, *rows, COPY_TRAILER]))
         await open_hours(connection, self._schema, hours)
         await list_hours(connection, self._schema, hours)
@@ -245,8 +235,8 @@ class ValueWriter:
         if not (rows := [row for one in series for row in one.rows]):
             return False
         await open_hours(connection, self._schema, hours)
-        statement = self._with_columns(_INSERT_RETRIED if is_retry else _INSERT_NEW, self._columns)
-        inserted = await fetch(connection, statement, *as_arrays(rows, self._columns))
+        statement = self._with_columns(_INSERT_RETRIED if is_retry else _INSERT_NEW, SENT_COLUMNS)
+        inserted = await fetch(connection, statement, *as_arrays(rows, SENT_COLUMNS))
         await list_hours(connection, self._schema, [row[:2] for row in inserted])
         return sum(row[2] for row in inserted) < len(rows)
 
@@ -258,8 +248,6 @@ class ValueWriter:
         """Store what the events have shown beside their values."""
         encoder, findings = admitted.encoder, admitted.findings
         await self._store_times(connection, encoder)
-        if not self._schema.has.problems:
-            return
         for event, problems, is_mapped in encoder.remarkable:
             findings.add_payload(event, problems, is_mapped=is_mapped)
         for event, doubt in encoder.all_advice():

@@ -109,7 +109,7 @@ class EventWriter:
 
     async def expect_replay(self, connection: Connection) -> None:
         """Check the next events for stored values, until a batch has only events that are newer than the tables."""
-        if self._schema.has.values and (newest := await fetch(connection, self._schema.statement(_READ_NEWEST))):
+        if newest := await fetch(connection, self._schema.statement(_READ_NEWEST)):
             self.expects_duplicates, self._replayed_up_to_ms = True, newest[0][0]
 
     async def insert(
@@ -123,7 +123,7 @@ class EventWriter:
     ) -> int:
         """Insert the events and values that the tables lack, and return the number of new events."""
         reads_back = forbids_copy = had_values = False
-        if self._schema.has.values and events:
+        if events:
             ((reads_back, forbids_copy, *_),) = await fetch(connection, self._schema.statement(_BEGIN_WRITING))
         can_copy = not (self.expects_duplicates or reads_back or forbids_copy)  # COPY can't skip duplicates
         inserted, remaining, stored = 0, iter(events), list(events) if can_copy else []
@@ -144,7 +144,7 @@ class EventWriter:
                 count, held = await self._insert_new(connection, rest, encoder, reads_back=reads_back)
                 inserted += count
                 stored += held
-        if self._schema.has.values and stored:
+        if stored:
             light = await self._without_heavy(connection, stored)
             had_values = await self._values.write(
                 connection, light, parsed, store_copied, expects_duplicates=not can_copy, is_retry=is_retry
@@ -187,7 +187,7 @@ class EventWriter:
             (encoder := RowEncoder(with_json=encoder.with_json)).encode(held)
         else:
             new_ids = {row[0] for row in await fetch(connection, statement(_INSERT_NEW), *arrays)}
-        if self._schema.has.values and new_ids:  # a replay has brought an event that was set aside before
+        if new_ids:  # a replay has brought an event that was set aside before
             await connection.execute(statement(_FORGET_REJECTED), [list(new_ids)])
         for is_replay in (True, False):
             some = (one for one in encoder.encoded if (one[0].id in new_ids) != is_replay)
@@ -199,10 +199,7 @@ class EventWriter:
         rows = RowEncoder(with_json=with_json).encode([event])
         await insert_anywhere(connection, self._schema, _INSERT, rows)
         await connection.execute(self._schema.statement(UPDATE_LAST), as_arrays(rows))
-        if self._schema.has.values:
-            await self._values.write(
-                connection, await self._without_heavy(connection, [event]), expects_duplicates=True
-            )
+        await self._values.write(connection, await self._without_heavy(connection, [event]), expects_duplicates=True)
 
     async def blame_values(self, connection: Connection, event: Event) -> None:
         """Leave the event's values out, unless one value alone times out too, as it does in a table that is locked."""

@@ -1,7 +1,7 @@
 """Keeps each partition's next offset, inside the caller's transaction.
 
 The evidence for an offset is in the table `seen`, which has the last event of each edge. That includes events that were
-filtered, set aside or deleted since, and it also exists for tables that a released version has written.
+filtered, set aside or deleted since.
 Of an erased site, a row without an edge has only the event's checksum, in the column of the sequence.
 """
 
@@ -48,14 +48,13 @@ async def advance_offsets(
 async def rewind_offset(connection: Connection, schema: Schema, source: Source, partition: int, offset: int) -> None:
     """Lower a stored offset, and delete the evidence from there on."""
     await connection.execute(schema.statement(_REWIND), [*source, partition, offset])
-    if schema.has.values:
-        await connection.execute(schema.statement(FORGET_SEEN), [source_key(source, partition), offset])
+    await connection.execute(schema.statement(FORGET_SEEN), [source_key(source, partition), offset])
 
 
 async def read_reloaded_offset(connection: Connection, schema: Schema, source: Source, partition: int) -> int:
     """Return the offset up to which the table had a partition before a reload, or 0."""
     key = source_key(source, partition)
-    rows = await fetch(connection, schema.statement(_READ_RELOADED), key) if schema.has.values else []
+    rows = await fetch(connection, schema.statement(_READ_RELOADED), key)
     return int(rows[0][0]) if rows else 0
 
 
@@ -64,7 +63,7 @@ async def read_checkpoint(
 ) -> Checkpoint:
     """Return a stored offset with its evidence."""
     key = source_key(source, partition)
-    rows = await fetch(connection, schema.statement(_READ_SEEN), key, offset) if schema.has.values else []
+    rows = await fetch(connection, schema.statement(_READ_SEEN), key, offset)
     fingerprints = [
         Fingerprint.of(at, event_id(edge, source.stream, sequence, receive_ms)) if edge else Fingerprint(at, sequence)
         for at, edge, sequence, receive_ms in rows

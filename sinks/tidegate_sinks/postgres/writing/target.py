@@ -22,9 +22,9 @@ from psycopg import errors
 
 from tidegate import Event, StreamPartition
 from tidegate.checkpoint import Checkpoint
-from tidegate.errors import RefusedError, TidegateError
+from tidegate.errors import TidegateError
 from tidegate.mappings import TopicMappings
-from tidegate.sink_report import SinkNotice
+from tidegate.sink_report import TABLES_WAIT, SinkNotice
 from tidegate_sinks.postgres.database import (
     Connection,
     Database,
@@ -51,6 +51,7 @@ from tidegate_sinks.postgres.stored_event import STORED_COLUMNS, StoredEvent
 from tidegate_sinks.postgres.tables.locks import SERIES_LOCK
 from tidegate_sinks.postgres.tables.marker import Marker, TableLostError
 from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_sinks.postgres.tables.upgrade import TablesNotReadyError, Upgrade
 from tidegate_sinks.postgres.upkeep import RESTART_SCAN
 from tidegate_sinks.postgres.values.packing import Packing
 from tidegate_sinks.postgres.values.problems import current_notices
@@ -80,12 +81,12 @@ IDLE_CHECK_INTERVAL_S: Final = 5.0
 _INSERT_REJECTED: Final = """
     INSERT INTO {rejected} ({columns}, reason) SELECT *, $11::text FROM {given_rows} ON CONFLICT DO NOTHING
 """
-_BEGIN: Final = f"SELECT pg_advisory_xact_lock_shared({SERIES_LOCK}), STAMP"
+_BEGIN: Final = f"SELECT pg_advisory_xact_lock_shared({SERIES_LOCK}), {STAMP}"
 _ERASURE_LOST: Final = "the database has gone back to before an erase"
 _LIST_REJECTED: Final = "SELECT id FROM {rejected} ORDER BY receive_time, sequence"
 _TAKE_REJECTED: Final = f"DELETE FROM {{rejected}} WHERE id = $1::text RETURNING {STORED_COLUMNS}"
 _UPDATE_REASON: Final = "UPDATE {rejected} SET reason = $2::text WHERE id = $1::text"
-_UPGRADE_HINT: Final = "have the tables' owner run the SQL that `tidegate sink postgres schema --writer ROLE` prints"
+
 
 Reconcile = Callable[[PostgresSettings, str], Awaitable[Sequence[SinkNotice]]]
 """Compares the erasures of the tables that have this identity with the core's, and returns what needs attention."""
@@ -107,6 +108,7 @@ class PostgresTarget:
         self._settings = settings
         self._database = Database(settings)
         self._schema = Schema(settings.table)
+        self._upgrade = Upgrade(self._schema, is_partitioned=bool(settings.partition_tables))
         self._marker = Marker(self._schema)
         self._partitioner = Partitioner(self._schema, settings)
         self._limit = BatchLimit()
@@ -142,13 +144,9 @@ class PostgresTarget:
         """Prepare everything in a transaction that is rolled back."""
         async with self._database.connection() as connection, transaction(connection, rolls_back=True):
             created = await self._prepare(connection)
-            if self._schema.has.values and await self._marker.is_lost(connection):
+            if await self._marker.is_lost(connection):
                 raise TableLostError(self._schema.table)
             state = "the sink will create its tables" if created else "the tables exist"
-            state = state if self._schema.has.values else f"gets no values or gaps: {_UPGRADE_HINT}"
-            state += (
-                f". {self._schema.upgrade_advice}" if self._schema.has.values and not self._schema.is_latest else ""
-            )
             return f"PostgreSQL {connection.info.server_version // 10_000} accepts the login, and {state}"
 
     async def open(self) -> None:
@@ -156,10 +154,9 @@ class PostgresTarget:
         async with self._database.connection() as connection:
             await self._prepare_once(connection)
             await self._check_table(connection)
-        if self._schema.has.values:
-            with suppress(TidegateError):  # the upkeep tries again, and logs the reason
-                async with self._database.connection() as connection:
-                    await self.retention.review(connection, self._schema)
+        with suppress(TidegateError):  # the upkeep tries again, and logs the reason
+            async with self._database.connection() as connection:
+                await self.retention.review(connection, self._schema)
 
     def notices(self) -> Sequence[SinkNotice]:
         """See `Target`."""
@@ -169,32 +166,44 @@ class PostgresTarget:
         """See `Target`."""
         await self._database.close()
 
+    async def prepare(self) -> None:
+        """Connect, and create or upgrade the tables, unless that is done."""
+        async with self._database.connection() as connection:
+            await self._prepare_once(connection)
+
     async def _prepare_once(self, connection: Connection) -> None:
         if connection is not self._prepared:
-            async with transaction(connection):
-                created = await self._prepare(connection)
+            try:
+                async with transaction(connection):
+                    created = await self._prepare(connection)
+            except TablesNotReadyError as error:
+                if self._settings.until_end:  # a command or a one-off run says what to do, and exits
+                    raise
+                reason = f"{error}; {error.hint}"
+                if self._notices != (notices := [SinkNotice(TABLES_WAIT, "", "", reason)]):
+                    self._notices = notices
+                    _log.warning("sink_tables_not_upgraded", reason=str(error), hint=error.hint)
+                raise TargetUnavailableError(reason) from error
             self._prepared = connection
+            self._notices = [one for one in self._notices if one.kind != TABLES_WAIT]
             if created:
                 _log.info("sink_tables_created", tables=list(map(self._schema.quoted, created)))
-            if not self._schema.has.values:
-                _log.warning("sink_tables_not_upgraded", reason="only raw events are stored", hint=_UPGRADE_HINT)
 
     async def _check_table(self, connection: Connection) -> None:
         """Raise `TableLostError` if the table has lost its rows. Nothing is called complete after that."""
         async with transaction(connection):
-            if is_lost := self._schema.has.values and await self._marker.is_lost(connection):
+            if is_lost := await self._marker.is_lost(connection):
                 await withdraw_times(connection, self._schema)
         if is_lost:
             raise TableLostError(self._schema.table)
 
     async def _prepare(self, connection: Connection) -> list[str]:
-        """Create what is missing. Then run the statements without rows, which reveals a missing privilege now."""
-        created = await self._schema.create(connection, is_partitioned=bool(self._settings.partition_tables))
+        """Create or upgrade the tables. Then run the statements without rows, which reveals a missing privilege."""
+        created = await self._upgrade.run(connection)
         statement, no_rows = self._schema.statement, as_arrays(())
-        if await self._schema.is_current(connection):
-            await self._marker.initialize(connection, is_table_new="events" in created)
-            if {"series", "values", "times"} & set(created):
-                await connection.execute(statement(RESTART_SCAN))
+        await self._marker.initialize(connection, is_table_new="events" in created)
+        if {"series", "values", "times"} & set(created):
+            await connection.execute(statement(RESTART_SCAN))
         await self._writer.check_rights(connection)
         await connection.execute(statement(_INSERT_REJECTED), [*no_rows, ""])
         await advance_offsets(connection, self._schema, {}, {})
@@ -215,8 +224,7 @@ class PostgresTarget:
         return {partition: offset or "earliest" for partition, offset in stored.items()}
 
     async def _reconcile_erasures(self) -> None:
-        async with self._database.connection() as connection:
-            await self._prepare_once(connection)
+        await self.prepare()
         if self._reconcile is not None:
             self._erase_notices = await self._reconcile(self._settings, self.identity)
         async with self._database.connection() as connection, transaction(connection):
@@ -291,7 +299,7 @@ class PostgresTarget:
             self._limit.timed_out(batch.events, time.monotonic())
             if len(batch.events) > 1:
                 _log.warning("sink_batch_split", events=len(batch.events), reason=str(error))
-            elif self._schema.has.values and self._limit.suspects(batch.events):
+            elif self._limit.suspects(batch.events):
                 async with self._database.connection() as connection:
                     await self._writer.blame_values(connection, batch.events[0])
             else:
@@ -300,14 +308,15 @@ class PostgresTarget:
         return True
 
     async def _check(self, connection: Connection, batch: Batch) -> None:
-        """Notice a failover, a reload, an emptied table or an upgrade, also in a partition that has no new events."""
+        """Notice a failover, a reload, a restore or an emptied table, also in a partition that has no new events."""
+        async with transaction(connection):
+            if not await self._schema.is_current(connection):
+                self._prepared = None
+        await self._prepare_once(connection)
         async with transaction(connection):
             rows = await fetch(connection, self._schema.statement(READ_OFFSETS))
             if await self._ledger.refresh(connection):
                 raise OffsetsRewoundError(_ERASURE_LOST)
-            if not self._schema.has.values and await self._schema.is_current(connection):
-                self._prepared = None
-        await self._prepare_once(connection)
         stored = {StreamPartition(row[0], row[3]): row[4] for row in rows if row[:3] == batch.sources.get(row[0])}
         self._check_offsets({partition: stored.get(partition, 0) for partition in batch.next_offsets})
         await self._check_table(connection)
@@ -391,12 +400,11 @@ class PostgresTarget:
             self._check_offsets(before)
             offsets: Mapping[tuple[str, int], int] = dict((self._offsets | before).items())
             events = [event for event in batch.events if event.offset >= offsets[event.stream, event.partition]]
-            parsed = ParsedEvents(PARSED_VALUES_MAX if self._schema.has.values and rejection is None else 0)
-            if self._schema.has.values:
-                if await self._marker.is_lost(connection):
-                    raise TableLostError(self._schema.table)
-                await overlap(store_gaps(connection, self._schema, batch, before), parsed.keep_in_steps(events))
-                await forget_last_events(connection, self._schema, self._ledger.erasures, {one.edge for one in erased})
+            parsed = ParsedEvents(PARSED_VALUES_MAX if rejection is None else 0)
+            if await self._marker.is_lost(connection):
+                raise TableLostError(self._schema.table)
+            await overlap(store_gaps(connection, self._schema, batch, before), parsed.keep_in_steps(events))
+            await forget_last_events(connection, self._schema, self._ledger.erasures, {one.edge for one in erased})
             if rejection is None:
                 inserted = await self._writer.insert(connection, events, parsed, with_json=with_json)
             else:
@@ -404,7 +412,7 @@ class PostgresTarget:
                 inserted = (await connection.execute(self._schema.statement(_INSERT_REJECTED), parameters)).rowcount
             stored = await advance_offsets(connection, self._schema, batch.sources, batch.next_offsets)
             written, rejected = (inserted, 0) if rejection is None else (0, inserted)
-            if events and self._schema.has.repairs:
+            if events:
                 numbers = [written, len(events) - inserted, rejected]
                 await connection.execute(self._schema.statement(COUNT_FOR_RELOAD), numbers)
         self._offsets |= stored
@@ -415,8 +423,7 @@ class PostgresTarget:
 
     async def _begin(self, connection: Connection, batch: Batch) -> tuple[Batch, Sequence[Event]]:
         """Let partitions change first. Return the batch in which erased events count as filtered, and those events."""
-        template = _BEGIN.replace("STAMP", STAMP if self._schema.has.repairs else "NULL")
-        ((_, stamp),) = await fetch(connection, self._schema.statement(template))
+        ((_, stamp),) = await fetch(connection, self._schema.statement(_BEGIN))
         if await self._ledger.follow(connection, stamp):
             raise OffsetsRewoundError(_ERASURE_LOST)
         erasures = self._ledger.erasures
@@ -431,8 +438,6 @@ class PostgresTarget:
         """Create what is missing, and run one of the functions of the module `repair`."""
         async with self._database.connection() as connection:
             await self._prepare_once(connection)
-            if not self._schema.has.values:
-                raise RefusedError("the tables are those of an earlier version", hint=_UPGRADE_HINT)
             result = await action(connection, self._schema)
         self._writer.expects_duplicates = True
         return result

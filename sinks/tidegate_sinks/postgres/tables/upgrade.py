@@ -1,0 +1,116 @@
+"""Decides when a sink tries to upgrade earlier tables, and says what to do about tables that can't be used.
+
+The sink and its commands read and write only the tables of this version. So a sink that can't upgrade its tables waits,
+and its events stay in the core. It checks the catalog every few seconds, which shows when the tables' owner has run the
+script. It repeats the upgrade itself ever more rarely, because PostgreSQL logs the whole script at each failure.
+
+Every query queues after a request for an exclusive lock. So the sink requests none while a long transaction uses one of
+the relations that an upgrade changes.
+"""
+
+import shlex
+import time
+from typing import Final
+
+from psycopg import errors
+
+from tidegate.errors import RefusedError
+from tidegate_runtime.backoff import Backoff
+from tidegate_sinks.postgres.database import Connection, fetch, reason_of
+from tidegate_sinks.postgres.partitions.lockers import is_in_long_use
+from tidegate_sinks.postgres.tables.definitions import ADDED_TABLES, VIEWS
+from tidegate_sinks.postgres.tables.schema import Schema, TablesState
+
+RETRY_S: Final = Backoff(first=1.0, longest=600.0)
+
+_CHANGED: Final = ("complete", *ADDED_TABLES, *VIEWS)
+_READ_OIDS: Final = "SELECT oid FROM unnest($1::text[]) AS name JOIN pg_class ON oid = to_regclass(name)"
+
+
+class TablesNotReadyError(RefusedError):
+    """The tables are not those of this version, or the role may not write to them."""
+
+
+class Upgrade:
+    """The attempts of one sink to create or upgrade its tables."""
+
+    def __init__(self, schema: Schema, *, is_partitioned: bool) -> None:
+        self._schema = schema
+        self._is_partitioned = is_partitioned
+        self._delay_s = self._retry_s = 0.0
+
+    async def run(self, connection: Connection) -> list[str]:
+        """Make the tables current, and return the keys of the new relations. The caller opens a transaction.
+
+        Raises:
+            TablesNotReadyError: the sink has to wait. The caller rolls the transaction back.
+            ConfigError: the database or an existing table does not fit the sink.
+        """
+        schema = self._schema
+        state = await schema.state(connection)
+        if state.is_later:
+            raise refusal(schema, state)
+        if state.has_events and state.is_earlier:
+            if await self._is_in_long_use(connection):
+                raise self._in_use()
+            if time.monotonic() < self._retry_s:
+                raise self._failure(state)
+        created = await schema.create(connection, is_partitioned=self._is_partitioned)
+        if not (state := await schema.state(connection)).is_current:
+            self._delay_s = RETRY_S.after(self._delay_s)
+            self._retry_s = time.monotonic() + self._delay_s
+            raise self._failure(state)
+        self._delay_s = self._retry_s = 0.0
+        return created
+
+    async def _is_in_long_use(self, connection: Connection) -> bool:
+        schema = self._schema
+        rows = await fetch(connection, schema.statement(_READ_OIDS), list(map(schema.quoted, _CHANGED)))
+        return await is_in_long_use(connection, schema, [row[0] for row in rows])
+
+    def _in_use(self) -> TablesNotReadyError:
+        return TablesNotReadyError(
+            f"a long query or an open transaction delays the upgrade of the tables of {self._schema.table}",
+            hint="wait until it ends, or find it in pg_stat_activity and end it",
+        )
+
+    def _failure(self, state: TablesState) -> TablesNotReadyError:
+        schema, error = self._schema, self._schema.upgrade_error
+        if not state.is_earlier or error is None:
+            return refusal(schema, state)
+        if isinstance(error, errors.LockNotAvailable | errors.DeadlockDetected):
+            return self._in_use()
+        if isinstance(error, errors.InsufficientPrivilege):
+            problem = f"the tables of {schema.table} need an upgrade, and the role {state.role} may not alter them"
+            return TablesNotReadyError(problem, hint=_run_the_script(schema, state))
+        return TablesNotReadyError(
+            f"the upgrade of the tables of {schema.table} has failed: {reason_of(error)}",
+            hint=f"rename any table or view of yours that is in the way; then, {_run_the_script(schema, state)}",
+        )
+
+
+async def require_current(connection: Connection, schema: Schema) -> None:
+    """Raise `TablesNotReadyError` unless a command can use the tables."""
+    if not (state := await schema.state(connection)).is_current:
+        raise refusal(schema, state)
+
+
+def refusal(schema: Schema, state: TablesState, *, outcome: str = "") -> TablesNotReadyError:
+    """Return the error for tables that are not current."""
+    tables = f"the tables of {schema.table}"
+    if state.is_later:
+        problem, hint = f"{tables} are those of a later version", "upgrade Tidegate on this machine"
+    elif not state.has_events:
+        problem, hint = f"the table {schema.table} does not exist", "check --table, and start the sink first"
+    elif state.is_earlier:
+        problem = f"{tables} are those of an earlier version"
+        hint = f"start the sink, which upgrades them; or, {_run_the_script(schema, state)}"
+    else:
+        problem, hint = f"the role {state.role} lacks {state.missing_right}", _run_the_script(schema, state)
+    return TablesNotReadyError(problem, hint=hint, outcome=outcome)
+
+
+def _run_the_script(schema: Schema, state: TablesState) -> str:
+    options = ["--table", schema.table, "--writer", state.role, *(["--compact-history"] if schema.is_packed else [])]
+    psql = shlex.join(["psql", "-v", "ON_ERROR_STOP=1", "-d", state.database])
+    return f"as the tables' owner, run `tidegate sink postgres schema {shlex.join(options)} | {psql}`"

@@ -1,0 +1,127 @@
+"""A sink that can't use its tables waits and changes nothing, and a command says what to do."""
+
+import asyncio
+from contextlib import asynccontextmanager
+from pathlib import Path
+from uuid import uuid4
+
+import psycopg
+import pytest
+
+from tests.cli.commands.tidegate import in_process
+from tests.sinks.postgres_rig import create_earlier_tables, keep_up, message, opened, run_advice, write_as_released
+from tests.sinks.rig import PARTITION, SOURCES, batch_of, running_core
+from tests.support.commits import V0_4_0, V0_5_0
+from tests.support.postgres import PASSWORD, query, row_count
+from tidegate_sinks.postgres.settings import PostgresSettings
+from tidegate_sinks.postgres.writing.target import PostgresTarget
+from tidegate_sinks.target import TargetUnavailableError
+
+pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres")]
+
+RELATIONS = "SELECT relname, relnatts FROM pg_class WHERE relname ~ '^readings' ORDER BY 1"
+NEW = message(20, {"celsius": 72}, topic="new")
+NEW_VALUES = "SELECT value FROM readings_fields WHERE topic = 'new'"
+
+
+def create_tables_2(dsn):
+    query(dsn, Path(__file__).with_name("tables_of_0_3_0.sql").read_text())
+
+
+CREATORS = {
+    "0.2.0": create_earlier_tables,
+    "0.3.0": create_tables_2,
+    "0.4.0": lambda dsn: write_as_released(V0_4_0.python_path(), dsn, [message(0, {"c": 1})]),
+    "0.5.0": lambda dsn: write_as_released(V0_5_0.python_path(), dsn, [message(0, {"c": 1})]),
+}
+
+
+def writer_of(dsn):
+    """Return the login of a new role that may write to the tables, but not alter them."""
+    role = f"writer_{uuid4().hex}"
+    query(dsn, f"CREATE USER {role} PASSWORD '{PASSWORD}'; GRANT ALL ON ALL TABLES IN SCHEMA public TO {role}")
+    return dsn.replace("tidegate:", f"{role}:")
+
+
+@asynccontextmanager
+async def unopened(dsn):
+    target = PostgresTarget(PostgresSettings(core=["127.0.0.1:1"], dsn=dsn))
+    try:
+        yield target
+    finally:
+        await target.close()
+
+
+async def assert_continues(target, dsn):
+    await target.open()
+    await target.start_offsets([PARTITION], SOURCES)
+    await target.write(batch_of([NEW]))
+    assert await keep_up(dsn)
+    assert (query(dsn, NEW_VALUES), target.notices()) == ([(72,)], [])
+
+
+@pytest.mark.parametrize("release", CREATORS)
+async def test_a_role_that_may_not_upgrade_waits_until_the_owner_has_run_the_shown_command(postgres, dsn, release):
+    CREATORS[release](dsn)
+    before, events = query(dsn, RELATIONS), row_count(dsn)
+    async with unopened(writer := writer_of(dsn)) as target:
+        for call in (target.open, target.open, lambda: target.write(batch_of([NEW]))):
+            with pytest.raises(TargetUnavailableError, match="may not alter them"):
+                await call()
+        assert not await keep_up(writer)
+        assert (query(dsn, RELATIONS), row_count(dsn)) == (before, events)
+        (notice,) = target.notices()
+        await asyncio.to_thread(run_advice, notice.detail, postgres, dsn)
+        await assert_continues(target, writer)
+    assert row_count(dsn) == events + 1
+
+
+async def test_a_long_query_delays_the_upgrade_and_no_other_query_queues(dsn):
+    create_tables_2(dsn)
+    async with unopened(dsn) as target:
+        with psycopg.connect(dsn) as reader, psycopg.connect(dsn, autocommit=True) as other:
+            reader.execute("SELECT count(*) FROM readings_fields")
+            other.execute("SET lock_timeout = '1ms'")  # so a query fails if it has to queue
+            for _ in range(2):
+                opening = asyncio.ensure_future(target.open())
+                while not opening.done():
+                    other.execute("SELECT count(*) FROM readings_fields")
+                    await asyncio.sleep(0.01)
+                with pytest.raises(TargetUnavailableError, match="a long query or an open transaction delays"):
+                    await opening
+        await assert_continues(target, dsn)
+
+
+async def test_a_users_table_with_a_new_name_is_reported_and_left_alone(dsn):
+    create_tables_2(dsn)
+    query(dsn, "CREATE TABLE readings_changes AS SELECT 1 AS mine")
+    async with unopened(dsn) as target:
+        with pytest.raises(TargetUnavailableError, match="rename any table or view of yours"):
+            await target.open()
+        query(dsn, "ALTER TABLE readings_changes RENAME TO mine")
+        await asyncio.sleep(1)  # the first delay between two attempts
+        await assert_continues(target, dsn)
+    assert query(dsn, "TABLE mine") == [(1,)]
+
+
+async def test_the_tables_of_a_later_version_are_neither_written_nor_changed(dsn):
+    async with opened(dsn):
+        query(dsn, "COMMENT ON TABLE readings_state IS 'Tidegate tables 8'; DROP TABLE readings_doubts")
+    before = query(dsn, RELATIONS)
+    async with unopened(dsn) as target:
+        with pytest.raises(TargetUnavailableError, match="those of a later version"):
+            await target.write(batch_of([NEW]))
+    assert not await keep_up(dsn)
+    assert (query(dsn, RELATIONS), row_count(dsn)) == (before, 0)
+
+
+def test_each_command_says_what_to_do_about_earlier_tables(dsn, tmp_path):
+    create_tables_2(dsn)
+    writer, before = writer_of(dsn), query(dsn, RELATIONS)
+    commands = ["--until-end", "reload", "retry", "remap", "retention --yes", "erase --site=plant-7 --all-time --yes"]
+    with running_core(tmp_path) as core:
+        for command in commands:
+            done = in_process("sink", "postgres", *command.split(), f"--core={core.address}", f"--dsn={writer}")
+            assert done.exit_code == 4, (command, done.stderr)
+            assert "run `tidegate sink postgres schema --table readings --writer writer_" in done.stderr, command
+    assert query(dsn, RELATIONS) == before
