@@ -18,7 +18,7 @@ ALARMS_GROUP: Final = "tidegate-alarms"
 STATUS_RULE: Final = "status"
 """The rule of the alarms that are about the gateway itself, or about a sensor to which a rule can't be applied."""
 NOT_WATCHED_NOTICE: Final = "anybody about some sensors"
-"""The kind of the service's notices about rules and recipients. Version 0.5.0 prints it after "can't notify"."""
+"""The kind of the service's notices about rules and recipients."""
 
 
 class Alarm(BaseModel):

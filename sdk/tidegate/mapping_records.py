@@ -1,8 +1,7 @@
 """Encodes and decodes the records of `tidegate.mappings`. It does no I/O.
 
-A record's key is a topic filter. Its value is `{"version": 1, "mapping": {...}}`, and a tombstone removes the mapping.
-A mapping with a setting that Tidegate 0.4.0 lacks has version 2, and with one that 0.5.0 lacks, version 3. Those
-releases skip and report such a record.
+A record's key is a topic filter. Its value is `{"version": 3, "mapping": {...}}`, and a tombstone removes the mapping.
+Records of the versions 1 and 2 have the same form, with fewer settings.
 """
 
 import shlex
@@ -18,21 +17,11 @@ from tidegate_wire.mappings import MAPPINGS_STREAM
 from tidegate_wire.uplink.json_fields import UnreadableJsonError, from_json, to_json
 
 MAPPINGS_MAX: Final = 1_000
-RECORD_BYTES_MAX: Final = {1: 64 * 1024, 2: 4_000_000, 3: 4_000_000}
-"""By version. A sensor's name takes about 100 bytes, and a consumer skips an internal record of over 4 MiB."""
+RECORD_BYTES_MAX: Final = 4_000_000
+"""A sensor's name takes about 100 bytes, and a consumer skips an internal record of over 4 MiB."""
 SIZE_HINT: Final = "use * to match many fields, or divide the topics among mappings with narrower filters"
-_VERSION_2_SETTINGS: Final = frozenset({"source", "per_client", "guess", "comma", "fields", "sensors"})
 _SHOWN_CHARS_MAX: Final = 200
 _UNPARSED_MAX: Final = 16
-
-
-def version_of(mapping: TopicMapping) -> int:
-    """Return the oldest version of the record that can hold a mapping."""
-    if any(one.since for one in mapping.sensors) or any(
-        one.since or one.site or one.sensor or one.kind for one in mapping.fields
-    ):
-        return 3
-    return 2 if mapping.settings_used & _VERSION_2_SETTINGS else 1
 
 
 def encode_mapping(mapping: TopicMapping) -> bytes:
@@ -43,11 +32,10 @@ def encode_mapping(mapping: TopicMapping) -> bytes:
     """
     settings = mapping.to_dict()
     del settings["topic"]
-    version = version_of(mapping)
-    value = to_json({"version": version, "mapping": settings})
-    if len(value) > (bytes_max := RECORD_BYTES_MAX[version]):
+    value = to_json({"version": 3, "mapping": settings})
+    if len(value) > RECORD_BYTES_MAX:
         raise ConfigError(
-            f"the mapping for {mapping.topic!r} has {len(value):,} bytes, and the limit is {bytes_max:,}",
+            f"the mapping for {mapping.topic!r} has {len(value):,} bytes, and the limit is {RECORD_BYTES_MAX:,}",
             hint=SIZE_HINT,
         )
     return value
@@ -63,10 +51,10 @@ class _Trimmed(TopicMapping):
 
 def _decode_mapping(topic: str, record: bytes | dict[str, Any]) -> TopicMapping:
     value, fields = (record, from_json(record, "record")) if isinstance(record, bytes) else (b"", record)
-    if (version := fields.get("version")) not in (1, 2, 3):
+    if fields.get("version") not in (1, 2, 3):
         raise ConfigError("its format is not version 1, 2 or 3, so it may be from a newer Tidegate")
-    if len(value) > RECORD_BYTES_MAX[version]:
-        raise ConfigError(f"it has more than {RECORD_BYTES_MAX[version]:,} bytes")
+    if len(value) > RECORD_BYTES_MAX:
+        raise ConfigError(f"it has more than {RECORD_BYTES_MAX:,} bytes")
     if not isinstance(settings := fields.get("mapping"), dict):
         raise ConfigError("it has no object `mapping`")
     return (_Trimmed if fields.get("has_entries") else TopicMapping).parse(settings | {"topic": topic})

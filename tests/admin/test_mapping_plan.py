@@ -47,7 +47,7 @@ def test_merge_starts_from_the_mapping_that_applies():
 def test_overlapping_mappings_are_reported():
     plan = Plan(mappings({"#": {"ignore": "x"}, "a/#": {"keep": "x"}, "a/b": {}, "a/b/c": {}, "z/+": {}}))
     plan.replace(mappings({"a/+": {}}))
-    assert [one.text for one in plan.notices()] == [
+    assert [one.text for one in plan.notices] == [
         "a/+ does not apply to the topics that have a more specific mapping: a/b",
         "a/+ hides the mapping a/# from its topics, which lose these settings: keep",
     ]
@@ -70,7 +70,7 @@ def test_the_gateways_per_client_is_neither_copied_nor_hidden_and_collects_no_na
     assert after(broad, Plan.merge, "z", {"ignore": "y"})["z"] == {"keep": "x", "ignore": "y"}
     for saved, topic, settings in ((default, "z", {"keep": "x"}), (named, "#", default["#"]), (broad, "z", {})):
         (plan := Plan(mappings(saved))).merge(topic, settings)
-        overlaps = [one for one in plan.notices() if "need 0.5.0" not in one.text]
+        overlaps = plan.notices
         assert [one.kind for one in overlaps] == (["note"] if saved is broad else [])
 
 

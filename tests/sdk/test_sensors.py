@@ -10,7 +10,6 @@ from tests.support.commits import CHECKOUT
 from tidegate import Event
 from tidegate.errors import ConfigError
 from tidegate.frames import to_arrow
-from tidegate.mapping_records import version_of
 from tidegate.mappings import TopicMapping, TopicMappings
 from tidegate.sensors import Sensors
 from tidegate.sensors.sender import RANDOM_IDS
@@ -149,15 +148,6 @@ def test_a_meaning_applies_from_its_start_at_its_site_and_adds_to_the_earlier_on
 def test_a_wrong_entry_is_refused(entry, complaint):
     with pytest.raises(ConfigError, match=complaint):
         mappings_of(fields=[{"name": "c", **entry}])
-
-
-def test_only_a_mapping_with_a_new_setting_is_kept_from_0_5_0():
-    settings = [
-        {"fields": [{"name": "c", "scale": 2}], "sensors": [{"name": "a", "site": "s"}]},
-        {"sensors": [{"name": "a", "site": "s", "since": after(0)}]},
-        *({"fields": [{"name": "c", "scale": 2, key: "state"}]} for key in ("site", "sensor", "kind")),
-    ]
-    assert [version_of(TopicMapping.parse({"topic": "t", **one})) for one in settings] == [2, 3, 3, 3, 3]
 
 
 def test_a_counter_beyond_its_wrap_is_a_problem_and_keeps_its_number():

@@ -135,12 +135,9 @@ def test_the_most_specific_name_wins_in_any_order():
             assert mapping.sensor_name("other", "t", "d", ["7"]) is None
 
 
-def test_only_a_setting_that_older_readers_lack_needs_version_2():
-    newer = [{"source": "id"}, {"per_client": False}, {"guess": False}, {"fields": [{"name": "c", "min": 0}]}]
-    given = [{"device": "id", "guess": True, "sensors": []}, *newer, {"sensors": [{"name": "x", "site": "s"}]}]
-    records = [json.loads(encode_mapping(TopicMapping.parse({"topic": "t"} | one))) for one in given]
-    assert records[0] == {"version": 1, "mapping": {"device": "id"}}
-    assert {one["version"] for one in records[1:]} == {2}
+def test_a_record_has_version_3_and_only_the_settings_that_differ_from_their_defaults():
+    mapping = TopicMapping.parse({"topic": "t", "device": "id", "guess": True, "sensors": []})
+    assert json.loads(encode_mapping(mapping)) == {"version": 3, "mapping": {"device": "id"}}
 
 
 def test_the_two_highest_bits_of_its_low_byte_decide_an_opc_da_quality():

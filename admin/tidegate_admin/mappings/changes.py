@@ -67,7 +67,7 @@ class MappingRegistry:
             await self._write(batch)
         if batches:
             await self._update_copies()
-        self.notices += plan.notices()
+        self.notices += plan.notices
         return plan
 
     async def _update_copies(self) -> None:

@@ -9,15 +9,12 @@ from dataclasses import dataclass
 from itertools import zip_longest
 from typing import Any, Final
 
-from tidegate.mapping_records import version_of
 from tidegate.mappings import WHOLE_GATEWAY, NamedSensor, Selector, TopicMapping, TopicMappings, precedence
 from tidegate_admin.mappings.entries import Entry, merged_fields, merged_sensors
 from tidegate_admin.notices import Notice
 from tidegate_wire.errors import RefusedError
 
 _SHOWN_FILTERS_MAX: Final = 5
-_RELEASES: Final = {2: "0.5.0", 3: "0.6.0"}
-"""The first release that reads each version of a record."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +37,8 @@ class Plan:
         self._saved = {one.topic: one for one in saved}
         self._skipped = skipped
         self._asked: list[str] = []
-        self._notices: list[Notice] = []
+        self.notices: list[Notice] = []
+        """What the operator should know once the changes are saved."""
         self.mappings = dict(self._saved)
 
     @property
@@ -58,14 +56,6 @@ class Plan:
         return [
             Change(one, self._saved.get(one), self.mappings.get(one)) for one in dict.fromkeys(self._asked + others)
         ]
-
-    def notices(self) -> list[Notice]:
-        """Return what the operator should know once the changes are saved."""
-        versions = [[version_of(one) if one else 1 for one in (each.before, each.after)] for each in self.changes()]
-        if raised := [after for before, after in versions if before < after]:
-            text = f"sinks and SDK programs need {_RELEASES[max(raised)]} or later for this mapping"
-            return [*self._notices, Notice("note", text)]
-        return self._notices
 
     def replace(self, given: Sequence[TopicMapping]) -> None:
         """Put each mapping in place of the one with the same filter. It keeps the names unless it states `sensors`."""
@@ -187,7 +177,7 @@ class Plan:
             if set(sensors.values()) != set(self.mappings[topic].sensors):
                 self.mappings[topic] = self.mappings[topic].with_settings(sensors=list(sensors.values()))
         for topic in +moved:
-            self._notices.append(Notice("note", f"names of sensors moved to {topic}, which applies to their topics"))
+            self.notices.append(Notice("note", f"names of sensors moved to {topic}, which applies to their topics"))
 
     def _report_overlaps(self, mapping: TopicMapping) -> None:
         hiding = _hiding_ones(self.mappings.values())
@@ -199,9 +189,9 @@ class Plan:
             is_default = mapping.topic == WHOLE_GATEWAY and mapping.per_client is not None
             what = f"apart from per_client, {mapping.topic}" if is_default else mapping.topic
             text = f"{what} does not apply to the topics that have a more specific mapping: {shown}"
-            self._notices.append(Notice("warning", text))
+            self.notices.append(Notice("warning", text))
         for hidden in others[len(winners) :][:_SHOWN_FILTERS_MAX]:
-            self._notices.append(_hiding(mapping, hidden))
+            self.notices.append(_hiding(mapping, hidden))
             if _covers(hidden.topic, mapping.topic):  # it already hides the rest
                 break
 

@@ -80,7 +80,7 @@ _COMPARED: Final = "UPDATE {losses} SET first_offset = 0 WHERE id = ANY($1::text
 _HIDE_EMPTY: Final = f"{_HIDE} AND count = 0"
 
 # A site that the restored core does not know is in doubt too, if the table knows that it was alive after the backup.
-# Compaction leaves only the last will of an offline site, so `_NOTE_CHECKED` remembers that the site has checked. In the
+# Compaction leaves only the last will of an offline site, so `_NOTE_CHECKED` remembers that the site has checked. In
 # rows of 0.4.0, only its complete time shows that. If a slow clock has dated the restore, the gap ends now.
 _STORE_UNKNOWN: Final = """
     INSERT INTO {losses} (id, edge, stream, from_time, to_time, cause, reason)
