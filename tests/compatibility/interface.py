@@ -1,7 +1,7 @@
 """Describes the public interface of whichever Tidegate is on the import path.
 
-Run as a script with the DSN of an empty database, it prints the description as JSON. It runs with the code of every
-release, so it imports nothing from the tests.
+Run as a script with the DSN of an empty database, it prints the description as JSON. It also runs with the code of a
+release, so it imports nothing from the tests. Commands and options count only if the help shows them.
 
 A description maps a subject to a set of words. A word with a leading `!` is something that a caller must give. Any
 other word is something that a caller may rely on.
@@ -13,8 +13,9 @@ import json
 import re
 import sys
 import typing
+from annotationlib import Format, get_annotations
+from collections.abc import Mapping
 from importlib import import_module
-from importlib.util import find_spec
 from pathlib import Path
 
 import psycopg
@@ -27,11 +28,11 @@ PUBLIC_MODULES = {
     "tidegate.alarms": ("Alarm",),
     "tidegate.errors": None,
     "tidegate.frames": ("to_arrow", "to_pandas"),
-    "tidegate.values": None,
+    "tidegate.sensors": ("Sensors",),
+    "tidegate.values": ("read_values", "unread_numbers", "values_of"),
     "tidegate_wire.records": ("BatchHeader", "iter_batches", "read_records"),
-    "tidegate_wire.tls": ("TlsIdentity",),
 }
-"""The names that a manual has shown. None stands for `__all__`, or else for all that the module defines."""
+"""The modules that the manual names, with the names that it may show. None stands for `__all__`."""
 
 COMPONENTS = {
     **{name: f"tidegate_{name}" for name in ("alarms", "bridge", "core", "edge", "sim")},
@@ -52,34 +53,40 @@ _FUNCTIONS = """
 """
 
 
-def _own_module(name):
-    """Return None if this version lacks the module. The checkout's packages are also on a release's import path."""
-    tree = Path(import_module("tidegate").__file__).parents[2]
-    package = find_spec(name.partition(".")[0])
-    is_own = package is not None and Path(package.origin).parents[2] == tree
-    return import_module(name) if is_own and find_spec(name) else None
-
-
 def python_names():
     found = {}
     for path, names in PUBLIC_MODULES.items():
-        if module := _own_module(path):
-            defined = [name for name, one in vars(module).items() if getattr(one, "__module__", "") == path]
-            for name in names or getattr(module, "__all__", defined):
-                if not name.startswith("_") and hasattr(module, name):
-                    found |= _python_name(f"python {path}.{name}", getattr(module, name))
+        module = import_module(path)
+        for name in names or module.__all__:
+            if hasattr(module, name):
+                found |= _python_name(f"python {path}.{name}", getattr(module, name))
+    for call, result in _results().items():
+        subject = f"python {call} result"
+        found[subject] = _python_name(subject, type(result))[subject]
     return found
 
 
+def _results():
+    """The manual shows the attributes of what these functions return, but gives those classes no name."""
+    values = import_module("tidegate.values")
+    event = import_module("tidegate").Event.of({"celsius": 4})
+    return {
+        "tidegate.values.values_of": values.values_of(event)[0],
+        "tidegate.values.read_values": (read := values.read_values(event)),
+        "tidegate.sensors.identify": import_module("tidegate.sensors").Sensors().identify(event, read),
+    }
+
+
 def _python_name(subject, value):
+    """A class is one subject, and so are its constructor and each of its methods."""
     if not inspect.isclass(value):
         return {subject: _signature(value) if inspect.isfunction(value) else set()}
     own = [base for base in value.__mro__ if base.__module__.startswith("tidegate")]
-    words = {f"is:{base.__name__}" for base in value.__mro__[1:] if issubclass(base, Exception | tuple | str)}
+    words = {f"is:{base.__name__}" for base in value.__mro__[1:] if issubclass(base, Exception | tuple | str | Mapping)}
     found = {subject: words}
-    members = {name for base in own for name in (*vars(base), *inspect.get_annotations(base))}
+    members = {name for base in own for name in (*vars(base), *get_annotations(base, format=Format.STRING))}
     if any(vars(base).keys() & {"__init__", "_fields"} for base in own):
-        words |= _signature(value)
+        found[f"{subject}()"] = _signature(value)
     for base in own:
         if (init := vars(base).get("__init__")) and Path(init.__code__.co_filename).is_file():
             members |= set(re.findall(r"self\.(\w+)(?::.*)? = ", inspect.getsource(init)))
@@ -98,13 +105,14 @@ def _python_name(subject, value):
 def _signature(function):
     """`0:name` may be given by position, and `name=` by keyword. `name=1` is a default."""
     words = {"async" if inspect.iscoroutinefunction(function) else "sync"}
-    parameters = [one for one in inspect.signature(function).parameters.values() if one.name != "self"]
+    signature = inspect.signature(function, annotation_format=Format.STRING)
+    parameters = [one for one in signature.parameters.values() if one.name != "self"]
     for index, one in enumerate(parameters):
         if one.kind in (one.VAR_POSITIONAL, one.VAR_KEYWORD):
             words.add(f"{index}:*" if one.kind is one.VAR_POSITIONAL else "**")
             if unpacked := re.fullmatch(r"Unpack\[(\w+)\]", str(one.annotation)):
                 options = getattr(inspect.getmodule(function), unpacked[1])
-                words |= {f"{name}=" for name in options.__annotations__}
+                words |= {f"{name}=" for name in get_annotations(options, format=Format.STRING)}
             continue
         if one.kind is not one.KEYWORD_ONLY:
             words.add(f"{index}:{one.name}")
@@ -122,17 +130,18 @@ def _app(completed=()):
 
 
 def _components():
-    return {name: module for name, package in COMPONENTS.items() if (module := _own_module(f"{package}.settings"))}
+    return {name: import_module(f"{package}.settings") for name, package in COMPONENTS.items()}
 
 
 def commands():
-    return dict(_command("command tidegate", typer.main.get_command(_app(_components()))))
+    return dict(_command(typer.Context(typer.main.get_command(_app(COMPONENTS)), info_name="tidegate")))
 
 
-def _command(subject, command):
+def _command(context):
     """`--flag=` takes a value, `--flag*` may be repeated, and a number is an argument's position."""
+    command = context.command
     words, arguments = set(), [one for one in command.params if one.param_type_name == "argument"]
-    for one in command.params:
+    for one in (one for one in command.params if not one.hidden):
         if one in arguments:
             names = [str(arguments.index(one))]
         else:
@@ -143,11 +152,12 @@ def _command(subject, command):
             words |= {f"{name.rstrip('=')}*" for name in names}
         if one.required:
             words.add(f"!{names[0]}")
-    if type(command).__name__ == "WithWaitSwitch":  # its own parser also takes this option without a value
-        words.add("--wait")
-    yield subject, words
-    for name, inner in getattr(command, "commands", {}).items():
-        yield from _command(f"{subject} {name}", inner)
+    path, outer = [], context
+    while outer is not None:
+        path, outer = [outer.info_name, *path], outer.parent
+    yield " ".join(["command", *path]), words
+    for name in command.list_commands(context) if hasattr(command, "commands") else ():
+        yield from _command(typer.Context(command.commands[name], parent=context, info_name=name))
 
 
 def settings(only=COMPONENTS):
@@ -159,7 +169,7 @@ def settings(only=COMPONENTS):
             found |= _table(f"settings {component}", model)
             explained = json.loads(CliRunner().invoke(app, ["config", "explain", component, "--json"]).stdout)
             for one in explained["settings"]:
-                if one["variable"]:
+                if one["variable"] and "renamed_to" not in one:  # 0.6.0 also lists former names
                     found[f"setting {component} {one['name']}"] = {f"${one['variable']}"}
     return found
 
@@ -168,30 +178,30 @@ def _table(subject, model):
     """Describe the keys of a TOML table with their choices, and those of the tables in it."""
     found = {subject: set()}
     for name, field in model.model_fields.items():
-        keys = getattr(field.validation_alias, "choices", [field.alias or name])
-        found[subject] |= {*keys, *([f"!{keys[-1]}"] if field.is_required() else [])}
-        for key in keys:
-            for part in _parts_of(field.annotation):
-                if typing.get_origin(part) is typing.Literal:
-                    found[subject] |= {f"{key}={choice}" for choice in typing.get_args(part)}
-                elif isinstance(part, type(BaseModel)):
-                    found |= _table(f"{subject}.{key}", part)
+        key = field.alias or name
+        found[subject] |= {key, f"!{key}"} if field.is_required() else {key}
+        for part in _parts_of(field.annotation):
+            if typing.get_origin(part) is typing.Literal:
+                found[subject] |= {f"{key}={choice}" for choice in typing.get_args(part)}
+            elif isinstance(part, type(BaseModel)):
+                found |= _table(f"{subject}.{key}", part)
     return found
 
 
 def _parts_of(annotation):
     yield annotation
+    if isinstance(annotation, typing.TypeAliasType):
+        yield from _parts_of(annotation.__value__)
     for inner in typing.get_args(annotation):
         yield from _parts_of(inner)
 
 
 def metrics():
-    modules = [_own_module(f"{package.partition('.')[0]}.metrics") for package in COMPONENTS.values()]
-    return {
-        f"metric {metric.name}": {f"is:{metric.kind.value}", *metric.labels}
-        for module in filter(None, modules)
-        for metric in module.METRICS
-    }
+    modules = [import_module(f"tidegate_{name}.metrics") for name in ("alarms", "bridge", "core", "edge", "sinks")]
+    shared = vars(import_module("tidegate_runtime.observability.endpoint")).values()
+    found = [metric for module in modules for metric in module.METRICS]
+    found += [one for one in shared if isinstance(one, type(found[0]))]
+    return {f"metric {metric.name}": {f"is:{metric.kind.value}", *metric.labels} for metric in found}
 
 
 def create_tables(dsn):
@@ -204,8 +214,10 @@ def create_tables(dsn):
             else:
                 await schema.create(connection)
 
-    if module := _own_module("tidegate_sinks.postgres.schema"):
-        asyncio.run(create(module.Schema("readings")))
+    # Up to 0.4.0, the module was not in a subpackage. The tests of the tables' upgrade run those releases too.
+    sink = import_module("tidegate_sinks.postgres")
+    inner = ".tables" if Path(sink.__file__).with_name("tables").is_dir() else ""
+    asyncio.run(create(import_module(f"{sink.__name__}{inner}.schema").Schema("readings")))
 
 
 def sql(connection):

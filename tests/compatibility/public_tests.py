@@ -1,25 +1,25 @@
 """Chooses those tests of a release that use Tidegate as a user's program does.
 
-A test in `tests/sdk/` is public unless it uses a name of the SDK that is not public. A test
+A test in `tests/sdk/` is public unless it uses a name of the SDK that `documented.txt` lacks. A test
 elsewhere is public if it takes a program in Python, SQL or the shell from the manual, or a file from `examples/`.
 What a test uses includes the fixtures, helpers and constants of its own file.
 """
 
 import ast
 
-import tidegate
-from tests.compatibility.interface import PUBLIC_MODULES
+from tests.compatibility.documented import read_list
 
 _LANGUAGES = ("python", "sql", "sh")
 
 
 def public_tests(tree):
     """Yield pytest's ids of the public tests in a source tree."""
+    documented = read_list()
     for file in sorted(tree.glob("tests/**/test_*.py")):
         path, text = file.relative_to(tree).as_posix(), file.read_text("utf-8")
         if (is_sdk := path.startswith("tests/sdk/")) or "programs_of" in text or "support.examples" in text:
             module = ast.parse(text)
-            definitions, private = _definitions(module), _private_imports(module)
+            definitions, private = _definitions(module), _private_imports(module, documented)
             for name in definitions:
                 if name.startswith("test_"):
                     nodes = list(_used_by(name, definitions, set()))
@@ -39,13 +39,13 @@ def _definitions(module):
     return found
 
 
-def _private_imports(module):
+def _private_imports(module, documented):
     return {
         alias.asname or alias.name
         for node in ast.walk(module)
         if isinstance(node, ast.ImportFrom) and node.module.partition(".")[0] == "tidegate"
         for alias in node.names
-        if alias.name not in tidegate.__all__ and (node.module == "tidegate" or node.module not in PUBLIC_MODULES)
+        if f"python {node.module}.{alias.name}" not in documented
     }
 
 

@@ -1,4 +1,4 @@
-"""A released view, or a table in the manual, has exactly the latest release's columns, however it was created."""
+"""A view or a table in the manual has exactly the latest release's columns, however it was created."""
 
 import asyncio
 from functools import cache
@@ -6,18 +6,17 @@ from functools import cache
 import pytest
 
 from tests.compatibility import interface
-from tests.compatibility.fixed_columns import ADVICE, check, columns_in, create_tables_of, fixed_relations, released
+from tests.compatibility.fixed_columns import ADVICE, check, columns_in, create_tables_of, fixed_relations
 from tests.sinks.postgres_rig import keep_up, opened
-from tests.support.commits import RELEASES
+from tests.support.commits import RELEASES, V0_2_0
 from tests.support.postgres import Postgres, query
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres")]
 
 STARTS = [
     pytest.param(None, id="new"),
-    *(pytest.param(one, id=one.name) for one in RELEASES if released("table", [one])),
+    *(pytest.param(one, id=one.name) for one in RELEASES if one >= V0_2_0),
 ]
-"""A release that has changed no table leaves the same database as the one before it."""
 KINDS = "SELECT DISTINCT relkind::text FROM pg_class WHERE relname IN ('readings', 'readings_values')"
 
 

@@ -1,4 +1,4 @@
-"""The public interface of every release still exists, and the check notices when a part of it goes."""
+"""What the latest release documents still exists, and the check notices when a part of it goes."""
 
 import dataclasses
 import tomllib
@@ -8,8 +8,8 @@ import pytest
 
 import tidegate.errors
 from tests.compatibility import interface
-from tests.compatibility.lists import breaks, derive_lists, file_of, read_list
-from tests.support.commits import CHECKOUT, RELEASES, V0_4_0
+from tests.compatibility.documented import FILE, breaks, derive_list, documented, read_list
+from tests.support.commits import CHECKOUT, RELEASES
 from tests.support.postgres import Postgres
 from tidegate import Consumer, Event
 from tidegate_admin.components import COMPONENTS
@@ -18,18 +18,16 @@ from tidegate_admin.settings.shapes import nested_model
 from tidegate_bridge import metrics
 from tidegate_cli import commands
 from tidegate_cli.commands import stream
-from tidegate_core.settings import CoreSettings
 from tidegate_edge.settings import EdgeSettings
 
 INTENDED = tomllib.loads((CHECKOUT / "tests/compatibility/intended_breaks.toml").read_text("utf-8"))
 
 
 def broken(kind, current):
-    """Compare `current` with those subjects of all releases that begin with `kind`. Intended breaks are left out."""
-    lists = [{key: words for key, words in read_list(one).items() if key.startswith(kind)} for one in RELEASES]
-    assert any(lists)
-    found = {problem for released in lists for problem in breaks(released, current)}
-    return sorted(found.difference(*INTENDED.values()))
+    """Compare `current` with the documented subjects that begin with `kind`. Intended breaks are left out."""
+    released = {subject: words for subject, words in read_list().items() if subject.startswith(kind)}
+    assert released
+    return sorted(set(breaks(released, current)).difference(*INTENDED.values()))
 
 
 @pytest.fixture(scope="module")
@@ -72,16 +70,38 @@ def test_every_component_is_described():
     assert interface.COMPONENTS == {one.name: one.package for one in COMPONENTS}  # noqa: SIM300
 
 
-def test_a_release_without_a_list_fails():
-    with pytest.raises(LookupError, match="has no list"):
+def test_a_new_release_needs_a_new_list():
+    with pytest.raises(LookupError, match="is not the list of release 99"):
         read_list(dataclasses.replace(RELEASES[-1], name="99.0.0"))
 
 
 @pytest.mark.long
 @pytest.mark.peer("postgres")
-def test_the_lists_match_the_code_of_the_releases(postgres):
-    for release, text in derive_lists(postgres):
-        assert file_of(release).read_text("utf-8") == text
+def test_the_list_matches_the_code_and_the_manual_of_the_release(postgres):
+    assert FILE.read_text("utf-8") == derive_list(postgres)
+
+
+def test_only_what_a_manual_shows_is_listed():
+    described = {
+        "python tidegate.Table": {".changed", ".inner"},
+        "python tidegate.Table()": {"!stream", "key=", "secret=", "secret=1"},
+        "python tidegate.Table.items": {"sync"},
+        "python tidegate.Table.refresh": {"sync"},
+        "python tidegate.Other": {".changed"},
+        "metric shown_total": {"is:counter"},
+        "metric hidden_total": {"is:counter"},
+        "sql table readings": {"edge:text"},
+        "sql table readings_inner": {"edge:text"},
+        "sql function readings_inner()": set(),
+    }
+    page = "`Table(key=)` has `changed` and `items()`, and is no Other. `shown_total` counts the rows of `readings`."
+    assert documented(described, {"page.md": page, "another.md": "`inner`, `refresh` and `secret`"}) == {
+        "python tidegate.Table": {".changed"},
+        "python tidegate.Table()": {"!stream", "key="},
+        "python tidegate.Table.items": {"sync"},
+        "metric shown_total": {"is:counter"},
+        "sql table readings": {"edge:text"},
+    }
 
 
 def test_a_changed_python_name_is_noticed(monkeypatch):
@@ -94,7 +114,7 @@ def test_a_changed_python_name_is_noticed(monkeypatch):
     assert broken("python", interface.python_names()) == [
         "python tidegate.Consumer has lost .__aiter__",
         "python tidegate.Consumer has lost .positions",
-        "python tidegate.Consumer has lost until_end=False",
+        "python tidegate.Consumer() has lost until_end=False",
         "python tidegate.Consumer.seek has lost 0:partition",
         "python tidegate.Consumer.seek has lost 1:position",
         "python tidegate.Consumer.seek has lost async",
@@ -125,11 +145,9 @@ def test_a_changed_setting_is_noticed(monkeypatch):
     policy = nested_model(EdgeSettings.model_fields["streams"])
     fields = {name: field for name, field in policy.model_fields.items() if name != "priority"}
     monkeypatch.setattr(policy, "model_fields", fields)
-    monkeypatch.setattr(CoreSettings.model_fields["heartbeat_interval_ms"], "validation_alias", None)
     monkeypatch.setattr(facts, "variable_for", lambda _, name: name.upper())
     assert set(broken("setting", interface.settings(["core", "edge"]))) >= {
         "settings edge.streams has lost priority",
-        "settings core has lost heartbeat_ms",
         "setting core listen has lost $TIDEGATE_CORE_LISTEN",
     }
 
@@ -147,14 +165,12 @@ def test_a_changed_metric_is_noticed(monkeypatch):
 
 @pytest.mark.peer("postgres")
 def test_changed_sql_is_noticed(database):
-    function = min(subject for subject in read_list(V0_4_0) if subject.startswith("sql function"))
-    database.execute(f"ALTER {function.removeprefix('sql')} RENAME TO another_function")
-    database.execute("ALTER TABLE readings_offsets RENAME TO another_table")
+    database.execute("ALTER TABLE readings_state RENAME TO an_internal_table")
+    database.execute("ALTER TABLE readings_last RENAME TO another_table")
     database.execute("ALTER VIEW readings_current RENAME TO another_view")
     database.execute("ALTER TABLE readings RENAME device TO sensor")
     assert broken("sql", interface.sql(database)) == [
-        f"{function} is gone",
         "sql table readings has lost device:text",
-        "sql table readings_offsets is gone",
+        "sql table readings_last is gone",
         "sql view readings_current is gone",
     ]
