@@ -89,7 +89,7 @@ class Notifier:
         self._direct = Outbox(limits._replace(hold_ms=0), route.wants_directly, file.loaded if file else (), wall_ms())
         self._direct_lock = asyncio.Lock()
         self._outbox: Outbox | None = None
-        self._stored: tuple[str, bool] | None = None
+        self._stored: str | None = None
         self._hanging = self._logged = ""
 
     @property
@@ -203,9 +203,9 @@ class Notifier:
                 await asyncio.sleep(_TICK_S)
 
     async def _store(self, journal: Journal, outbox: Outbox, position: str) -> None:
-        if (changes := outbox.changes()) or self._stored not in ((position, True), (position, outbox.is_idle)):
-            await journal.store(self.slot.values(changes, position, is_idle=outbox.is_idle))
-            self._stored = position, outbox.is_idle
+        if (changes := outbox.changes()) or self._stored != position:
+            await journal.store(self.slot.values(changes, position))
+            self._stored = position
 
     async def _attempt(self, outbox: Outbox, batch: Batch) -> None:
         if (failure := await self._send_on_thread(batch)) is None:

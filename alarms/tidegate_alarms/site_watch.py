@@ -73,7 +73,7 @@ class SiteState:
 
     uptime: Uptime
     clients: dict[str, dict[str, Any]]
-    """Whether the clients of each topic take turns. It is only written, for a standby of version 0.4.0."""
+    """Always empty. Version 0.6.0 discards a snapshot without this field."""
     series: list[Series]
     sensors: Memory = field(default_factory=Memory)
 
@@ -188,10 +188,10 @@ class SiteWatch:
     def state(self) -> SiteState:
         """Return what `load` takes, and forget what no series needs."""
         series = list(self.series)
-        clients = {one.topic: {"take_turns": True} if one.client else {} for one in series}
-        self.topics = {topic: rules for topic, rules in self.topics.items() if topic in clients}
-        self.series.keep_topics(clients)
-        return SiteState(self.uptime, clients, series, self.series.sensors.memory())
+        topics = {one.topic for one in series}
+        self.topics = {topic: rules for topic, rules in self.topics.items() if topic in topics}
+        self.series.keep_topics(topics)
+        return SiteState(self.uptime, {}, series, self.series.sensors.memory())
 
     def load(self, state: SiteState) -> None:
         """Add the series that are not here yet."""

@@ -65,7 +65,6 @@ async def run(settings: EdgeSettings, run_checks: RunChecks | None = None) -> No
                     if not await configuration.recover_from(error):
                         raise
         finally:
-            accounts.close()
             await configuration.forwarded.save()
             log.info("edge.stopped", edge=settings.id)
     restart.replace_process()

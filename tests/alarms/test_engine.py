@@ -13,7 +13,7 @@ import pytest
 from tests.alarms.oracle import excursions, silences
 from tests.alarms.rig import DOOR, SILENT, WARM, Rig, at
 from tests.sdk.sensor_events import mappings_of
-from tests.support.commits import V0_4_0, V0_5_0
+from tests.support.commits import V0_4_0, V0_5_0, V0_6_0
 from tidegate_alarms.topic_index import TopicIndex
 from tidegate_alarms.wording import describe
 from tidegate_wire.mqtt.topics import filter_matches
@@ -443,7 +443,7 @@ def test_what_0_5_0_has_joined_keeps_its_open_alarms_until_a_mapping_settles_it(
     rig.sequence = 100
     send(61, 2, -9)
     rig.restart()
-    assert (len(ids), rig.engine.series_count, run_as(V0_5_0, rig, [])[0]) == (7, 7, ids)
+    assert (len(ids), rig.engine.series_count, run_as(V0_6_0, rig, [])[0]) == (7, 7, ids)
     doubts = {topic: one.detail for _, topic, one in rig.engine.doubts(recent_only=True)}
     assert {topic: "has joined" in text for topic, text in doubts.items()} == {
         "freezers/ids": True,
@@ -489,7 +489,7 @@ def test_the_open_alarms_of_0_4_0_continue_and_clear_under_their_ids():
         if minute == 80:
             assert len(warm := open_ids("warm", "silent")) == len(sensors)
             assert set(warm) <= set(ids)
-            assert run_as(V0_4_0, rig, [])[0] == warm
+            assert run_as(V0_6_0, rig, [])[0] == warm
     rig.advance(120)
     assert open_ids("warm", "silent") == []
     assert {one.state for one in rig.records()} == {"cleared"}

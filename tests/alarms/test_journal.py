@@ -2,6 +2,7 @@
 
 import asyncio
 import hashlib
+import json
 import re
 from contextlib import asynccontextmanager, nullcontext
 
@@ -137,21 +138,36 @@ async def test_the_next_instance_sends_what_was_unconfirmed_at_a_crash(cluster, 
 
 
 @pytest.mark.parametrize("repair", ["", "?token=corrected"])
-async def test_a_position_of_release_0_4_0_is_taken_over_and_kept_current_for_it(cluster, repair):
+async def test_a_position_of_release_0_4_0_is_taken_over_once(cluster, repair):
     await Journal(cluster, stay_active).publish([alarm("open", "raised"), alarm("ends", "raised"), *excursion("sent")])
     with webhook() as hook:
         journal = await next_instance(cluster)
         await journal.store({released_key(hook.url): journal.loaded_end.encode()})
         await journal.publish([alarm("ends", "cleared"), *excursion("waits")])
         async with notifying(cluster, hook.url + repair) as (journal, _):
-            key = released_key(hook.url + repair)
-            await until(lambda: received(hook) and journal.state.get(key, b"").startswith(b"7"))
-        await journal.publish(excursion("sent by the release"))
-        await journal.store({key: (await next_instance(cluster)).loaded_end.encode()})
+            header = next(key for key in journal.state if key.startswith("outbox/") and key.count("/") == 1)
+            await until(lambda: received(hook) and json.loads(journal.state[header])["position"].startswith("7"))
+        assert not [key for key in (await next_instance(cluster)).state if key.startswith("sent")]
         async with notifying(cluster, hook.url + repair) as (journal, _):
             await journal.publish([alarm("open", "cleared")])
             await until(lambda: "open" in received(hook))
     assert received(hook) == ["ends", "waits", "waits", "open"]
+
+
+async def test_a_position_that_release_0_6_0_has_copied_is_deleted_and_repeats_nothing(cluster):
+    with webhook() as hook:
+        async with notifying(cluster, hook.url) as (journal, _):
+            start = journal.loaded_end.encode()
+            await journal.publish(excursion("sent"))
+            header = next(key for key in journal.state if key.startswith("outbox/"))
+            await until(lambda: received(hook) and json.loads(journal.state[header])["position"].startswith("2"))
+        key = released_key(hook.url)
+        await journal.store({key: start, key.replace("sent/", "sent-copy/"): start})
+        async with notifying(cluster, hook.url) as (journal, _):
+            await journal.publish([alarm("later", "raised")])
+            await until(lambda: "later" in received(hook))
+    assert received(hook) == ["sent", "sent", "later"]
+    assert not [key for key in (await next_instance(cluster)).state if key.startswith("sent")]
 
 
 async def test_an_added_recipient_gets_the_open_alarms_and_the_other_one_what_has_waited(cluster):

@@ -15,12 +15,11 @@ from tidegate_runtime.desired.progress import State
 from tidegate_runtime.desired.reconciler import SITES_AT_ONCE, Reconciler
 from tidegate_runtime.desired.scope import EVERY_SITE, Match, Scope
 from tidegate_runtime.desired.state import DesiredState
-from tidegate_runtime.desired.version import is_later
 from tidegate_wire.uplink.desired_config import Document
 from tidegate_wire.uplink.device_accounts import Account
 from tidegate_wire.uplink.json_fields import UplinkMessageError, to_json
 from tidegate_wire.uplink.status_report import StatusReport
-from tidegate_wire.uplink.upgrade import UpgradeReport
+from tidegate_wire.uplink.upgrade import UpgradeReport, is_later
 
 HOUR_MS, YEAR_MS = 3_600_000, 365 * 86_400_000
 LTE = Scope(matches=(Match(labels={"link": frozenset(["lte"])}),))

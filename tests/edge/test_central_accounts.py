@@ -1,7 +1,6 @@
 """Accounts that reach an edge over its uplink: what they allow, how they are stored, and how they are paged."""
 
 import asyncio
-import json
 from dataclasses import replace
 from random import Random
 
@@ -158,7 +157,7 @@ def test_an_import_encodes_each_account_and_writes_each_byte_a_few_times(monkeyp
     assert StoredAccounts.read(tmp_path).accounts == meters(5_000)
 
 
-def test_a_torn_or_damaged_update_costs_nothing_and_a_stop_leaves_plain_json(tmp_path):
+def test_a_torn_or_damaged_update_costs_nothing(tmp_path):
     files, stored = import_pages(tmp_path, meters(300))
     stored = stored.updated(removal := AccountUpdate(remove=("meter-00007",)))
     files.store(stored, removal)
@@ -169,9 +168,6 @@ def test_a_torn_or_damaged_update_costs_nothing_and_a_stop_leaves_plain_json(tmp
         for damaged in (whole[:at], whole[:at] + bytes([whole[at] ^ 1]) + whole[at + 1 :]):
             first.write_bytes(damaged)
             assert StoredAccounts.read(tmp_path) == stored
-    AccountFiles(tmp_path).compact(stored)
-    assert first.read_bytes() == second.read_bytes()
-    assert json.loads(first.read_bytes())["state"]["accounts"].keys() == meters(300).keys() - {"meter-00007"}
 
 
 def test_an_update_that_can_not_be_appended_is_written_as_a_snapshot(monkeypatch, tmp_path):

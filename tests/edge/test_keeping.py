@@ -81,19 +81,18 @@ def test_kept_events_leave_a_margin_of_the_log_to_the_next_commit():
 
 
 @pytest.mark.parametrize(
-    ("state", "share_bytes", "own_bytes_max", "excess"),
+    ("state", "share_bytes", "excess"),
     [
-        (log_with(500, backlog_bytes=1_000), 500, 500, 0),
-        (log_with(500, backlog_bytes=1_007), GIB, None, 7),
-        (log_with(500), GIB, None, 0),
-        (log_with(500), 490, GIB, 10),
-        (log_with(500), GIB, 480, 20),
-        (log_with(0, backlog_bytes=100), 0, None, 1),
-        (log_with(0, backlog_bytes=9_000, kept_events=0), 0, 0, 0),
+        (log_with(500, backlog_bytes=1_000), 500, 0),
+        (log_with(500, backlog_bytes=1_007), GIB, 7),
+        (log_with(500), GIB, 0),
+        (log_with(500), 490, 10),
+        (log_with(0, backlog_bytes=100), 0, 1),
+        (log_with(0, backlog_bytes=9_000, kept_events=0), 0, 0),
     ],
 )
-def test_only_what_exceeds_a_limit_has_to_go(state, share_bytes, own_bytes_max, excess):
-    assert excess_bytes(state, LogLimits(backlog_bytes_max=1_600), share_bytes, own_bytes_max) == excess
+def test_only_what_exceeds_a_limit_has_to_go(state, share_bytes, excess):
+    assert excess_bytes(state, LogLimits(backlog_bytes_max=1_600), share_bytes) == excess
 
 
 def test_the_lowest_priority_gives_way_first_then_the_oldest_events_and_loss_records_last():

@@ -253,11 +253,10 @@ async def test_kept_events_return_their_space_when_another_program_fills_the_dis
 
 
 @pytest.mark.usefixtures("quick_checks")
-async def test_a_lower_limit_or_no_time_deletes_what_was_kept(tmp_path):
+async def test_no_time_deletes_what_was_kept(tmp_path):
     async with open_log(tmp_path) as log:
         await store(log, 300)
-        log.kept_limits.bytes_max = MIB
-        await until(lambda: 0 < log.stats.kept_bytes <= MIB)
+        assert log.stats.kept_events
     async with open_log(tmp_path, limits=small_disk(policies={"events": StreamPolicy(keep_delivered_ms=0)})) as log:
         await until(lambda: not log.stats.kept_events)
         await store(log, 3)

@@ -389,6 +389,9 @@ def test_the_last_release_reads_what_this_version_writes_on_trial():
     formats.check_rollback_is_safe({"event log": 4, "device accounts": 1, "desired configuration": 1})
 
 
-def test_only_releases_up_to_the_last_one_lack_kept_events():
-    versions = ("0.2.0", "0.3.0", "0.3.0.post1+gabc", "0.3.1", "0.10.0")
-    assert list(map(formats.lacks_kept_events, versions)) == [True, True, False, False, False]
+@pytest.mark.parametrize("version", ["0.3.0", "0.5.0", "0.5.0.post1+gabc", "0.6.0.dev1"])
+def test_a_downgrade_stops_at_0_6_0(version):
+    for accepted in ("0.6.0", "0.6", "0.6.0.post1+gabc", "0.10.0"):
+        formats.check_downgrade_is_safe(accepted)
+    with pytest.raises(RefusedError, match=r"the oldest version for it is 0\.6\.0"):
+        formats.check_downgrade_is_safe(version)

@@ -189,7 +189,9 @@ def test_after_a_refusal_the_rest_is_heard_out_before_it_is_cut_again() -> None:
     script.ack(batches[1], "out_of_order_sequence_number", retriable=True)
     outputs = script.wait(RETRY_MS.first)
     assert outputs == [SendBatch(number=2)]
-    assert script.ack(batches[1], "out_of_order_sequence_number", retriable=True) == [
+    outputs = script.ack(batches[1], "out_of_order_sequence_number", retriable=True)
+    assert outputs == [SendBatch(number=2, is_probe=True)]
+    assert script.ack(batches[1], "out_of_order_sequence_number", retriable=True, records=1) == [
         Settle(cut=3),
         Settle(cut=2, returned=frozenset({2})),
         Settle(cut=1, refused={1: "corrupt_message: a test"}),
@@ -314,10 +316,10 @@ def test_a_batch_that_is_too_large_for_the_core_comes_again_in_smaller_ones_with
     assert isinstance(notice, Notice)
     assert notice.event == "uplink.batches_smaller"
     assert outputs == [], "what is before it is heard out"
-    assert script.ack(ahead) == [
-        Settle(cut=ahead.cut),
+    assert script.ack(ahead) == [Settle(cut=ahead.cut), SendBatch(number=large.number, is_probe=True)]
+    assert script.ack(large, records=1) == [
         Settle(cut=behind.cut, returned=frozenset({behind.number})),
-        Settle(cut=large.cut, returned=frozenset({large.number})),
+        Settle(cut=large.cut, returned=frozenset({large.number}), stored_records={large.number: 1}),
     ]
     for batch in (ahead, behind, large):
         script.window.settled(script.now_ms, batch.cut)

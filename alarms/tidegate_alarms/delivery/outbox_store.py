@@ -2,14 +2,16 @@
 
 outbox/KEY         a recipient's traits, and its position in the stream of alarms
 outbox/KEY/ID      an entry of its outbox
-sent/DIGEST        the last position at which nothing was due, from which release 0.4.0 continues
-sent-copy/DIGEST   the same; if the two differ, release 0.4.0 has been active since
+
+Release 0.4.0 kept only a position for each recipient, as `sent/DIGEST`. Releases 0.5.0 and 0.6.0 wrote that key too,
+with a copy as `sent-copy/DIGEST`, so a position without an equal copy is one of 0.4.0. The first start turns such
+positions into outboxes, and deletes both kinds of keys.
 """
 
 import hashlib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from contextlib import suppress
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from typing import Final, NamedTuple
 
 import structlog
@@ -61,7 +63,7 @@ class Slot:
         url, service = table.url.get_secret_value(), recipient.service
         self.table = table
         self.key = _OUTBOX + _slow_digest(f"{url} {recipient.address}" if recipient.address else url)
-        self.released_digest = _slow_digest(url + recipient.released_suffix)
+        self._released_name = url + recipient.released_suffix
         self.traits = Traits(
             kind=type(service).__name__,
             address=recipient.address and _short_digest(recipient.address),
@@ -72,12 +74,15 @@ class Slot:
             place=place,
         )
 
-    def values(self, changes: Mapping[str, bytes | None], position: str, *, is_idle: bool) -> dict[str, bytes | None]:
+    @cached_property
+    def released_digest(self) -> str:
+        """The digest under which release 0.4.0 has stored this recipient's position."""
+        return _slow_digest(self._released_name)
+
+    def values(self, changes: Mapping[str, bytes | None], position: str) -> dict[str, bytes | None]:
         """Return what to store. The position comes after the entries, so a partial write loses nothing."""
         values = {f"{self.key}/{key}": value for key, value in changes.items()}
         values[self.key] = _Header(position=position, traits=self.traits).model_dump_json().encode()
-        if is_idle:
-            values |= {prefix + self.released_digest: position.encode() for prefix in (_SENT, _COPY)}
         return values
 
 
@@ -100,14 +105,8 @@ async def hand_over(cluster: Cluster, journal: Journal, slots: Sequence[Slot]) -
     state = {key: value for key, value in journal.state.items() if key.startswith((_OUTBOX, _SENT, _COPY))}
     headers, entries = _parse(state)
     before = predecessors({one.key: one.traits for one in slots}, {key: one.traits for key, one in headers.items()})
-    released = await _read_released(cluster, journal, state)
-    # Release 0.4.0 stores nothing to recognise a changed URL by. With the longest backlog, nothing is lost.
-    gone = [released[key] for key in released.keys() - {one.released_digest for one in slots}]
-    longest = max(gone, key=lambda one: one.records, default=None)
-    unknown = [one for one in slots if one.key not in before and one.released_digest not in released]
     found: list[Saved] = []
     values: dict[str, bytes | None] = {}
-    marks: dict[str, bytes | None] = {}
     for slot in slots:
         # A move to another cluster carries the entries, but no position.
         saved = Saved(journal.loaded_end, with_open_unsent(entries.get(slot.key, ())))
@@ -115,22 +114,16 @@ async def hand_over(cluster: Cluster, journal: Journal, slots: Sequence[Slot]) -
             own = entries.get(old, [])
             own = own if old == slot.key else inherited(own, headers[old].traits, slot.traits)
             saved = Saved(headers[old].position, own)
-        if backlog := released.get(slot.released_digest):
-            saved = _after_release(slot, backlog, saved.entries)
-        elif longest and longest.records and slot in unknown:
-            may_be_new = len(unknown) > len(gone)
-            unsent = [Entry(raised=one) for one in journal.open.values()] if may_be_new else []
-            saved = _after_release(slot, longest, unsent)
         found.append(saved)
-        changes = {one.id: one.model_dump_json().encode() for one in saved.entries}
-        values |= slot.values(changes, saved.position, is_idle=False)
-        if position := state.get(_SENT + slot.released_digest):
-            marks |= {prefix + slot.released_digest: position for prefix in (_SENT, _COPY)}
+    if released := await _read_released(cluster, journal, state):
+        found = _migrated(dict(zip(slots, found, strict=True)), released, before, journal.open.values())
+    for slot, saved in zip(slots, found, strict=True):
+        values |= slot.values({one.id: one.model_dump_json().encode() for one in saved.entries}, saved.position)
     for key in headers.keys() - before.values():
         if count := sum(bool(one.unsent) for one in entries.get(key, ())):
             _log.warning("notifications_discarded", reason="their destination was removed", alarms=count)
-    values |= marks
-    values |= dict.fromkeys(sorted(state.keys() - values.keys()))
+    # A position goes before its copy. After a partial write, it would otherwise count as one of 0.4.0.
+    values |= dict.fromkeys(sorted(state.keys() - values.keys(), key=lambda key: (key.startswith(_COPY), key)))
     await journal.store({key: value for key, value in values.items() if state.get(key) != value})
     return found
 
@@ -174,6 +167,26 @@ async def _read_backlog(cluster: Cluster, journal: Journal, position: str) -> _B
                 else:
                     sent[record.id] = record.model_copy(update={"state": "raised", "ended_ms": None})
     return _Backlog(position, count, list(sent.values()))
+
+
+def _migrated(
+    found: Mapping[Slot, Saved], released: Mapping[str, _Backlog], known: Container[str], open_alarms: Collection[Alarm]
+) -> list[Saved]:
+    """Continue each recipient at its position of release 0.4.0. `known` has the keys that already have an outbox."""
+    # That release stores nothing to recognise a changed URL by. With the longest backlog, nothing is lost.
+    gone = [released[key] for key in released.keys() - {one.released_digest for one in found}]
+    longest = max(gone, key=lambda one: one.records, default=None)
+    unknown = [one for one in found if one.key not in known and one.released_digest not in released]
+
+    def migrated(slot: Slot, saved: Saved) -> Saved:
+        if backlog := released.get(slot.released_digest):
+            return _after_release(slot, backlog, saved.entries)
+        if longest and longest.records and slot in unknown:
+            may_be_new = len(unknown) > len(gone)
+            return _after_release(slot, longest, [Entry(raised=one) for one in open_alarms] if may_be_new else [])
+        return saved
+
+    return [migrated(slot, saved) for slot, saved in found.items()]
 
 
 def _after_release(slot: Slot, backlog: _Backlog, known: Iterable[Entry]) -> Saved:

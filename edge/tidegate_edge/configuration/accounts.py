@@ -191,17 +191,6 @@ class AccountFiles:
         size_bytes, self._updates = stored.write(self._data_dir), 0
         self._room_bytes = size_bytes if size_bytes > _SMALL_BYTES_MAX else 0
 
-    def compact(self, stored: StoredAccounts) -> None:
-        """Leave only a snapshot in the files, because earlier versions can't read updates.
-
-        Raises:
-            OSError: the disk is full or has failed.
-        """
-        paths = [path for name in FILE_NAMES if (path := self._data_dir / name).exists()]
-        if not stored.damage and any(_SEPARATOR in path.read_bytes() for path in paths):
-            self._room_bytes = 0
-            stored.write(self._data_dir)
-
 
 class CentralAccounts:
     """Owns the stored accounts for all agents of this process."""
@@ -213,7 +202,6 @@ class CentralAccounts:
         self._digest = digest_of_json(self.stored.to_json())
         self._changed = ("", 0) if self.stored.damage else _read_changed(data_dir)
         self._files = AccountFiles(data_dir)
-        self._has_served = False
         self._one_write = threading.Lock()
         """A write goes on in its thread when the agent that began it is closed."""
         self._agent_outdated = asyncio.Event()
@@ -236,17 +224,7 @@ class CentralAccounts:
 
     async def accompany(self) -> None:
         """Return when the agent has to be replaced."""
-        self._has_served = True
         await self._agent_outdated.wait()
-
-    def close(self) -> None:
-        """Compact the files, unless no agent has started. The data directory may then be another process's."""
-        if self._has_served and self._is_enabled:
-            with self._one_write:
-                try:
-                    self._files.compact(self.stored)
-                except OSError as error:
-                    log.warning("accounts.not_compacted", reason=str(error))
 
     async def _handle(self, agent: Agent, command: Command) -> bytes:
         if not self._is_enabled:

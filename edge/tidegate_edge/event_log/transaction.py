@@ -243,7 +243,7 @@ class Transaction:
     def set_delivery_marks(self, stream: StreamState, marks: Sequence[tuple[int, int]]) -> None:
         """Replace the stream's `delivery_marks`, without those that no kept event precedes."""
         stream.delivery_marks = tuple(mark for mark in marks if mark[1] > stream.first_delivered)
-        # Version 0.4.0 ignores a mark with the sequence 0.
+        # The mark with the sequence 0 holds the time of the confirmation.
         self.state.store_meta(kept.marks_key(stream), ((stream.confirmed_ms, 0), *stream.delivery_marks))
 
     def used_bytes(self) -> int:

@@ -7,13 +7,13 @@ So a new format reaches sites in one of two ways. Either one release learns to r
 Or the migration waits while `installer.State.read().may_roll_back`, and `WRITES_ON_TRIAL` keeps the old number.
 """
 
-import re
 from collections.abc import Mapping
 from typing import Final
 
 from tidegate_edge.configuration import accounts, stored
 from tidegate_edge.event_log.storage.schema import SCHEMA_VERSION
 from tidegate_wire.errors import RefusedError
+from tidegate_wire.uplink.upgrade import is_later
 
 READS: Final = {
     "event log": SCHEMA_VERSION,
@@ -24,18 +24,14 @@ READS: Final = {
 """The newest format of each file that this version reads. The edge can do without its other files."""
 WRITES_ON_TRIAL: Final = dict(READS)
 
-KEPT_BYTES_FOR_OLD_VERSION: Final = 64 * 1024 * 1024
-"""The most kept events that are left to a version that keeps none.
-
-It deletes them all in its first commit, for which devices wait: ten seconds for a gigabyte, and longer on an SD card.
-"""
-_LAST_WITHOUT_KEPT_EVENTS: Final = (0, 3, 0)
+OLDEST_DOWNGRADE: Final = "0.6.0"
+"""The oldest release that is known to read everything that this version writes."""
 
 
-def lacks_kept_events(version: str) -> bool:
-    """Whether a version is a release that keeps no delivered events. Builds after that release have a suffix."""
-    release = re.fullmatch(r"(\d{1,9})\.(\d{1,9})\.(\d{1,9})", version)
-    return release is not None and tuple(map(int, release.groups())) <= _LAST_WITHOUT_KEPT_EVENTS
+def check_downgrade_is_safe(version: str) -> None:
+    """Raise `RefusedError` if the site is asked to install a version that may not read its files."""
+    if is_later(OLDEST_DOWNGRADE, version):
+        raise RefusedError(f"{version} may not read this site's data; the oldest version for it is {OLDEST_DOWNGRADE}")
 
 
 def check_rollback_is_safe(previous_reads: Mapping[str, int]) -> None:

@@ -20,7 +20,7 @@ from tidegate_edge.settings import EdgeSettings
 from tidegate_edge.trial.rules import EdgeHealth
 from tidegate_edge.trial.vitals import Vitals
 from tidegate_edge.upgrade import installer
-from tidegate_edge.upgrade.formats import KEPT_BYTES_FOR_OLD_VERSION, READS, check_rollback_is_safe, lacks_kept_events
+from tidegate_edge.upgrade.formats import READS, check_downgrade_is_safe, check_rollback_is_safe
 from tidegate_edge.upgrade.installer import Phase, Request, State, known_fields
 from tidegate_edge.upgrade.progress import Record, UpgradeProgress
 from tidegate_runtime.container import is_container
@@ -82,7 +82,6 @@ class RemoteUpgrades:
         while True:
             self._wake.clear()
             if self._is_the_service:
-                vitals.running.log.kept_limits.bytes_max = self._kept_bytes_max()
                 async with self._lock:
                     await self._step(self._health(vitals), vitals.settings)
             is_working = self._installer.is_open or self._installer.phase == Phase.DOWNLOADING
@@ -122,7 +121,7 @@ class RemoteUpgrades:
             self._saved = record
 
     def _health(self, vitals: Vitals) -> EdgeHealth:
-        health, log, kept_bytes_max = vitals.health(), vitals.running.log, self._kept_bytes_max()
+        health = vitals.health()
         if self._configuration.on_trial is not None:  # the trial is theirs for now
             return replace(health, is_busy=True)
         faults = {
@@ -134,15 +133,7 @@ class RemoteUpgrades:
             health,
             link_trouble=health.link_trouble or unacknowledged,
             faults=(*(fault for fault, is_present in faults.items() if is_present), *health.faults),
-            is_busy=kept_bytes_max is not None and log.stats.kept_bytes > kept_bytes_max and not log.out_of_space,
         )
-
-    def _kept_bytes_max(self) -> int | None:
-        """Limit the kept events while a rollback or a downgrade may bring a version that keeps none."""
-        record = self._progress.record
-        may_roll_back = self._installer.may_roll_back and "kept events" not in record.formats
-        is_downgrade = record.is_active and lacks_kept_events(record.version)
-        return KEPT_BYTES_FOR_OLD_VERSION if may_roll_back or is_downgrade else None
 
     def _is_set_up(self) -> bool:
         return self._is_the_service and installer.PROGRAM.exists() and bool(installer.sources())
@@ -173,6 +164,8 @@ class RemoteUpgrades:
             request = UpgradeRequest.decode(command.payload)
         except UplinkMessageError as error:
             raise RefusedError(str(error)) from error
+        if request.version:
+            check_downgrade_is_safe(request.version)
         if request.version and not self._is_set_up():
             raise RefusedError(self._report().reason or NOT_SET_UP)
         if request.version and (reason := await asyncio.to_thread(why_writes_vanish, installer.CODE)):

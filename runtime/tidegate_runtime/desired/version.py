@@ -20,27 +20,14 @@ from tidegate_wire.uplink.upgrade import (
     UpgradeReport,
     UpgradeRequest,
     UpgradeState,
+    is_later,
     reported_version,
 )
 
 _BEFORE_INSTALLATION: Final = (UpgradeState.DOWNLOADING, UpgradeState.WAITING)
 _ROLLOUT: Final = re.compile(rf"{ID.pattern}\.(\d+)", re.ASCII)
-_STAGES: Final = {"dev": -4, "a": -3, "b": -2, "rc": -1, "post": 1}
-_VERSION: Final = re.compile(r"(\d{1,20}(?:\.\d{1,20})*)(?:\.?(dev|a|b|rc|post)(\d{0,20}))?", re.ASCII)
 
 Step = tuple[VersionTrack, Correction | None]
-
-
-def is_later(one: str, other: str) -> bool:
-    """Whether a version comes after another. One that can't be read comes first."""
-
-    def order(version: str) -> tuple[list[int], int, int]:
-        if (found := _VERSION.match(version)) is None:
-            return [], 0, 0
-        numbers = [int(number) for number in re.sub(r"(\.0+)+$", "", found[1]).split(".")]
-        return numbers, _STAGES.get(found[2], 0), int(found[3] or 0)
-
-    return order(one) > order(other)
 
 
 class VersionJudge:

@@ -16,8 +16,6 @@ from tidegate.values.clocks import Clocks
 DOUBT_MS: Final = 86_400_000
 """A doubt needs attention for this long after its last cause."""
 _DOUBTS_MAX: Final = 1_000
-_SAVED_KINDS: Final = frozenset({"ambiguous", "client_ids", "source", "clock"})
-"""Version 0.5.0 can't read a snapshot with any other kind."""
 _CACHED_CHARS_MAX: Final = 2_048
 
 
@@ -141,9 +139,8 @@ class Sensors:
 
     def memory(self) -> Memory:
         """Return what `recall` takes."""
-        doubts = [one for one in self._doubts.items() if one[0][2] in _SAVED_KINDS]
         histories = [(group, stored) for group, (_, stored) in self._joined.items()]
-        return Memory(histories, [*self._only_sources.items()], doubts)
+        return Memory(histories, [*self._only_sources.items()], [*self._doubts.items()])
 
     def recall(self, memory: Memory, senders: Iterable[Sender]) -> None:
         """Add what is not known yet. `senders` are those of the reader's own series, the newest last."""

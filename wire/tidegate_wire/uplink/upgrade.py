@@ -21,12 +21,26 @@ METERED: Final = "its link is metered; add --metered to upgrade it"
 
 _PREFIX: Final = re.compile(r"^(tidegate(-[a-z]+)?([ _:-]|==?))?v?")
 _SUFFIX: Final = re.compile(r"(-\d+(\+deb\d+)?(_[a-z0-9]+\.deb)?|\+deb\d+|-py3-none-any\.whl|\.tar\.gz)$")
+_STAGES: Final = {"dev": -4, "a": -3, "b": -2, "rc": -1, "post": 1}
+_ORDERED: Final = re.compile(r"(\d{1,20}(?:\.\d{1,20})*)(?:\.?(dev|a|b|rc|post)(\d{0,20}))?", re.ASCII)
 
 
 def reported_version(text: str) -> str:
     """Return a version as edges report it, given the spelling of any command, package or file name."""
     bare = _SUFFIX.sub("", _PREFIX.sub("", text.strip().lower()))
     return bare.replace("~dev", ".dev").replace("+post", ".post")
+
+
+def is_later(one: str, other: str) -> bool:
+    """Whether a version comes after another. One that can't be read comes first."""
+
+    def order(version: str) -> tuple[list[int], int, int]:
+        if (found := _ORDERED.match(version)) is None:
+            return [], 0, 0
+        numbers = [int(number) for number in re.sub(r"(\.0+)+$", "", found[1]).split(".")]
+        return numbers, _STAGES.get(found[2], 0), int(found[3] or 0)
+
+    return order(one) > order(other)
 
 
 class UpgradeState(StrEnum):

@@ -36,8 +36,6 @@ class KeptLimits:
         self._opened_ms = clock.now_ms()
         self._disk_share_bytes = limits.backlog_bytes_max
         """How much of the disk the kept events may use."""
-        self.bytes_max: int | None = None
-        """A further limit on the kept events, which the log's owner may set at any time."""
         self._confirmed_ms: dict[str, int] = {}
         """Each stream's last confirmation. It is saved with the stream's next mark."""
         self._is_time_due = self._is_postponed = False
@@ -113,7 +111,7 @@ class KeptLimits:
         self._is_postponed = True
 
     def _excess_bytes(self, state: LogState) -> int:
-        return kept_space.excess_bytes(state, self._limits, self._disk_share_bytes, self.bytes_max)
+        return kept_space.excess_bytes(state, self._limits, self._disk_share_bytes)
 
     def _time(self, stream: StreamState) -> KeepingTime:
         saved = KeepingTime(self._keep_ms(stream), stream.delivery_marks, stream.confirmed_ms)

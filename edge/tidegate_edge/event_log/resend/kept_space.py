@@ -35,12 +35,11 @@ def disk_share_bytes(state: LogState, limits: LogLimits, free_bytes: int, disk_b
     return max(0, (free_bytes + state.free_bytes + state.kept_bytes - left_bytes) // 2)
 
 
-def excess_bytes(state: LogState, limits: LogLimits, share_bytes: int, own_bytes_max: int | None) -> int:
-    """Return how many bytes of kept events are beyond the log's limit, their share of the disk, or their own limit."""
+def excess_bytes(state: LogState, limits: LogLimits, share_bytes: int) -> int:
+    """Return how many bytes of kept events are beyond the log's limit, or their share of the disk."""
     if not state.kept_events:
         return 0
-    bytes_max = share_bytes if own_bytes_max is None else min(own_bytes_max, share_bytes)
-    return max(0, state.log_bytes - log_bytes_max(limits), max(1, state.kept_bytes) - bytes_max)
+    return max(0, state.log_bytes - log_bytes_max(limits), max(1, state.kept_bytes) - share_bytes)
 
 
 def giving_way(state: LogState, limits: LogLimits) -> list[str]:
