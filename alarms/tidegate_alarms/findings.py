@@ -21,7 +21,7 @@ from tidegate_alarms.journal import Journal
 from tidegate_alarms.outcomes import Table
 from tidegate_alarms.problems import STALLED, Problem, Problems, unwatched
 from tidegate_runtime import causes
-from tidegate_runtime.enrolment import NEEDS_SYNC
+from tidegate_runtime.enrolment import ClosedCode
 
 _PAUSE_FACTOR: Final = 5
 """The status of a large fleet takes seconds to read, so it is read less often."""
@@ -66,7 +66,7 @@ def problems_in(
     explained = {alert.subject for alert in alerts if alert.cause in _EXPLAIN_A_STALL}
     explained |= {f"edge:{edge.name}" for edge in snapshot.edges if not edge.online}
     duplicates = {f"{subject} {STALLED}" for subject in explained}
-    out_of_date = {f"bridge:{bridge.name}" for bridge in snapshot.bridges if bridge.closed_because == NEEDS_SYNC}
+    out_of_date = {f"bridge:{one.name}" for one in snapshot.bridges if one.closed_code == ClosedCode.NEEDS_SYNC}
     found = [
         _problem(alert, min(starts_ms, default=None), out_of_date, offline_ms)
         for alert in alerts

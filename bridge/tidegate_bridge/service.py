@@ -83,6 +83,7 @@ async def _listen(settings: BridgeSettings, address: Address, chance: Chance, wa
     service = UplinkService(settings, transport.publish, chance=chance)
     service.batches.is_connected, service.overload.connections = transport.is_connected, transport.connections
     service.sites.closed_because = lambda: gate.closed_because
+    service.sites.closed_code = lambda: gate.closed_code
     lacks_address = (_NOT_ADVERTISED,) if settings.spread_sites and settings.advertise is None else ()
     service.own_reports.further_warnings = lambda: warnings() + lacks_address
     fence = ClusterFence(service.client, cluster_file(settings))
@@ -134,6 +135,7 @@ async def _subscribe(settings: BridgeSettings, broker: MqttUrl, chance: Chance, 
     service = UplinkService(settings, transport.publish, chance=chance)
     gate = UplinkGate()
     service.sites.closed_because = lambda: gate.closed_because or ("" if transport.is_up else _NO_BROKER)
+    service.sites.closed_code = lambda: gate.closed_code
     service.own_reports.further_warnings = warnings
     fence = ClusterFence(service.client, cluster_file(settings))
     async with (

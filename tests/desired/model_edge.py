@@ -3,7 +3,7 @@
 from collections import deque
 from dataclasses import dataclass, field, replace
 
-from tidegate_wire.uplink.commands import Status
+from tidegate_wire.uplink.commands import RefusalCode, Status
 from tidegate_wire.uplink.desired_config import Document
 from tidegate_wire.uplink.device_accounts import AccountReport, AccountUpdate, digest_of
 from tidegate_wire.uplink.status_report import StatusReport
@@ -102,15 +102,15 @@ class ModelEdge:
             self.trial_ends_ms = None
             if BAD_SETTING in document.settings:
                 self.restart(now_ms)
-                return self._refuse(command, now_ms, f"went back from version {document.version}: no steady uplink")
+                return self._refuse(command, now_ms, "no steady uplink", RefusalCode.ROLLED_BACK)
         if document != kept:
             self.card = replace(self.card, document=document, refusal="")
         answer = replace(document, is_tested=self.has_readings)
         return command.outcome(Status.ANSWERED, now_ms, answer=answer.encode())
 
-    def _refuse(self, command, now_ms, reason):
+    def _refuse(self, command, now_ms, reason, code=""):
         self.card = replace(self.card, refusal=reason)
-        return command.outcome(Status.REFUSED, now_ms, reason=reason)
+        return command.outcome(Status.REFUSED, now_ms, reason=reason, code=code)
 
     def _take_accounts(self, command, now_ms):
         accounts = AccountUpdate.decode(command.payload or b"{}").applied_to(self.card.accounts)

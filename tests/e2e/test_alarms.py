@@ -19,7 +19,6 @@ from tests.alarms.push_monitor import push_monitor
 from tests.alarms.receivers import mail_server, webhook
 from tests.support.apache_kafka import ApacheKafka
 from tests.support.clock import CACHED_S, JumpingClock
-from tests.support.commits import V0_4_0
 from tests.support.forking.client import COMMAND
 from tests.support.gateway import Gateway
 from tests.support.processes import TidegatePart
@@ -393,15 +392,6 @@ def test_a_full_disk_raises_an_alarm_from_the_reserve(tmp_path):
         assert "--retention" in notice["hint"]
         disk.make_room()
         rig.wait_for(id=notice["id"], state="cleared")
-
-
-@pytest.mark.long
-def test_it_stands_by_for_version_0_4_0(rig):
-    rig.gateway.start("core")
-    rig.configure("")
-    rig.start("old", env={"PYTHONPATH": V0_4_0.python_path()}).wait_ready()
-    (new := rig.start("new")).wait_ready()
-    assert "standby" in new.output()
 
 
 @pytest.mark.long

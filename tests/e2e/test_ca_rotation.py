@@ -15,7 +15,7 @@ from paho.mqtt import publish
 
 from tests.e2e.servers import add_server
 from tests.support.clock import JumpingClock
-from tests.support.commits import V0_2_0, V0_3_0
+from tests.support.commits import V0_3_0
 from tests.support.gateway import Gateway
 from tests.support.server import PATIENCE_S, Machine, systemctl
 from tests.support.waiting import wait_until
@@ -203,21 +203,6 @@ def test_added_servers_follow_also_if_they_are_offline_at_the_retirement(story):
     add_server(story, machines["core-2"], "bridge", "--set=metrics_listen=127.0.0.1:0")
     systemctl(story.server, "stop", "bridge")
     story.send(site)
-    story.wait_for_each_reading_once()
-
-
-@pytest.mark.long
-def test_a_site_of_an_earlier_version_works_in_the_overlap_and_returns_when_it_is_upgraded(story):
-    site, earlier = story.install_site("plant"), {"PYTHONPATH": V0_2_0.python_path()}
-    systemctl(site, "restart", "edge", env=earlier)
-    assert {"kind": "site", "name": "plant"} in story.rotate()["dependents"]
-    story.send(site)
-    story.wait_for_each_reading_once()
-    story.rotate("--retire", "--yes")
-    story.send(site)
-    wait_until(lambda: "not signed by a CA" in log_of(site, "edge"), PATIENCE_S, "the site rejects the bridge")
-    assert "ca_rotation_learned" not in log_of(site, "edge")
-    systemctl(site, "restart", "edge")
     story.wait_for_each_reading_once()
 
 

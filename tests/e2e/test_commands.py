@@ -7,7 +7,7 @@ import pytest
 import tidegate
 from tests.e2e.valve import TIMEOUT_S, valve
 from tests.support.cluster import Cluster
-from tests.support.commits import V0_1_0, V0_2_0_PREVIEW, every_release, parts_of
+from tests.support.commits import V0_6_0, parts_of
 from tests.support.device import Device
 from tests.support.gateway import Gateway
 from tests.support.processes import TidegatePart
@@ -53,10 +53,9 @@ async def test_nothing_is_doubled_when_edge_bridge_and_leader_are_killed(parts, 
     assert sum(end.in_doubt for end in ends) <= 1
 
 
-@every_release(since=V0_2_0_PREVIEW)
 @pytest.mark.parametrize("old", ["edge", "bridge"])
-async def test_a_command_passes_a_released_edge_or_bridge(parts, release, old):
-    with parts_of(release.python_path()):
+async def test_a_command_passes_a_released_edge_or_bridge(parts, old):
+    with parts_of(V0_6_0.python_path()):
         parts.start(old)
     parts.start("core", "bridge" if old == "edge" else "edge")
     with Device(parts.ports["edge"], "pump") as pump:
@@ -68,34 +67,3 @@ async def test_a_command_passes_a_released_edge_or_bridge(parts, release, old):
             sent = await gateway.send("edge-1", "valve-3", "open")
             assert [end.status async for end in sent.outcomes(TIMEOUT_S)][-1] == "delivered"
             await until(lambda: device.output() == "open\n", "the device has it", TIMEOUT_S)
-
-
-@pytest.mark.long
-async def test_a_command_waits_through_an_edge_and_a_bridge_that_know_no_commands(parts):
-    def start_released(name):
-        with parts_of(V0_1_0.python_path()):
-            parts.start(name)
-
-    def events_pass():
-        with Device(parts.ports["edge"], "pump") as pump:
-            pump.connect()
-            pump.publish_acknowledged([b"event"])
-        parts.site.wait_drained()
-
-    parts.start("core", "bridge")
-    start_released("edge")
-    async with tidegate.Gateway(parts.address("core"), timeout_s=TIMEOUT_S) as gateway:
-        sent = await gateway.send("edge-1", "valve-3", "open")
-        events_pass()
-        parts.stop("edge")
-        parts.start("edge")
-        await until(lambda: [one.status for one in sent.last.values()] == ["accepted"], "it has it", TIMEOUT_S)
-        parts.stop("bridge")
-        start_released("bridge")
-        with valve(parts) as device:
-            await until(lambda: device.output() == "open\n", "it is delivered", TIMEOUT_S)
-            events_pass()
-            assert "mqtt_publish_refused" not in parts.part("bridge").output()
-            parts.stop("bridge")
-            parts.start("bridge")
-            assert [end.status async for end in sent.outcomes(TIMEOUT_S)] == ["delivered"]

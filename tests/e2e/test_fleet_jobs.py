@@ -13,7 +13,6 @@ import pytest
 
 from tests.cli.commands.tidegate import in_process
 from tests.support.certificates import tls_options
-from tests.support.commits import V0_2_0, every_release, parts_of
 from tests.support.device import Device
 from tests.support.gateway import Gateway
 from tests.support.homes import private_home
@@ -26,7 +25,6 @@ from tidegate_admin.trust.contexts.store import Context, ContextFile
 from tidegate_bridge.commands.outcome_shares import ALLOWANCE_BYTES
 from tidegate_wire.mqtt.packets import Publish, Suback, Subscribe, Subscription
 from tidegate_wire.uplink.commands import OUTCOMES_STREAM, Outcome, Poll, Status
-from tidegate_wire.uplink.event import EDGES_STREAM
 from tidegate_wire.uplink.topics import UplinkKind, client_id, topic
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -167,18 +165,6 @@ def test_the_pages_work_as_printed(operator):
     assert not any(password.encode() in contents for password in ("wet and cold", meters["plant-7"]))
     operator.check("tidegate site remove plant-8 --yes", 0, "removed")
     assert "plant-8" not in operator.run("tidegate device list")[1] + operator.run("tidegate site label")[1]
-
-
-@every_release(before=V0_2_0)
-def test_an_older_edge_is_reported_as_too_old(tmp_path, release):
-    with Gateway(tmp_path) as gateway:
-        gateway.start("core", "bridge")
-        with parts_of(release.python_path()):
-            gateway.start("edge")
-        wait_until(lambda: gateway.read(EDGES_STREAM), PATIENCE_S, "the edge reports")
-        for line in ("site doctor edge-1", "site logs edge-1", f"device add edge-1/pump --dir {tmp_path}"):
-            result = in_process(*line.split(), "--core", gateway.address("core"))
-            assert (result.exit_code, "too old for this (tidegate-edge 0." in result.stderr) == (4, True), result.output
 
 
 def test_a_bridge_stops_storing_the_outcomes_of_commands_that_nobody_sent(tmp_path):

@@ -4,7 +4,7 @@ import pytest
 from paho.mqtt import publish
 
 from tests.e2e.servers import lose
-from tests.support.commits import V0_4_0
+from tests.support.commits import V0_6_0
 from tests.support.server import PATIENCE_S, Machine
 from tests.support.waiting import wait_until
 from tidegate_admin.trust.ca.authority import read_certificates
@@ -26,7 +26,7 @@ def delivers(plant, server, number):
     return f"event {number}" in server.must("tail", "events", *options).stdout
 
 
-@pytest.mark.parametrize("release", [None, pytest.param(V0_4_0, marks=pytest.mark.long)], ids=["current", "0.4.0"])
+@pytest.mark.parametrize("release", [None, pytest.param(V0_6_0, marks=pytest.mark.long)], ids=["current", "0.6.0"])
 def test_a_site_follows_to_a_new_name_through_a_restore_and_a_ca_rotation(tmp_path, release):
     with Machine(tmp_path / "server") as server, Machine(tmp_path / "plant-1") as plant:
         backups, edge = tmp_path / "backups", plant.root / "var/lib/tidegate/edge"

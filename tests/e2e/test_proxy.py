@@ -131,7 +131,7 @@ def test_the_shared_port_lets_anyone_ask_but_only_valid_certificates_use_mqtt(ga
     assert heard(shared, valid, CONNECT) == ACCEPTED
     for identity in rejected:
         assert heard(shared, identity, CONNECT) == b""
-        assert json.loads(heard(shared, identity, b'{"ask": "status"}\n')) == {"closed": ""}
+        assert json.loads(heard(shared, identity, b'{"ask": "status"}\n')) == {"closed": "", "closed_code": ""}
     assert heard(shared, rejected[0], b"GET /.well-known/est/cacerts HTTP/1.1\r\nHost: a\r\n\r\n").startswith(
         b"HTTP/1.1 200"
     )

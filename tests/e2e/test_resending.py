@@ -10,7 +10,6 @@ import pytest
 from tests.cli.commands.tidegate import in_process, tidegate
 from tests.support.apache_kafka import ApacheKafka
 from tests.support.cluster import Cluster
-from tests.support.commits import V0_3_0, parts_of
 from tests.support.gateway import Gateway
 from tests.support.postgres import Postgres, query
 from tests.support.site import PATIENCE_S
@@ -292,33 +291,6 @@ def test_an_alarm_overtakes_a_resend_that_keeps_to_the_rate_cap(gateway, tmp_pat
     gateway.settled()
     assert_stream_has(site)
     assert site.relay.bytes_up - sent_bytes < 1.1 * cap_bytes_per_s * (time.monotonic() - since_s)
-
-
-@pytest.mark.long
-def test_an_edge_of_0_3_0_keeps_delivering_beside_one_that_resends(gateway):
-    with parts_of(V0_3_0.python_path()):
-        old = gateway.launch_site("plant-old")
-    new = gateway.launch_site("plant-new")
-    for site in (old, new):
-        site.deliver(10)
-    on_backup(gateway, "backup")
-    for site in (old, new):
-        site.deliver(20)
-    lose_and_restore(gateway)
-    for site in (old, new):
-        site.deliver(5)
-    gateway.settled("plant-new")
-    assert_stream_has(new)
-    wait_for_value(old.stored, old.acknowledged["events"][:10] + old.acknowledged["events"][30:])
-    wait_for_value(lambda: (old.report().has_receipts, new.report().has_receipts), (False, True))
-
-    assert old.edge.terminate() == 0
-    old.start()  # it is upgraded, and from now on it keeps what it delivers
-    old.deliver(7)
-    lose_and_restore(gateway)
-    gateway.settled("plant-new")
-    assert_stream_has(new)
-    wait_for_value(old.stored, old.acknowledged["events"][:10] + old.acknowledged["events"][35:])
 
 
 @pytest.mark.long

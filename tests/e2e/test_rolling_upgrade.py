@@ -1,4 +1,4 @@
-"""Upgrades a released gateway as docs/operate/upgrade.md describes, while a device publishes."""
+"""Upgrades a gateway of 0.6.0 as docs/operate/upgrade.md describes, while a device publishes."""
 
 import asyncio
 import itertools
@@ -11,7 +11,7 @@ import pytest
 from typer.testing import CliRunner
 
 from tests.support.cluster import Cluster
-from tests.support.commits import V0_1_0, every_release, parts_of
+from tests.support.commits import V0_6_0, parts_of
 from tests.support.device import Device
 from tests.support.gateway import Gateway
 from tests.support.waiting import wait_until
@@ -40,8 +40,7 @@ def read(cluster):
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
-@every_release()
-def test_every_event_is_there_once_and_keeps_its_offset_through_each_step(tmp_path, release):
+def test_every_event_is_there_once_and_keeps_its_offset_through_each_step(tmp_path):
     today, numbers, done, seen = version("tidegate"), itertools.count(1), threading.Event(), []
     options = {"edge": ["--reconnect-delay-s-max", "0.2"], "bridge": ["--stream-partitions", "1"]}
     gateway = Gateway(tmp_path, options=options)
@@ -59,7 +58,7 @@ def test_every_event_is_there_once_and_keeps_its_offset_through_each_step(tmp_pa
 
     with Cluster(tmp_path) as cluster, gateway, Device(gateway.ports["edge"], "pump-7") as device:
         gateway.ports["core"] = cluster.plans[1].address.port
-        with parts_of(release.python_path()):
+        with parts_of(V0_6_0.python_path()):
             cluster.start()
             cluster.create_topic("events", 1)
             gateway.start("bridge", "edge")
@@ -72,7 +71,7 @@ def test_every_event_is_there_once_and_keeps_its_offset_through_each_step(tmp_pa
                     cluster.stop(node)
                     cluster.start(node)
                     goes_on()
-                    mixed = [today] * node + ["unknown" if release is V0_1_0 else release.version] * (3 - node)
+                    mixed = [today] * node + [V0_6_0.version] * (3 - node)
                     wait_until(lambda mixed=mixed: told_versions(cluster) == mixed, PATIENCE_S, f"nodes run {mixed}")
                 gateway.stop("bridge")
                 gateway.start("bridge")

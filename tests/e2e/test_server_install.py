@@ -12,7 +12,7 @@ from paho.mqtt import publish
 
 from tests.e2e.servers import added, joined
 from tests.support.apache_kafka import TOOLS, ApacheKafka, java_command
-from tests.support.commits import V0_2_0_PREVIEW, every_release
+from tests.support.commits import V0_6_0
 from tests.support.markdown import manual
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
@@ -268,8 +268,7 @@ def test_a_certificate_is_replaced_as_the_manual_shows(server):
 
 
 @pytest.mark.peer("java")
-@every_release(since=V0_2_0_PREVIEW)
-def test_a_released_gateway_that_was_set_up_by_hand_uses_the_new_commands(tmp_path, release):
+def test_a_released_gateway_that_was_set_up_by_hand_uses_the_new_commands(tmp_path):
     with Machine(tmp_path / "server") as old, Machine(tmp_path / "plant-1") as plant:
         core, uplink, join = (f"127.0.0.1:{old.ports[name]}" for name in ("core", "uplink", "join"))
         pki = old.home / "pki"
@@ -279,7 +278,7 @@ def test_a_released_gateway_that_was_set_up_by_hand_uses_the_new_commands(tmp_pa
             settings["tls_authorities"] = pki / "authority.crt"
             old.must(component, "install", *(f"--set={setting}={value}" for setting, value in settings.items()))
 
-        old.env["PYTHONPATH"] = release.python_path()
+        old.env["PYTHONPATH"] = V0_6_0.python_path()
         old.must("pki", "init", "pki")
         for name, role in {"admin": "admin", "core-1": "node", "bridge-1": "bridge"}.items():
             old.must("pki", "issue", name, "--dir", "pki", "--role", role, "--host", "127.0.0.1")

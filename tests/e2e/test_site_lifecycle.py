@@ -8,7 +8,6 @@ from contextlib import ExitStack
 import pytest
 from paho.mqtt import publish
 
-from tests.support.commits import V0_2_0_PREVIEW, V0_4_0, every_release
 from tests.support.server import PATIENCE_S, Machine
 from tests.support.tls_clients import ACCEPTED, CONNECT, heard
 from tests.support.waiting import wait_until
@@ -167,18 +166,6 @@ def test_a_replacement_opens_no_listener_without_the_old_password_file(server, t
     settings, said = join(tmp_path / "new", token, **own)
     assert ("password_file" in shown, "listen_ws, password_file" in said) == (True, True)
     assert not settings.keys() & {"listen_ws", "password_file"}
-
-
-@pytest.mark.long
-@every_release(since=V0_2_0_PREVIEW)  # the first with `edge join`
-def test_a_released_edge_joins_with_a_second_token(server, tmp_path, release):
-    site, name = Machine(tmp_path / "site", systemd=False), f"of-{release.name}"
-    site.env["PYTHONPATH"] = release.python_path()
-    server.token(name)
-    site.must(*site.edge_join(server.token(name)))
-    assert is_admitted(server, site)
-    note = "no record of the options" if release < V0_4_0 else "the new edge gets these settings"
-    assert note in replace(server, name)[1]
 
 
 @pytest.mark.long

@@ -8,7 +8,6 @@ from itertools import count
 
 import pytest
 
-from tests.support.commits import V0_5_0, parts_of
 from tests.support.gateway import Gateway
 from tests.support.site import PATIENCE_S
 from tests.support.waiting import wait_until
@@ -140,39 +139,6 @@ def test_a_site_whose_own_bridge_is_full_uses_the_next(gateway):
     wait_at(gateway, {first: C, second: B})
     assert "busy" in logged(second, "uplink.not_moved")[0]["reason"].lower()
     assert not logged(second, "uplink.disconnected")
-
-
-def test_an_edge_and_a_bridge_of_the_last_release_work_beside_new_ones(gateway):
-    a, b, old = map(gateway.address, (A, B, C))
-    new_site, old_site = (site_with_order(gateway, old, b, a, prefix=prefix) for prefix in ("new", "old"))
-    start_bridge(gateway, A, *SPREAD)
-    start_bridge(gateway, B, *SPREAD)
-    with parts_of(V0_5_0.python_path()):
-        start_bridge(gateway, C)
-        old_site.start()
-    new_site.start()
-    wait_at(gateway, {new_site: B, old_site: A})
-    for site in (new_site, old_site):
-        site.deliver(20)
-        wait_until(lambda site=site: len(saved_bridges(gateway, site)) == 3, PATIENCE_S, "all bridges are saved")
-
-    gateway.stop(new_site.name)
-    gateway.stop(A)
-    gateway.stop(B)
-    with parts_of(V0_5_0.python_path()):
-        new_site.start()  # after a rollback, only the saved list leads to a bridge
-    for site in (new_site, old_site):
-        site.deliver(20)
-
-    gateway.restart(new_site.name)
-    new_site.deliver(20)
-    gateway.start(A, B)
-    witness = site_with_order(gateway, b, a, prefix="witness")
-    witness.start()  # by the time of its move, the other edge could have moved too
-    wait_at(gateway, {new_site: C, old_site: C, witness: B})
-    assert len(logged(new_site, "uplink.connected")) == 1
-    for site in (new_site, old_site):
-        assert site.stored() == site.acknowledged["events"]
 
 
 def saved_bridges(gateway, site):

@@ -28,8 +28,7 @@ device_topic = "hub/{device}"
 """
 
 
-@pytest.mark.parametrize("old_bridge", [True, False], ids=["new edge, old bridge", "old edge, new bridge"])
-def test_a_log_of_format_3_opens_whole_and_versions_work_together(tmp_path, old_bridge):
+def test_a_log_of_format_3_opens_whole(tmp_path):
     old = V0_2_0_PREVIEW.python_path()
     config, payloads = tmp_path / "edge.toml", [b"event %d" % number for number in range(600)]
     config.write_text(STREAMS)
@@ -46,8 +45,7 @@ def test_a_log_of_format_3_opens_whole_and_versions_work_together(tmp_path, old_
     with gateway, Device(gateway.ports["edge"], "display") as display:
         relay = gateway.site.add_relay()
         with parts_of(old):
-            gateway.start("edge", *["bridge"] * old_bridge)
-        gateway.start("core", *["bridge"] * (not old_bridge))
+            gateway.start("edge", "bridge", "core")
         publish(payloads[:200])
         gateway.site.wait_drained()
         display.connect()
@@ -60,6 +58,7 @@ def test_a_log_of_format_3_opens_whole_and_versions_work_together(tmp_path, old_
         gateway.kill("edge")
         assert gateway.site.query("PRAGMA user_version") == [(3,)]
 
+        gateway.restart("core", "bridge")
         relay.mend()
         config.write_text("uplink_bytes_per_s_max = 100000\n" + STREAMS + POLICIES)
         gateway.start("edge")
@@ -75,7 +74,6 @@ def test_a_log_of_format_3_opens_whole_and_versions_work_together(tmp_path, old_
             hub.send(Publish(topic="hub/lamp", payload=b"on", qos=1, packet_id=1, retain=True))
             hub.receive(Puback)
         gateway.site.wait_drained()
-        assert ("uplink.latest_unsupported" in gateway.part("edge").output()) == old_bridge
         (lamp,) = gateway.read("lamps")
         assert (lamp.device, lamp.client_id, lamp.retained) == ("lamp", "hub", True)
 

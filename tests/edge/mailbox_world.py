@@ -31,7 +31,7 @@ class World:
         self.ledger.close()
 
     def refusal(self, _command):
-        return ""
+        return None
 
     def obstacle(self, command):
         return "" if command.device in self.awake else "asleep"

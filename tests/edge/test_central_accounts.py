@@ -161,7 +161,7 @@ def test_a_torn_or_damaged_update_costs_nothing(tmp_path):
     files, stored = import_pages(tmp_path, meters(300))
     stored = stored.updated(removal := AccountUpdate(remove=("meter-00007",)))
     files.store(stored, removal)
-    first, second = (tmp_path / name for name in FILE_NAMES)
+    first = tmp_path / FILE_NAMES[0]
     whole = first.read_bytes()
     assert whole.endswith(removal.encode())
     for at in range(whole.rindex(b"\x1e") + 1, len(whole), 5):

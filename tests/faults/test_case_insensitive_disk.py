@@ -12,7 +12,7 @@ import pytest
 from tests.cli.commands.stream_checks import Operator
 from tests.cli.commands.tidegate import tidegate
 from tests.sinks.rig import create_stream, event, running_core
-from tests.support.commits import V0_3_0, parts_of
+from tests.support.commits import V0_6_0, parts_of
 from tests.support.peers import require_peer
 from tests.support.waiting import wait_until
 from tidegate_core.cluster import backup
@@ -79,7 +79,7 @@ def test_the_parquet_sink_writes_each_event_once(exfat, has_topic_ids):
 
 @pytest.mark.long
 def test_backups_without_such_names_pass_between_this_version_and_the_release(exfat, tmp_path):
-    released = {"PYTHONPATH": V0_3_0.python_path()}
+    released = {"PYTHONPATH": V0_6_0.python_path()}
     with parts_of(released["PYTHONPATH"]), running_core(tmp_path) as core:
         create_stream(core, "Plant").produce("Plant", 3, partitions=1)
     for name, writer, reader in (("old", released, {}), ("new", {}, released)):

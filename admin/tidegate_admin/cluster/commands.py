@@ -8,7 +8,7 @@ from typing import Final
 from tidegate_admin.fleet.sites.labels import nearest
 from tidegate_runtime.hints import by_platform, restart
 from tidegate_wire.errors import RefusedError, TidegateError, UnreachableError
-from tidegate_wire.uplink.commands import ALL, NO_RULE, Status
+from tidegate_wire.uplink.commands import ALL, RefusalCode, Status
 lazy from tidegate.gateway import Gateway, Sent
 
 HINTS_MAX: Final = 10
@@ -57,7 +57,7 @@ def how_to_allow(sent: Sent, *, channel: str, device: str, topic: str) -> str:
 
     `device` is empty for the edge itself.
     """
-    edges = sorted(edge for edge, end in sent.last.items() if end.reason.startswith(NO_RULE))
+    edges = sorted(edge for edge, end in sent.last.items() if end.code == RefusalCode.NO_RULE)
     if not edges:
         return ""
     rule: dict[str, object] = {"channel": channel} if channel else {}

@@ -9,8 +9,7 @@ from datetime import UTC, datetime
 from typing import Final
 
 from tidegate_bridge.status.spent_tokens import TokenSpentError
-from tidegate_runtime.enrolment import RENAME_HINT
-from tidegate_runtime.enrolment.errors import TokenUnusableError
+from tidegate_runtime.enrolment.errors import RENAME_HINT, NameRefusedError, TokenUnusableError
 from tidegate_runtime.enrolment.site_list import SiteList, SiteRecord
 from tidegate_runtime.enrolment.tokens import is_claimable, nonce_of, token_id
 from tidegate_wire import fleet_size
@@ -22,7 +21,7 @@ CONTESTED_S: Final = 600.0
 _NEW_TOKEN: Final = "make a new one with `tidegate site token`, and put it on this machine"
 
 
-class NameTakenError(RefusedError):
+class NameTakenError(NameRefusedError):
     """The name belongs to a site that exists, or that was revoked."""
 
 
@@ -76,7 +75,7 @@ def claim(
     if replacement := listed.open_replacement(site, now_s):
         return _replacing(listed, replacement, token, key)
     if not is_claimable(site):
-        raise RefusedError(f"a site can't be named {site[:80]!r}", hint=RENAME_HINT)
+        raise NameRefusedError(f"a site can't be named {site[:80]!r}", hint=RENAME_HINT)
     if listed.has_name(site) or has_reported(site):
         raise NameTakenError(
             f"the name {site} belongs to a site that exists or was revoked, or to a reader",

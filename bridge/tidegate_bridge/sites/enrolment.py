@@ -224,7 +224,7 @@ class Sites:
         if asked == "reissue":
             return self._reissue(str(question.get("certificate")))
         if asked == "status":
-            return {"closed": self._gate.closed_because}
+            return self._gate.status()
         if asked == "check" and shown is not None:
             return {**await self._check(shown, question), **({"step": self._step} if self._step else {})}
         if asked == "settings" and shown is not None:
@@ -299,7 +299,7 @@ class Sites:
             "records": list(islice(listed.records.values(), start, start + PAGE_RECORDS_MAX)),
             "count": len(listed.records),
             "version": listed.version and listed.version.encode(),
-            "closed": self._gate.closed_because,
+            **self._gate.status(),
             "unreadable": self._list.unreadable,
         }
 
@@ -313,7 +313,7 @@ class Sites:
         await self._list.read()
         for site in self._list.known.removed.intersection(record.statement.name for record in records):
             await self._list.delete_status(site)
-        return {"closed": self._gate.closed_because}
+        return self._gate.status()
 
     async def _join(self, token: Statement, signed: str, key: PublicKey, settings: object) -> Answer:
         """Enrol with a token. The same key may use a token again, because the response may have been lost."""
@@ -349,9 +349,9 @@ class Sites:
             listed, own = self._list.listed, fingerprint(key)
             try:
                 record = claim(listed, secret, site, own, now_s=time.time(), has_reported=self._has_reported)
-            except NameTakenError as error:
+            except NameTakenError:
                 self._contested.note(site, time.monotonic())
-                raise RefusedError(str(error), hint=error.hint) from error  # the client would retry any other class
+                raise
             except TokenSpentError as error:
                 self._spent_tokens.note(site, str(error), time.monotonic())
                 raise

@@ -29,7 +29,7 @@ from cryptography import x509
 
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.uplink.admission import UplinkGate
-from tidegate_runtime.enrolment import FOLLOW_INTERVAL_S, LOST_ROTATION, NEEDS_SYNC, SITES_STREAM, SYNC_HINT
+from tidegate_runtime.enrolment import FOLLOW_INTERVAL_S, LOST_ROTATION, NEEDS_SYNC, SITES_STREAM, SYNC_HINT, ClosedCode
 from tidegate_runtime.enrolment.lasting_keys import lasting_key
 from tidegate_runtime.enrolment.register import Register
 from tidegate_runtime.enrolment.signing import read_trusted
@@ -119,7 +119,7 @@ class SiteListFollower:
         if not self._lacks_rotation:
             _log.error("ca_rotation_lost", reason=f"no edge is admitted: {LOST_ROTATION}")
         self._lacks_rotation = True
-        self._gate.close(LOST_ROTATION)
+        self._gate.close(LOST_ROTATION, ClosedCode.LOST_ROTATION)
 
     async def run(self) -> None:
         """Follow the stream until cancelled."""
@@ -254,7 +254,7 @@ class SiteListFollower:
             self._reminded_s = None
             self._gate.open()
             return
-        self._gate.close(NEEDS_SYNC)
+        self._gate.close(NEEDS_SYNC, ClosedCode.NEEDS_SYNC)
         if self._reminded_s is None or now_s - self._reminded_s >= REMINDER_S:
             self._reminded_s = now_s
             _log.error("site_list_out_of_date", reason=f"{reason}; no edge is admitted", hint=SYNC_HINT)

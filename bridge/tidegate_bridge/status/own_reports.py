@@ -103,6 +103,7 @@ class OwnReports:
             site_key_streams=self._site_keys.patterns,
             warnings=self._streams.warnings + self._retention.warnings + self.further_warnings(),
             closed_because=self._sites.closed_because(),
+            closed_code=self._sites.closed_code(),
             refused_edges=len(refused),
             refusals=tuple(Refusal(edge, refused[edge]) for edge in islice(refused, REFUSALS_MAX)),
             unreported_sites=tuple(self._sites.unreported_sites()),

@@ -21,6 +21,7 @@ class SiteStatus:
         """Returns the sites that have joined with a token, and are not revoked."""
         self.closed_because: Callable[[], str] = str
         """Returns why no edge can deliver events, or an empty string."""
+        self.closed_code: Callable[[], str] = str
         self.refusals, self.spent_tokens = Refusals(), SpentTokens()
         self.waiting: Callable[[], Iterable[str]] = tuple
         """Returns the sites that wait for approval."""

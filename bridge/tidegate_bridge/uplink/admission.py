@@ -16,20 +16,24 @@ class UplinkGate:
 
     def __init__(self) -> None:
         self.checks: list[Callable[[Certificate], Awaitable[None]]] = []
-        self.closed_because = ""
-        """Why no edge is admitted at present; empty while the gate is open."""
+        self.closed_because = self.closed_code = ""
+        """Why no edge is admitted at present, and the `ClosedCode` if that has one. Empty while the gate is open."""
         self.opened = asyncio.Event()
         self.open()
 
     def open(self) -> None:
         """Admit edges."""
-        self.closed_because = ""
+        self.closed_because = self.closed_code = ""
         self.opened.set()
 
-    def close(self, reason: str) -> None:
+    def close(self, reason: str, code: str = "") -> None:
         """Admit no edge, and take no message from those that are connected."""
-        self.closed_because = reason
+        self.closed_because, self.closed_code = reason, code
         self.opened.clear()
+
+    def status(self) -> dict[str, str]:
+        """Return the fields with which the join listener reports the gate's state."""
+        return {"closed": self.closed_because, "closed_code": self.closed_code}
 
     def check_open(self) -> None:
         """Raise `UnreachableError` while no edge is admitted."""

@@ -39,11 +39,11 @@ from tidegate_wire.uplink.commands import (
     COMMAND_TOPICS,
     EXPIRES_S_MAX,
     MESSAGE_BYTES_MAX,
-    NO_RULE,
     REASON_LENGTH_MAX,
-    UNKNOWN_HANDLER,
     Command,
+    CommandRefusedError,
     Poll,
+    RefusalCode,
     Reply,
     Status,
     commands_stream,
@@ -94,18 +94,20 @@ class _Site:
         self._rules = rules
         self._handlers = handlers
 
-    def refusal(self, command: Command) -> str:
+    def refusal(self, command: Command) -> CommandRefusedError | None:
         if not any(_allows(rule, command) for rule in self._rules):
             nobody = "all devices" if command.retain else "the edge itself"
             whom = f"{command.device or nobody}{command.topic and f' on {command.topic}'}"
-            return f"{NO_RULE} {commands_stream(command.channel)} command {whom}"
+            reason = f"no rule of the edge's setting `commands` lets {commands_stream(command.channel)} command {whom}"
+            return CommandRefusedError(reason, RefusalCode.NO_RULE)
         if not (command.device or command.retain) and command.topic not in self._handlers:
-            return f"{UNKNOWN_HANDLER} {', '.join(sorted(self._handlers))}"
+            reason = f"the edge itself takes the topics {', '.join(sorted(self._handlers))}"
+            return CommandRefusedError(reason, RefusalCode.UNKNOWN_HANDLER)
         session = None if command.device == ALL else self.sessions.get(command.device)
         is_subscribed = session is not None and self._is_device(command) and self.grant(command)
         if session is not None and is_subscribed and not session.may_be_handed(command.device_topic):
-            return f"the edge's acl_file does not let the device read {command.device_topic}"
-        return ""
+            return CommandRefusedError(f"the edge's acl_file does not let the device read {command.device_topic}")
+        return None
 
     def obstacle(self, command: Command) -> str:
         if not command.device:
@@ -402,7 +404,9 @@ class Downlink:
         try:
             answer = await self._handlers[command.topic](command)
         except RefusedError as error:
-            self._handed(command, Status.REFUSED, str(error))
+            self._handed(
+                command, Status.REFUSED, str(error), error.code if isinstance(error, CommandRefusedError) else ""
+            )
         except Exception as error:
             self._failed(command, error)
         else:
@@ -425,9 +429,9 @@ class Downlink:
         log.error("commands.handler_failed", id=command.id, topic=command.topic, exc_info=error)
         self._handed(command, Status.REFUSED, f"the edge could not process it: {error!r}")
 
-    def _handed(self, command: Command, status: Status | None, reason: str = "") -> None:
+    def _handed(self, command: Command, status: Status | None, reason: str = "", code: str = "") -> None:
         self._set_clock()
-        self.mailbox.handed(command, status, reason[:REASON_LENGTH_MAX].encode(errors="replace").decode())
+        self.mailbox.handed(command, status, reason[:REASON_LENGTH_MAX].encode(errors="replace").decode(), code)
         self._wake.set()
 
 

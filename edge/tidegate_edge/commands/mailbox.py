@@ -16,7 +16,18 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, Protocol
 
-from tidegate_wire.uplink.commands import ALL, PAGE_BYTES, PAYLOAD_BYTES_MAX, Command, Key, Outcome, Poll, Reply, Status
+from tidegate_wire.uplink.commands import (
+    ALL,
+    PAGE_BYTES,
+    PAYLOAD_BYTES_MAX,
+    Command,
+    CommandRefusedError,
+    Key,
+    Outcome,
+    Poll,
+    Reply,
+    Status,
+)
 from tidegate_wire.uplink.json_fields import to_json
 
 WAITING_MAX: Final = 10_000
@@ -41,8 +52,8 @@ IN_DOUBT: Final = "it may have been delivered, and must not be delivered twice"
 class Site(Protocol):
     """What the mailbox needs to know about the site's devices and command rules."""
 
-    def refusal(self, command: Command) -> str:
-        """Return why the command may not be delivered, or an empty string if it may."""
+    def refusal(self, command: Command) -> CommandRefusedError | None:
+        """Return why the command may not be delivered, or None if it may."""
 
     def obstacle(self, command: Command) -> str:
         """Return why the command can't be delivered now, or an empty string if it can."""
@@ -277,12 +288,12 @@ class Mailbox:
                     due.append(entry.command)
         return due
 
-    def handed(self, command: Command, status: Status | None, reason: str = "") -> None:
+    def handed(self, command: Command, status: Status | None, reason: str = "", code: str = "") -> None:
         """Record the result of a delivery attempt. None means that the result is unknown."""
         self._busy.discard(command.device)
         self.look_at(command.device)
         if status is not None and (entry := self._entry(*command.key)) is not None and entry.is_waiting:
-            self._step(entry, status, reason=reason)
+            self._step(entry, status, reason=reason, code=code)
 
     def not_handed(self, command: Command) -> None:
         """Take back an attempt, because the device disconnected before the command was sent to it."""
@@ -331,12 +342,12 @@ class Mailbox:
         if command.cancels is not None:
             self._cancel(command, self._families.get(command.cancels, _CommandEntries()))
             return
-        reason = self._site.refusal(command)
-        members = self._site.listeners(command) if command.device == ALL and not reason else []
-        reason = reason or self._lack(command, members)
+        refusal = self._site.refusal(command)
+        members = self._site.listeners(command) if command.device == ALL and not refusal else []
+        reason, code = (str(refusal), refusal.code) if refusal else (self._lack(command, members), "")
         entry = self._add(command)
         if reason:
-            self._step(entry, Status.REFUSED, reason=reason, in_doubt=was_lost)
+            self._step(entry, Status.REFUSED, reason=reason, code=code, in_doubt=was_lost)
             return
         self._step(entry, Status.ACCEPTED)
         for one in (entry, *map(self._add, members)):
@@ -414,8 +425,8 @@ class Mailbox:
         elif entry.attempts >= (DEVICE_ATTEMPTS_MAX if command.device else EDGE_ATTEMPTS_MAX):
             reason = f"none of {entry.attempts} attempts was acknowledged, but each may have been carried out"
             self._step(entry, Status.REFUSED, reason=reason, in_doubt=True)
-        elif reason := self._site.refusal(command):
-            self._step(entry, Status.REFUSED, reason=reason, in_doubt=self._is_in_doubt(entry))
+        elif refusal := self._site.refusal(command):
+            self._step(entry, Status.REFUSED, reason=str(refusal), code=refusal.code, in_doubt=self._is_in_doubt(entry))
         elif not self._site.obstacle(command):
             if entry.is_granted or not command.once:
                 return True

@@ -41,10 +41,9 @@ from tidegate_runtime.causes import TOPICS_STOPPED
 from tidegate_runtime.files import replace_file
 from tidegate_runtime.former_settings import todays_name, with_todays_names
 from tidegate_wire.errors import RefusedError, TidegateError
-from tidegate_wire.uplink.commands import Command
+from tidegate_wire.uplink.commands import Command, CommandRefusedError, RefusalCode
 from tidegate_wire.uplink.desired_config import (
     DEVICES_HANDLER,
-    ROLLED_BACK,
     SETTINGS_TOPICS,
     VERSION_MAX,
     DeviceResults,
@@ -229,7 +228,7 @@ class DesiredConfiguration:
         verdict: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self._requests.put_nowait((command, verdict))
         if refusal := await verdict:
-            raise RefusedError(refusal)
+            raise CommandRefusedError(refusal, self.stored.refusal_code)
         kept, passed = self.stored.kept, self._passed
         if command.payload and Document.decode(command.payload).may_stop_readings is not None:
             notes = filter(None, (*(passed.notes() if passed else ()), overrides_in_words(self.overridden)))
@@ -270,7 +269,7 @@ class DesiredConfiguration:
             try:
                 await self._take(command, vitals)
             except Exception as error:  # no document may end the edge
-                await self._refuse(command.id, _describe(error))
+                await self._refuse(command.id, error)
             if self.on_trial is not None:
                 return
             if not verdict.cancelled():
@@ -316,7 +315,7 @@ class DesiredConfiguration:
         """End the trial: the next agent runs with what was kept."""
         assert self.on_trial is not None
         version, self._failed, self.on_trial = self.on_trial.document.version, self.on_trial, None
-        await self._refuse(self.stored.command, f"{ROLLED_BACK} version {version}: {reason}")
+        await self._refuse(self.stored.command, _rolled_back(f"{version}: {reason}"))
 
     async def _tell_of_devices(self, agent: Agent, _command: Command) -> bytes:
         assert agent.running is not None
@@ -343,14 +342,16 @@ class DesiredConfiguration:
             return
         attempts = stored.attempts if is_known else 0
         if attempts >= ATTEMPTS_MAX:
-            raise RefusedError(f"{ROLLED_BACK} version {document.version}: the edge ended in {attempts} trials of it")
+            raise _rolled_back(f"{document.version}: the edge ended in {attempts} trials of it")
         while not running.uplink.is_up:  # noqa: ASYNC110 # a link that is gone anyway says nothing of the settings
             await asyncio.sleep(LOOK_INTERVAL_S)
         change = SettingsChange(document, self._kept_settings, settings)
         if harm := await change.prepare(vitals, self.forwarded, stored.expected if is_known else None):
-            raise RefusedError(f"{ROLLED_BACK} version {document.version}, and lost no reading: {harm}")
+            raise _rolled_back(f"{document.version}, and lost no reading: {harm}")
         await self._store(
-            replace(stored, command=command.id, attempts=attempts + 1, refusal="", expected=change.expected)
+            replace(
+                stored, command=command.id, attempts=attempts + 1, refusal="", refusal_code="", expected=change.expected
+            )
         )
         self.on_trial = change
         log.info("settings.on_trial", version=document.version, attempt=attempts + 1, names=sorted(document.settings))
@@ -385,8 +386,9 @@ class DesiredConfiguration:
             hint = "to use a local value, remove the setting from the fleet file, and apply that"
             log.warning("settings.overridden", reason=overrides_in_words(names), hint=hint)
 
-    async def _refuse(self, command: str, reason: str) -> None:
-        self.stored = replace(self.stored, command=command, refusal=_reportable(reason), expected=None)
+    async def _refuse(self, command: str, error: Exception) -> None:
+        reason, code = _reportable(_describe(error)), error.code if isinstance(error, CommandRefusedError) else ""
+        self.stored = replace(self.stored, command=command, refusal=reason, refusal_code=code, expected=None)
         log.warning("settings.refused", reason=self.stored.refusal, goes_on_with=self.stored.kept.version)
         with suppress(RefusedError):  # at worst it is judged once more
             await self._store(self.stored)
@@ -406,6 +408,10 @@ class DesiredConfiguration:
         agent.settings_version, agent.overridden_settings = self.stored.kept.version, self.overridden
         agent.settings_trouble = "; ".join(filter(None, (self.unusable, self.stored.refusal)))
         agent.unmatched_topics = some_topics(self.forwarded.unmatched(self._kept_settings), TOPICS_LENGTH_MAX)
+
+
+def _rolled_back(version_and_reason: str) -> CommandRefusedError:
+    return CommandRefusedError(f"went back from version {version_and_reason}", RefusalCode.ROLLED_BACK)
 
 
 def _describe(error: Exception) -> str:

@@ -27,6 +27,7 @@ class Stored:
     """The id of the last command that was not kept."""
     attempts: int = 0
     refusal: str = ""
+    refusal_code: str = ""
     expected: Expected | None = None
     """What the trial of `command` demands. After a power cut, the edge could no longer find that out."""
 
@@ -78,6 +79,7 @@ class Stored:
             command=get(state, "command", str),
             attempts=get(state, "attempts", int),
             refusal=get(state, "refusal", str)[:REASON_LENGTH_MAX],
+            refusal_code=get(state, "refusal_code", str, ""),
             expected=Expected(**known) if known else None,
         )
 

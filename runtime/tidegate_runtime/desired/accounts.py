@@ -52,7 +52,7 @@ class AccountsJudge:
         notes = dict.fromkeys(note[:_NOTE_LENGTH_MAX] for report in reports for note in report.notes)
         return replace(track, found=seen, left=seen if track.aim else None, notes=tuple(notes)[:_NOTES_MAX])
 
-    def refusal(self, reason: str) -> State:  # noqa: ARG002
+    def refusal(self, code: str) -> State:  # noqa: ARG002
         """See `Judge`."""
         return State.REFUSED
 

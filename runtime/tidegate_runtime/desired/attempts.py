@@ -82,7 +82,7 @@ def with_outcomes(judge: Judge[Any], site: Site, track: Track, outcomes: Sequenc
         track = replace(track, delivered=attempt.target)
     if refusal:
         reason = why_refused(refusal, site.report.software)[:_REASON_LENGTH_MAX]
-        state, started_ms = judge.refusal(refusal.reason), site.report.started_ms
+        state, started_ms = judge.refusal(refusal.code), site.report.started_ms
         failure = Failure(target=attempt.target, state=state, reason=reason, time_ms=site.now_ms, started_ms=started_ms)
         track = track.with_failure(failure)
     return replace(

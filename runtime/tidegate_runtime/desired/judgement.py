@@ -123,5 +123,5 @@ class Judge[T: Track](Protocol):
     def answered(self, site: Site, track: T, answers: Sequence[bytes]) -> T:
         """Take the answers to the track's attempt, or to its first commands. Raises `UplinkMessageError`."""
 
-    def refusal(self, reason: str) -> State:
-        """Return what it means that the site has refused a change with this reason."""
+    def refusal(self, code: str) -> State:
+        """Return what it means that the site has refused a change with this `Outcome.code`."""

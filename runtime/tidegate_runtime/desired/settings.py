@@ -14,7 +14,8 @@ from typing import Final
 from tidegate_runtime.desired.declarations import DeclaredSettings
 from tidegate_runtime.desired.judgement import Correction, Judgement, Site
 from tidegate_runtime.desired.progress import SettingsTrack, State
-from tidegate_wire.uplink.desired_config import SETTINGS_HANDLER, VERSION_MAX, Document, as_text, is_rollback
+from tidegate_wire.uplink.commands import RefusalCode
+from tidegate_wire.uplink.desired_config import SETTINGS_HANDLER, VERSION_MAX, Document, as_text
 from tidegate_wire.uplink.json_fields import UplinkMessageError
 
 _TRIALS_MAX: Final = 3
@@ -70,9 +71,9 @@ class SettingsJudge:
             )
         return replace(track, found=document)
 
-    def refusal(self, reason: str) -> State:
+    def refusal(self, code: str) -> State:
         """See `Judge`."""
-        return State.ROLLED_BACK if is_rollback(reason) else State.REFUSED
+        return State.ROLLED_BACK if code == RefusalCode.ROLLED_BACK else State.REFUSED
 
 
 def _compare(

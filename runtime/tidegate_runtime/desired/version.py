@@ -54,7 +54,7 @@ class VersionJudge:
         """See `Judge`. The site's reports show what becomes of the request."""
         return track
 
-    def refusal(self, reason: str) -> State:  # noqa: ARG002
+    def refusal(self, code: str) -> State:  # noqa: ARG002
         """See `Judge`."""
         return State.REFUSED
 

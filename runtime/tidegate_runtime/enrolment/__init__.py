@@ -33,6 +33,7 @@ A connection uses TLS, and carries one line of JSON each way. A refusal has `err
                                                part, number,
                                                is_last
 
+An answer with `closed` also has `closed_code`, which is a `ClosedCode` or empty.
 Statements are signed by the gateway's CA. That is done in `signing`, which needs `cryptography`.
 """
 
@@ -43,6 +44,7 @@ import os
 import socket
 import ssl
 from collections.abc import Mapping
+from enum import StrEnum
 from typing import Any, Final
 
 from tidegate_runtime.address import Address
@@ -64,13 +66,20 @@ LOST_ROTATION: Final = (
 SYNC_HINT: Final = "run `tidegate site sync` where the CA's folder is"
 LIST_OUT_OF_DATE: Final = "the cluster's site list is out of date, so the bridge admits no edge"
 NEEDS_SYNC: Final = f"{LIST_OUT_OF_DATE}; {SYNC_HINT}"
-"""Another reason why a bridge admits no edge.
+"""Another reason why a bridge admits no edge."""
 
-Released bridges send this and `LOST_ROTATION` as the value of `closed`, and their clients compare it. So both texts are
-part of the protocol, and can't be reworded.
-"""
-RENAME_HINT: Final = "give this machine another host name"
-"""Part of a bridge's hint when it refuses a site's name. Released containers replace it, so it can't be reworded."""
+
+class ClosedCode(StrEnum):
+    """The code of each of these two reasons. A bridge sends it as `closed_code` beside the text."""
+
+    NEEDS_SYNC = "needs sync"
+    LOST_ROTATION = "lost rotation"
+
+
+def closed_code(code: object, text: str) -> str:
+    """Return the code that a bridge has sent. One of 0.6.0 sends only the text, which must not be reworded for now."""
+    return str(code or {NEEDS_SYNC: ClosedCode.NEEDS_SYNC, LOST_ROTATION: ClosedCode.LOST_ROTATION}.get(text, ""))
+
 
 NEW_SERVER_TOKEN: Final = "`tidegate server add` makes a new token"
 

@@ -2,6 +2,7 @@
 
 RefusedError
 +-- UnknownRequestError    the bridge does not serve this request with this statement
++-- NameRefusedError       the machine can't join under its name
 +-- TokenUnusableError     the token has expired, is revoked or is used up, so only another token can help
     +-- TokenTakenError    another machine has joined with the token
 UnreachableError
@@ -14,9 +15,16 @@ from typing import Any, Final
 
 from tidegate_wire.errors import RefusedError, TidegateError, UnreachableError
 
+RENAME_HINT: Final = "give this machine another host name"
+"""Part of the hint of `NameRefusedError`. A bridge of 0.6.0 sends no code with it, so it must not be reworded yet."""
+
 
 class UnknownRequestError(RefusedError):
     """The bridge does not serve this request with this statement."""
+
+
+class NameRefusedError(RefusedError):
+    """The machine can't join under its name."""
 
 
 class TokenUnusableError(RefusedError):
@@ -37,6 +45,7 @@ class StrangePeerError(UnreachableError):
 
 _BY_CODE: Final = {
     "unknown request": UnknownRequestError,
+    "name refused": NameRefusedError,
     "token taken": TokenTakenError,
     "token unusable": TokenUnusableError,
 }
@@ -52,5 +61,6 @@ def encode_refusal(error: TidegateError) -> dict[str, Any]:
 def decode_refusal(answer: Mapping[str, Any], sender: str) -> RefusedError | UnreachableError:
     """Return the error that an answer reports. Its message begins with `sender`."""
     text, hint = str(answer["error"]), str(answer.get("hint", ""))
-    kind = UnreachableError if answer.get("passes") else _BY_CODE.get(str(answer.get("code")), RefusedError)
+    code = answer.get("code") or ("name refused" if RENAME_HINT in hint else "")
+    kind = UnreachableError if answer.get("passes") else _BY_CODE.get(str(code), RefusedError)
     return kind(f"{sender}: {text}", hint=hint)

@@ -85,11 +85,6 @@ def test_kafkas_defaults_are_accepted_quietly_and_other_values_with_a_warning(tm
         for command in ("create new", "alter jitter"):
             assert "only 'false'" in operator.run(f"stream {command} --set remote.storage.enable=true", 4).output
 
-        gateway.stop("core")
-        with parts_of(V0_3_0.python_path()):  # such a node may be in the same cluster
-            gateway.start("core")
-        assert operator.json("stream describe defaults")["settings"]["file.delete.delay.ms"] == "60000"
-
 
 @pytest.mark.slow
 def test_a_stream_that_has_stored_an_ignored_value_keeps_working(tmp_path):

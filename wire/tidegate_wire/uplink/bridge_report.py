@@ -125,6 +125,8 @@ class BridgeReport:
     """Problems that an operator must act on, each with its remedy."""
     closed_because: str = ""
     """Why the bridge admits no edge at present, or empty if it does."""
+    closed_code: str = ""
+    """The code of that reason, if the bridge waits for an operator."""
     refused_edges: int = 0
     refusals: tuple[Refusal, ...] = ()
     """The first few of the refused edges."""
@@ -178,6 +180,7 @@ class BridgeReport:
             site_key_streams=_texts(fields.get("site_key_streams"), SITE_KEY_STREAMS_MAX, NAME_MAX),
             warnings=_texts(fields.get("warnings"), WARNINGS_MAX, WARNING_LENGTH_MAX),
             closed_because=text_in(fields, "closed_because", WARNING_LENGTH_MAX),
+            closed_code=text_in(fields, "closed_code", NAME_MAX),
             refused_edges=number_in(fields, "refused_edges", 0),
             refusals=_refusals(fields.get("refusals"), REFUSALS_MAX),
             unreported_sites=_texts(fields.get("unreported_sites"), UNREPORTED_SITES_MAX, NAME_MAX),

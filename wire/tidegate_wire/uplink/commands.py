@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any, Final, Self
 
+from tidegate_wire.errors import RefusedError
 from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get, get_optional, strings, to_json
 from tidegate_wire.uplink.topics import is_edge_id
 
@@ -25,13 +26,6 @@ COMMAND_TOPICS: Final = "tidegate/commands/"
 ANSWER_TOPICS: Final = "tidegate/answers/"
 """The topic prefixes at an edge. Both are followed by `DEVICE/ID`."""
 
-NO_RULE: Final = "no rule of the edge's setting `commands` lets"
-"""The start of the reason with which an edge of any release refuses a command that its rules don't allow."""
-UNKNOWN_HANDLER: Final = "the edge itself takes the topics"
-"""Every version of the edge begins its reason with this when it does not know a command's `topic`.
-
-Released edges send nothing else that shows it, so the text is part of the protocol. Only `why_refused` reads it.
-"""
 CANCEL_TOPIC: Final = "cancel"
 """The `topic` of a command without a device that cancels another one of its channel. The payload is that one's id."""
 
@@ -48,6 +42,7 @@ PAGE_BYTES: Final = 16 * 1024
 """The size up to which a poll or a reply is filled. It takes half a minute on the slowest link."""
 TEXT_LENGTH_MAX: Final = 256
 REASON_LENGTH_MAX: Final = 2_000
+_CODE_LENGTH_MAX: Final = 32
 
 NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 """The pattern of a command's id, and of a channel's name."""
@@ -66,6 +61,33 @@ def commands_stream(channel: str = "") -> str:
     return f"{COMMANDS_STREAM}.{channel}" if channel else COMMANDS_STREAM
 
 
+class RefusalCode(StrEnum):
+    """The causes of a refusal that programs act on. A later version may send others."""
+
+    NO_RULE = "no rule"
+    """No rule of the edge's setting `commands` allows the command."""
+    UNKNOWN_HANDLER = "unknown handler"
+    """The edge does not know the `topic` of a command to the edge itself."""
+    ROLLED_BACK = "rolled back"
+    """The edge has tried new settings, and rolled them back."""
+
+
+_CODES_BY_TEXT: Final = {
+    "no rule of the edge's setting `commands` lets": RefusalCode.NO_RULE,
+    "the edge itself takes the topics": RefusalCode.UNKNOWN_HANDLER,
+    "went back from": RefusalCode.ROLLED_BACK,
+}
+"""An edge of 0.6.0 sends no code, and a bridge of 0.6.0 passes none on. There, the start of the reason gives it."""
+
+
+class CommandRefusedError(RefusedError):
+    """The edge refuses a command. `code` is a `RefusalCode`, or empty."""
+
+    def __init__(self, reason: str, code: str = "") -> None:
+        super().__init__(reason)
+        self.code = code
+
+
 def too_old(software: str) -> str:
     """Return the reason for an edge whose version lacks a feature. `software` is empty if it is unknown."""
     return f"its edge is too old for this{f' ({software})' if software else ''}; upgrade Tidegate at the site"
@@ -73,7 +95,7 @@ def too_old(software: str) -> str:
 
 def why_refused(outcome: Outcome, software: str = "") -> str:
     """Return the reason for a final outcome that is not an answer."""
-    return too_old(software) if outcome.reason.startswith(UNKNOWN_HANDLER) else outcome.reason or outcome.status.value
+    return too_old(software) if outcome.code == RefusalCode.UNKNOWN_HANDLER else outcome.reason or outcome.status.value
 
 
 def implied_id(offset: int, time_ms: int) -> str:
@@ -250,6 +272,8 @@ class Outcome:
     """The command has ended. The first such outcome counts."""
     time_ms: int
     reason: str = ""
+    code: str = ""
+    """With `REFUSED`: a `RefusalCode`, or empty."""
     answer: bytes = b""
     in_doubt: bool = False
     """The command has expired or was refused, but the device may have received it."""
@@ -294,7 +318,7 @@ class Outcome:
         return (
             {name: getattr(self, name) for name in ("edge", "device", "id", "status", "final", "time_ms")}
             | _bytes_field("answer", self.answer)
-            | _said(reason=self.reason[:REASON_LENGTH_MAX], in_doubt=self.in_doubt)
+            | _said(reason=self.reason[:REASON_LENGTH_MAX], code=self.code[:_CODE_LENGTH_MAX], in_doubt=self.in_doubt)
             | _said(sender=self.sender, channel=self.channel, claim=self.claim)
         )
 
@@ -306,12 +330,16 @@ class Outcome:
             UplinkMessageError: the fields are not those of an outcome.
         """
         texts = {name: get(fields, name, str) for name in ("edge", "device", "id")}
-        texts |= {name: get(fields, name, str, "") for name in ("reason", "sender", "channel", "claim")}
+        texts |= {name: get(fields, name, str, "") for name in ("reason", "code", "sender", "channel", "claim")}
         try:
             "".join(texts.values()).encode()
             status = Status(get(fields, "status", str))
         except ValueError as error:
             raise UplinkMessageError(f"outcome: {error}") from error
+        if status is Status.REFUSED and not texts["code"]:
+            texts["code"] = next(
+                (code for text, code in _CODES_BY_TEXT.items() if texts["reason"].startswith(text)), ""
+            )
         return cls(
             **texts,
             status=status,

@@ -37,14 +37,6 @@ VERSION_MAX: Final = 2**53
 """The largest integer that JSON holds in any language. No version is above it, so any version may follow it."""
 DEPTH_MAX: Final = 64
 """Levels of lists and tables in a value."""
-IF_MEANT: Final = "if that is meant, apply it with --may-stop-readings"
-"""An edge adds this to its reason if it has rolled settings back for the sake of its readings."""
-ROLLED_BACK: Final = "went back from"
-"""An edge begins its reason with this if it has tried settings, and rolled them back.
-
-Released edges send nothing but the reason. So both texts are part of the protocol, and can't be reworded. Only
-`is_rollback` and `protects_readings` read them.
-"""
 
 _NOTES_MAX: Final = 4
 _NOTE_LENGTH_MAX: Final = 500
@@ -248,8 +240,3 @@ class DeviceResults:
 def as_text(value: Any) -> str:
     """Return the text by which values are compared. In Python `true` equals 1, but for a device it does not."""
     return json.dumps(value, sort_keys=True, ensure_ascii=False)
-
-
-def is_rollback(reason: str) -> bool:
-    """Whether an edge that refuses settings with this reason has tried them, and rolled them back."""
-    return reason.startswith(ROLLED_BACK)

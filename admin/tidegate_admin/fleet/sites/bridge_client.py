@@ -11,7 +11,7 @@ from cryptography import x509
 
 from tidegate_admin.fleet.sites.inspection import check_not_inspected
 from tidegate_runtime.address import Address, AddressError
-from tidegate_runtime.enrolment import LOST_ROTATION, NEEDS_SYNC, ask
+from tidegate_runtime.enrolment import ClosedCode, ask, closed_code
 from tidegate_runtime.enrolment.errors import NoConnectionError, StrangePeerError
 from tidegate_runtime.enrolment.rotation import extended
 from tidegate_runtime.enrolment.signing import Statement, fingerprint, host_name, to_der
@@ -38,10 +38,14 @@ class LostRotationError(NeedsOperatorError):
     """The gateway was restored from before a step of a CA rotation. A sync of the site list does not help."""
 
 
-def decode_closed(closed: str) -> RefusedError | None:
-    """Return the error for a bridge's `closed`, or None if the bridge admits edges."""
-    kinds = {NEEDS_SYNC: NeedsOperatorError, LOST_ROTATION: LostRotationError}
-    return kinds.get(closed, RefusedError)(closed) if closed else None
+def decode_closed(answer: Mapping[str, Any]) -> RefusedError | None:
+    """Return why a bridge admits no edge according to its answer, or None if it admits them."""
+    kinds: dict[str, type[RefusedError]] = {
+        ClosedCode.NEEDS_SYNC: NeedsOperatorError,
+        ClosedCode.LOST_ROTATION: LostRotationError,
+    }
+    text = str(answer["closed"])
+    return kinds.get(closed_code(answer.get("closed_code"), text), RefusedError)(text) if text else None
 
 
 class BridgeClient:

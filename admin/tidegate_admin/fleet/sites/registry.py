@@ -345,7 +345,7 @@ class SiteRegistry:
 
         Warn if the cluster lacks a record of this folder.
         """
-        if (difference := self.compare()).closed_because == LOST_ROTATION:
+        if (difference := self.compare()).has_lost_rotation:
             self._warn(f"the bridge admits no edge: {LOST_ROTATION}")
         elif difference.needs_sync:
             self._warn(f"{difference.describe()}; run `tidegate site sync`")

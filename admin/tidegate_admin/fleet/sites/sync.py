@@ -37,6 +37,8 @@ class Difference:
     missing: Sequence[SiteRecord]
     closed_because: str = ""
     """Why the bridge admits no edge, if it doesn't."""
+    has_lost_rotation: bool = False
+    """Whether that is because the gateway was restored from before a step of a CA rotation."""
     unreadable: int = 0
 
     @property
@@ -118,7 +120,12 @@ class SiteListReader:
             offset += len(page["records"])
             if not page["records"] or offset >= page["count"]:
                 missing = self.remembered.other_than(listed)
-                return Difference(missing=missing, closed_because=page["closed"], unreadable=page["unreadable"])
+                return Difference(
+                    missing=missing,
+                    closed_because=page["closed"],
+                    has_lost_rotation=isinstance(decode_closed(page), LostRotationError),
+                    unreadable=page["unreadable"],
+                )
 
     def _is_superseded(self, record: SiteRecord) -> bool:
         """Whether a retired CA has signed the record. A bridge lists it until that bridge learns of the retirement."""
@@ -189,7 +196,7 @@ class SiteListSync(SiteListReader):
             earlier_s = before.statement.restored_from_s if before else None
             statement = statement.as_restored_from(self.remembered.version_s if earlier_s is None else earlier_s)
         version = SiteRecord(statement, self._signer.state(statement))
-        obstacle = decode_closed(self.ask("sync", "sync", records=[version.encode()])["closed"])
+        obstacle = decode_closed(self.ask("sync", "sync", records=[version.encode()]))
         self.remembered.add(version)
         if difference.closed_because:
             self.compare()  # the bridge has added the records that only it had

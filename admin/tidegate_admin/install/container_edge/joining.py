@@ -12,8 +12,7 @@ from tidegate_admin.install.first_boot import JoinRetries
 from tidegate_admin.install.token_file import parse_token_file
 from tidegate_admin.notices import Notice
 from tidegate_admin.trust.enrolment import has_used, site_settings
-from tidegate_runtime.enrolment import RENAME_HINT
-from tidegate_runtime.enrolment.errors import TokenTakenError, TokenUnusableError
+from tidegate_runtime.enrolment.errors import NameRefusedError, TokenTakenError, TokenUnusableError
 from tidegate_runtime.enrolment.tokens import SiteToken
 from tidegate_runtime.tls.identity import read_certificate
 from tidegate_wire.errors import RefusedError, TidegateError
@@ -74,7 +73,8 @@ def _hint(error: TidegateError, site: str, *, has_proxy: bool) -> str:
             f"mount the volume with which {site} has joined; if that is lost, use the token that "
             f"`tidegate site replace {site}` prints, which also revokes the other machine"
         )
+    if isinstance(error, NameRefusedError):
+        return f"change {SITE_VARIABLE}; to replace an existing site, use the token that `tidegate site replace` prints"
     if not (has_proxy or isinstance(error, RefusedError)) and any(map(os.environ.get, ("HTTPS_PROXY", "https_proxy"))):
         return "the edge ignores HTTPS_PROXY; if it needs that proxy, set TIDEGATE_EDGE_PROXY"
-    # Released bridges send no code for a refused name, only this hint.
-    return error.hint.replace(RENAME_HINT, f"change {SITE_VARIABLE}")
+    return error.hint

@@ -393,7 +393,7 @@ def obstacle_to_edges(
     while True:
         try:
             prepare()
-            obstacle = decode_closed(str(bridge.ask({"ask": "status"})["closed"]))
+            obstacle = decode_closed(bridge.ask({"ask": "status"}))
         except TidegateError as error:
             obstacle = error
         if not obstacle or isinstance(obstacle, NeedsOperatorError) or time.monotonic() > deadline_s:

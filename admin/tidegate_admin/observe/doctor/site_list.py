@@ -10,7 +10,7 @@ from tidegate_admin.observe.doctor.mqtt import TIMEOUT_S
 from tidegate_admin.trust.ca.folder import CaFolder
 from tidegate_admin.trust.contexts.store import ContextFile
 from tidegate_runtime.address import Address
-from tidegate_runtime.enrolment import LIST_OUT_OF_DATE, NEEDS_SYNC, SYNC_HINT, ask, recover_hint
+from tidegate_runtime.enrolment import LIST_OUT_OF_DATE, SYNC_HINT, ClosedCode, ask, closed_code, recover_hint
 from tidegate_runtime.tls.identity import TlsIdentity, TlsTrust
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.extras import install_command
@@ -64,7 +64,7 @@ def check_at_bridge(join_listen: Address, identity: TlsIdentity) -> list[Finding
     except TidegateError, TimeoutError:
         return []
     reason = str(answer.get("closed", ""))
-    if reason == NEEDS_SYNC:
+    if closed_code(answer.get("closed_code"), reason) == ClosedCode.NEEDS_SYNC:
         return [failed(_CHECK, LIST_OUT_OF_DATE, recover_hint())]
     if reason:
         return [warning(_CHECK, f"the bridge admits no edge: {reason}", "check that the bridge reaches the core")]

@@ -31,7 +31,7 @@ from tidegate_admin.observe.state.sink_holds import held_text, release_hint
 from tidegate_admin.trust.ca.revocations import REVOCATION_MS
 from tidegate_admin.units import age, count, number_of, size, span, when
 from tidegate_runtime import causes
-from tidegate_runtime.enrolment import LOST_ROTATION, NEEDS_SYNC, recover_hint
+from tidegate_runtime.enrolment import ClosedCode, recover_hint
 from tidegate_runtime.hints import (
     as_root,
     check_running,
@@ -213,7 +213,7 @@ def refusing_bridges(snapshot: Snapshot) -> Iterator[Finding]:
     """Report the bridges that admit no site, and the sites whose connection or events a bridge refuses."""
     for bridge in snapshot.bridges:
         subject = f"bridge:{bridge.name}"
-        if bridge.closed_because == NEEDS_SYNC:
+        if bridge.closed_code == ClosedCode.NEEDS_SYNC:
             text = (
                 f"Bridge {bridge.name} refuses every site: the cluster's site list is out of date, probably because "
                 "the server or the core's data was rolled back or restored. The sites keep their events."
@@ -222,11 +222,8 @@ def refusing_bridges(snapshot: Snapshot) -> Iterator[Finding]:
             yield Finding(causes.BRIDGE_CLOSED, subject, text, f"{hint[0].upper()}{hint[1:]}.")
         elif bridge.closed_because:
             text = f"Bridge {bridge.name} refuses every site: {bridge.closed_because}."
-            hint = "" if bridge.closed_because == LOST_ROTATION else _at_bridge()
+            hint = "" if bridge.closed_code == ClosedCode.LOST_ROTATION else _at_bridge()
             yield Finding(causes.BRIDGE_CLOSED, subject, text, hint)
-        elif bridge.is_admission_unknown and not bridge.edges_online and not snapshot.edges:
-            text = f"No site is online at bridge {bridge.name}, which is too old to report whether it refuses them."
-            yield Finding(causes.UNKNOWN, subject, text, _at_bridge())
         if refused := bridge.refusals:
             more = f" and {count(bridge.refused_edges - 1)} more" if bridge.refused_edges > 1 else ""
             text = f"Bridge {bridge.name} refuses edge {refused[0].edge}{more}: {refused[0].reason}."

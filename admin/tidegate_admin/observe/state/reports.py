@@ -12,6 +12,7 @@ from tidegate.event import Header
 from tidegate.site_state import BridgeRecord
 from tidegate_admin.observe.state.model import BridgeView, Health, LossView
 from tidegate_admin.observe.state.rates import CounterRate
+from tidegate_runtime.enrolment import closed_code
 from tidegate_wire.uplink.bridge_report import HAD_ACCOUNTS, BridgeProcess, BridgeReport
 from tidegate_wire.uplink.json_fields import lenient_fields, number_in, text_in
 from tidegate_wire.uplink.status_report import DeviceStatus, StatusReport, UplinkMessageError
@@ -151,7 +152,7 @@ def _view(bridge: _Bridge, now_ms: int) -> BridgeView:
         site_key_streams=report.site_key_streams,
         warnings=() if gone else report.warnings,
         closed_because="" if gone else report.closed_because,
-        is_admission_unknown=not gone and report.through_broker is None and report.started_ms is not None,
+        closed_code="" if gone else closed_code(report.closed_code, report.closed_because),
         refused_edges=0 if gone else report.refused_edges,
         refusals=() if gone else report.refusals,
         certificates=report.certificates,

@@ -219,14 +219,14 @@ class BridgeView:
     refused_batches: int = 0
     produce_p50_ms: float | None = None
     load: BridgeLoad | None = None
-    """None if the bridge is gone, or too old to report it."""
+    """None if the bridge is gone."""
     site_key_streams: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
     """The problems that the bridge reports, each with its remedy."""
     closed_because: str = ""
     """Why it admits no edge, or empty if it does."""
-    is_admission_unknown: bool = False
-    """Whether it is too old to report that."""
+    closed_code: str = ""
+    """The `ClosedCode` of that reason, if it has one."""
     refused_edges: int = 0
     refusals: tuple[Refusal, ...] = ()
     certificates: tuple[CertificateExpiry, ...] = ()
