@@ -43,4 +43,4 @@ def test_an_edge_installed_this_way_starts_elsewhere(site, source, tmp_path):
         assert edge.terminate() == 0
     assert list(site.glob("venv/lib/*/site-packages/**/tidegate-edge.service"))
     version = subprocess.check_output([sys.executable, site / "checkout/packaging/commit_version.py"], text=True)
-    assert subprocess.check_output([site / "venv/bin/tidegate", "version"], text=True) == f"tidegate {version}"
+    assert subprocess.check_output([site / "venv/bin/tidegate", "--version"], text=True) == f"tidegate {version}"

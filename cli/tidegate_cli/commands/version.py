@@ -7,6 +7,8 @@ from collections import Counter
 from collections.abc import Sequence
 from functools import partial
 from typing import Annotated
+lazy import platform
+lazy import ssl
 lazy from importlib import metadata
 
 import typer
@@ -22,8 +24,8 @@ Examples:
   tidegate version
   tidegate version --all
 
-Print this command's version or, with --all, the one that each node, bridge and edge runs. For one that is offline it is
-the last version that it reported. Nodes of version 0.1 and of Apache Kafka report none.
+Print this command's version, with those of its Python and OpenSSL. With --all, print the version that each node, bridge
+and edge runs. For one that is offline, that is the last version that it reported. Nodes of Apache Kafka report none.
 """
 
 
@@ -37,8 +39,11 @@ def version(
 ) -> None:
     """Print this version, or that of every component."""
     if not everywhere:
-        own = metadata.version("tidegate")
-        typer.echo(json.dumps({"version": own}) if as_json else f"tidegate {own}")
+        own, python, openssl = metadata.version("tidegate"), platform.python_version(), ssl.OPENSSL_VERSION.split()[1]
+        if as_json:
+            typer.echo(json.dumps({"version": own, "python": python, "openssl": openssl}))
+        else:
+            typer.echo(f"tidegate {own} (Python {python}, OpenSSL {openssl})")
         return
     core, login = find_cluster(core, login)
     if not core:

@@ -288,20 +288,15 @@ def test_an_extra_brings_the_packages_of_the_extras_it_names() -> None:
 
 
 @pytest.mark.parametrize(
-    ("python", "kio", "verdict"),
-    [
-        ((3, 11, 0), "0.6.5", CheckResult.OK),
-        ((3, 13, 1), "0.10.0", CheckResult.OK),
-        ((3, 10, 9), "0.6.5", CheckResult.FAILED),
-        ((3, 11, 0), "0.6.4", CheckResult.FAILED),
-        ((3, 11, 0), None, CheckResult.FAILED),
-    ],
+    ("kio", "verdict"),
+    [("0.6.5", CheckResult.OK), ("0.10.0", CheckResult.OK), ("0.6.4", CheckResult.FAILED), (None, CheckResult.FAILED)],
 )
-def test_versions(python: tuple[int, ...], kio: str | None, verdict: CheckResult) -> None:
+def test_versions(kio: str | None, verdict: CheckResult) -> None:
     installed = {"tidegate": "0.1.0"} | ({} if kio is None else {"kio": kio})
-    versions = Versions(python=python, system="Linux", needed={"kio": "0.6.5"}, installed=installed)
+    versions = Versions(python="3.15.1", openssl="3.6.5", system="Linux", needed={"kio": "0.6.5"}, installed=installed)
     finding = judge_versions(versions, "core")
     assert finding.verdict is verdict
+    assert ("Python 3.15.1, OpenSSL 3.6.5" in str(finding)) == (verdict is CheckResult.OK)
     assert_helps(finding)
 
 

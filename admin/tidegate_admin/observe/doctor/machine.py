@@ -5,7 +5,7 @@ import os
 import platform
 import re
 import resource
-import sys
+import ssl
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -23,8 +23,6 @@ from tidegate_wire.extras import install_command
 # Python and packages.
 
 
-PYTHON_MIN: Final = (3, 11)
-
 _REQUIREMENT = re.compile(r"(?P<name>[\w.-]+)(\[(?P<extras>[\w, -]+)\])?\s*(>=(?P<version>[\d.]+))?")
 _EXTRA = re.compile(r"extra\s*==\s*['\"](?P<extra>[\w-]+)['\"]")
 
@@ -33,7 +31,8 @@ _EXTRA = re.compile(r"extra\s*==\s*['\"](?P<extra>[\w-]+)['\"]")
 class Versions:
     """The installed and the required versions."""
 
-    python: tuple[int, ...]
+    python: str
+    openssl: str
     system: str
     needed: Mapping[str, str]
     """The minimum version of each package that the extra requires."""
@@ -41,7 +40,7 @@ class Versions:
 
 
 def measure_versions(extra: str | None) -> Versions:
-    """Read the versions of Python and of an extra's packages. With None, read only the base requirements."""
+    """Read the versions of Python, OpenSSL and an extra's packages. With None, read only the base requirements."""
     needed = dict(needed_packages(metadata.requires("tidegate") or (), extra))
     installed = {"tidegate": metadata.version("tidegate")}
     for name in needed:
@@ -50,7 +49,8 @@ def measure_versions(extra: str | None) -> Versions:
         except metadata.PackageNotFoundError:
             continue
     return Versions(
-        python=sys.version_info[:3],
+        python=platform.python_version(),
+        openssl=ssl.OPENSSL_VERSION.split()[1],
         system=f"{platform.system()} {platform.release()} {platform.machine()}",
         needed=needed,
         installed=installed,
@@ -75,15 +75,7 @@ def needed_packages(requirements: Iterable[str], extra: str | None) -> Iterator[
 
 
 def judge_versions(versions: Versions, extra: str | None) -> Finding:
-    """Report whether Python and every required package are installed and recent enough."""
-    python = ".".join(map(str, versions.python))
-    if versions.python < PYTHON_MIN:
-        return failed(
-            "versions",
-            f"Python {python} is too old",
-            "install with Python 3.11 or newer: python3.11 -m venv .venv",
-            EXIT_SETTINGS,
-        )
+    """Report whether every required package is installed and recent enough."""
     wrong = [
         f"{name} {versions.installed.get(name, 'is missing')} (needed: {version} or newer)"
         for name, version in versions.needed.items()
@@ -91,8 +83,8 @@ def judge_versions(versions: Versions, extra: str | None) -> Finding:
     ]
     if wrong:
         return failed("versions", ", ".join(wrong), install_command(extra), EXIT_SETTINGS)
-    tidegate = versions.installed["tidegate"]
-    return ok("versions", f"tidegate {tidegate}, Python {python}, {len(versions.needed)} packages, {versions.system}")
+    programs = f"tidegate {versions.installed['tidegate']}, Python {versions.python}, OpenSSL {versions.openssl}"
+    return ok("versions", f"{programs}, {len(versions.needed)} packages, {versions.system}")
 
 
 def _numbers(version: str) -> tuple[int, ...]:
