@@ -7,13 +7,16 @@ import gc
 import importlib
 import sys
 from collections.abc import Container, Mapping, Sequence
+from importlib.util import find_spec
 from typing import Annotated, Final
 lazy from importlib import metadata
 
 import typer
 
 from tidegate_admin.components import COMPONENTS, Component
+from tidegate_admin.extras import not_at_a_site
 from tidegate_cli.commands import completion, components
+from tidegate_cli.commands.components import ANY_ARGUMENTS
 from tidegate_cli.commands.failures import EXIT_INTERRUPTED, USAGE_ERROR, prepare_stdout, report_usage
 from tidegate_cli.commands.framework import HELP_FLAGS, CommandsByHeading, command_group
 lazy from tidegate_cli.commands import alarms, config, sink_postgres
@@ -156,6 +159,9 @@ def _add_component(app: typer.Typer, component: Component, completed: Container[
 def _add(app: typer.Typer, commands: Mapping[str, tuple[str, str]], component: Component | None = None) -> None:
     for name, (where, summary) in commands.items():
         module_name, _, function_name = where.rpartition(".")
+        if find_spec(f"{__name__}.{module_name}") is None:
+            app.command(name, short_help=summary, add_help_option=False, context_settings=ANY_ARGUMENTS)(_absent)
+            continue
         module = importlib.import_module(f"{__name__}.{module_name}")
         function = getattr(module, function_name)
         if function_name.startswith("make_"):
@@ -167,6 +173,11 @@ def _add(app: typer.Typer, commands: Mapping[str, tuple[str, str]], component: C
                     "{component}", component.name
                 )
             app.command(name, help=words, short_help=summary)(function)
+
+
+def _absent() -> None:
+    """Stand in for a command whose module the edge's package lacks."""
+    raise not_at_a_site()
 
 
 def _print_version(requested: bool) -> None:

@@ -4,14 +4,14 @@ Typer does not export the types of Click's contexts, formatters and parameters, 
 """
 
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager
 from functools import cache
 from typing import Annotated, Any, Final
 
 import typer
 from typer.core import TyperCommand, TyperGroup
 
-from tidegate_admin.extras import extra_required
+from tidegate_admin.extras import extra_required, server_required
 from tidegate_admin.units import format_duration
 from tidegate_cli.commands.failures import failures_reported
 from tidegate_cli.commands.kept_changes import changes_kept
@@ -105,7 +105,7 @@ def _words(context: Any) -> list[str]:
 def _extra_named(context: Any) -> AbstractContextManager[None]:
     words = _words(context)
     name = next((name for name in (" ".join(words[:2]), " ".join(words[:1])) if name in EXTRAS), None)
-    return nullcontext() if name is None else extra_required(name, EXTRAS[name])
+    return server_required() if name is None else extra_required(name, EXTRAS[name])
 
 
 @contextmanager

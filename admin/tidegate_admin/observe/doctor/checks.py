@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from tidegate_admin.extras import has_only_the_edge
 from tidegate_admin.install.bridges.plan import FurtherBridge, further_bridges
 from tidegate_admin.observe.doctor.data_dir import (
     DataDir,
@@ -429,9 +430,11 @@ def _core(core: str, plan: Plan) -> list[Finding]:
         return judge_core(asyncio.run(measure_core(core, plan.login(), component=plan.component)))
     except ModuleNotFoundError as error:  # an edge has no kio
         package = (error.name or "").partition(".")[0]
-        if package.startswith("tidegate"):
-            raise
         missing, remedy = f"the package {package} is not installed", install_command("admin,pki")
+        if has_only_the_edge():
+            missing = "this machine has only the edge"
+        elif package.startswith("tidegate"):
+            raise
         if plan.component == "edge":  # an edge does not talk to the core, so its installation is complete
             return [skipped(f"core {core}", missing, remedy)]
         return [failed(f"core {core}", f"it can't be checked, because {missing}", remedy, EXIT_SETTINGS)]
