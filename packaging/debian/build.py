@@ -21,6 +21,7 @@ from dependencies import Dependencies, build_interpreter, build_libraries, licen
 from repository import build_repository_package, publish
 from signing import signing_key
 lazy import interpreter
+lazy from edge_files import trim_to_edge
 
 _HOME: Final = "usr/lib/tidegate"
 _PROGRAM: Final = f"""#!/{_HOME}/bin/python
@@ -42,15 +43,23 @@ _DESCRIPTIONS: Final = {
 }
 
 
+def _unpack(target: Target, wheel: Path, folder: Path) -> Path:
+    """Write the files of the wheel that this package ships to a folder, and return it."""
+    with zipfile.ZipFile(wheel) as archive:
+        archive.extractall(folder)
+    if target.role == "edge":
+        trim_to_edge(folder)
+    return folder
+
+
 def build_package(
-    target: Target, wheel: Path, python: Dependencies, libraries: Dependencies, output: Path, *, is_fast: bool
+    target: Target, unpacked: Path, python: Dependencies, libraries: Dependencies, output: Path, *, is_fast: bool
 ) -> Path:
-    """Build the package with Tidegate's own code, and return its file."""
-    with tempfile.TemporaryDirectory() as directory, zipfile.ZipFile(wheel) as archive:
+    """Build the package with Tidegate's own code from the unpacked wheel, and return its file."""
+    with tempfile.TemporaryDirectory() as directory:
         tree = Path(directory, "tree")
         home = tree / _HOME
-        code = home / interpreter.LIBRARY / "site-packages"
-        archive.extractall(code)
+        code = shutil.copytree(unpacked, home / interpreter.LIBRARY / "site-packages")
         for shared in list(code.glob("tidegate-*.data")):  # the alert rules and the dashboards
             if target.role == "server":
                 shutil.copytree(shared / "data", tree / "usr", dirs_exist_ok=True)
@@ -139,7 +148,8 @@ def build_files(targets: list[Target], dist: Path, *, is_fast: bool) -> list[Pat
             output = dist / target.folder
             for earlier in output.glob(f"{target.package}*.deb"):
                 earlier.unlink()
-            package = build_package(target, wheel, python, libraries, output, is_fast=is_fast)
+            unpacked = _unpack(target, wheel, Path(directory, target.folder, target.role))
+            package = build_package(target, unpacked, python, libraries, output, is_fast=is_fast)
             for file in (package, python.file.copy_into(output), libraries.file.copy_into(output)):
                 print(f"{os.path.relpath(file)} ({file.stat().st_size / 1e6:.1f} MB)", flush=True)
                 files.append(file)

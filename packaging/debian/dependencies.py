@@ -31,7 +31,7 @@ _LAYOUT: Final = 2
 """Raise this when a change to this file changes what the packages contain."""
 _GLIBC: Final = "2_36"
 """The version of Debian 12's C library, as in a manylinux tag."""
-_UNUSED: Final = ("bin", ".lock", "zstandard/_cffi*.so", "pyarrow/tests", "pyarrow/include", "pyarrow/src")
+_UNUSED: Final = ("bin", ".lock", "pyarrow/tests", "pyarrow/include", "pyarrow/src")
 _LICENCE_NAMES: Final = ("licen", "copying", "notice", "edl-", "epl-")
 
 

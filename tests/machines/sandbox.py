@@ -25,7 +25,7 @@ from tidegate_edge.upgrade import installer
 from tidegate_edge.upgrade.installer import Request, State
 
 _BUILD: Final = """
-import pathlib, sys, zipfile, build, deb, dependencies, interpreter, repository
+import pathlib, sys, build, deb, dependencies, interpreter, repository
 dist, architecture, key, program, *versions = sys.argv[1:]
 dist, files = pathlib.Path(dist), []
 for role in deb.EXTRAS:
@@ -39,12 +39,12 @@ for role in deb.EXTRAS:
         deb.pack(dist / name, fields, needed[-1].file, is_fast=True)
         files.append(needed[-1].file)
     for version in versions:
-        with zipfile.ZipFile(dist / "tiny.whl", "w") as wheel:
-            wheel.writestr(f"tidegate-{version}.dist-info/METADATA", f"Name: t\\nLicense: MIT\\nVersion: {version}")
-            wheel.writestr(f"tidegate-{version}.dist-info/RECORD", "")
-            wheel.writestr("tidegate_cli/after_upgrade.py", "")
-            wheel.writestr("tidegate_cli/commands.py", f"def main(): print({version!r})")
-        files.append(build.build_package(target, dist / "tiny.whl", *needed, dist, is_fast=True))
+        code = dist / "code" / version
+        deb.write(code / f"tidegate-{version}.dist-info/METADATA", f"Name: t\\nLicense: MIT\\nVersion: {version}")
+        deb.write(code / f"tidegate-{version}.dist-info/RECORD", "")
+        deb.write(code / "tidegate_cli/after_upgrade.py", "")
+        deb.write(code / "tidegate_cli/commands.py", f"def main(): print({version!r})")
+        files.append(build.build_package(target, code, *needed, dist, is_fast=True))
 repository.publish(dist / "apt", files, key)
 """
 _INTERPRETER: Final = """#!/bin/sh
