@@ -21,6 +21,9 @@ SITE_COMMANDS: Final = (
 )
 """The modules in `tidegate_cli.commands` with the commands that the manual uses at a site."""
 
+UNUSED_LIBRARIES: Final = frozenset({"markdown-it-py", "mdurl", "pygments", "rich"})
+"""Typer requires these distributions, but no command at a site draws with them."""
+
 _PROGRAMS: Final = (
     "tidegate.__main__",
     "tidegate_cli.after_upgrade",

@@ -33,7 +33,6 @@ HEAVY = (
     "tidegate_sim",
     "tidegate_wire.kafka",
     "tidegate_wire.mqtt",
-    "zstandard",
 )
 
 
@@ -131,7 +130,7 @@ def test_a_part_starts_without_what_its_libraries_load_for_others(arguments: lis
 def test_a_missing_package_is_one_line_that_says_what_to_install(command: str) -> None:
     script = (
         "import sys, tidegate_cli.commands\n"
-        "for name in ('kio', 'aiosqlite', 'paho', 'crc32c', 'zstandard'):\n    sys.modules[name] = None\n"
+        "for name in ('kio', 'aiosqlite', 'paho', 'crc32c'):\n    sys.modules[name] = None\n"
         "tidegate_cli.commands.main()\n"
     )
     needed = {

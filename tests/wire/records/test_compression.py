@@ -5,6 +5,7 @@ Also tests an edge without cramjam.
 
 import contextlib
 import gzip
+import random
 import subprocess
 import sys
 import tracemalloc
@@ -20,7 +21,13 @@ from hypothesis import strategies as st
 
 from tests.wire.records.batches import wrap
 from tidegate_wire.records import BatchError, CodecMissing, Compression, MalformedRecords, RecordsTooLarge, read_records
-from tidegate_wire.records.compression import compress_zstd, decompress
+from tidegate_wire.records.compression import (
+    compress_zstd,
+    decompress,
+    decompress_portable_zstd,
+    pad_zstd,
+    portable_zstd_bytes,
+)
 from tidegate_wire.records.header import Buffer
 
 LIMIT = 8 * 1024 * 1024
@@ -109,6 +116,57 @@ def test_a_bomb_is_refused_without_taking_its_memory(form: str) -> None:
 def test_an_announced_size_is_not_believed(codec: Compression, header: bytes) -> None:
     with pytest.raises(MalformedRecords):
         decompress(codec, header, LIMIT)
+
+
+def _zstd(data: bytes, **parameters: int) -> bytes:
+    chosen = zstandard.ZstdCompressionParameters(**{"write_content_size": True, **parameters})
+    return zstandard.ZstdCompressor(compression_params=chosen).compress(data)
+
+
+def _with_window(frame: bytes, descriptor: int) -> bytes:
+    return frame[:5] + bytes([descriptor]) + frame[6:]
+
+
+@pytest.mark.parametrize("size", [1, 255, 256, 2_000, 65_791, 65_792, 3_000_000])
+def test_zstd_frames_with_each_form_of_header_pass_between_both_libraries(size: int) -> None:
+    data = (b"some records, " * size)[:size]
+    for frame in (compress_zstd(data), _zstd(data), _zstd(data, window_log=10, write_checksum=True)):
+        longer = pad_zstd(frame, 30)
+        assert portable_zstd_bytes(longer) == size
+        assert decompress_portable_zstd(longer) == zstandard.decompress(longer) == data
+
+
+def test_a_zstd_window_may_have_8_mib_and_no_more() -> None:
+    data, largest = bytes(200_000), 13 << 3
+    sized, streamed = _zstd(data, window_log=10), _zstd_without_size(data)
+    assert zstandard.get_frame_parameters(_with_window(sized, largest)).window_size == 8 * 2**20
+    assert decompress_portable_zstd(_with_window(sized, largest)) == data
+    assert decompress(Compression.ZSTD, _with_window(streamed, largest), LIMIT) == data
+    with pytest.raises(MalformedRecords, match="a window of 9437184 bytes"):
+        portable_zstd_bytes(_with_window(sized, largest + 1))
+    with pytest.raises(MalformedRecords, match="too much memory"):
+        decompress(Compression.ZSTD, _with_window(streamed, largest + 1), LIMIT)
+
+
+def test_a_frame_that_states_its_size_is_read_whatever_its_window_is() -> None:
+    data = bytes(200_000)
+    assert decompress(Compression.ZSTD, _with_window(_zstd(data, window_log=10), 20 << 3), LIMIT) == data
+
+
+@pytest.mark.parametrize("distance", [400_000, 500_000, 1_000_000])
+def test_a_frame_that_refers_to_bytes_outside_its_window_is_not_portable(distance: int) -> None:
+    data = random.Random(1).randbytes(distance) * 2 + bytes(2**21)
+    frame = _with_window(_zstd(data, window_log=21, enable_ldm=True), 7 << 3)  # it claims 128 KiB
+    assert zstandard.decompress(frame) == data
+    with pytest.raises(MalformedRecords):
+        decompress_portable_zstd(frame)
+
+
+def test_a_zstd_stream_may_have_skippable_frames_but_not_thousands_of_frames() -> None:
+    skippable, frame = b"\x50\x2a\x4d\x18\x01\0\0\0x", _zstd_without_size(b"a")
+    assert decompress(Compression.ZSTD, skippable + frame * 1_023, LIMIT) == b"a" * 1_023
+    with pytest.raises(MalformedRecords, match="more than 1024 frames"):
+        decompress(Compression.ZSTD, frame * 1_025, LIMIT)
 
 
 @pytest.mark.parametrize("form", FORMS)

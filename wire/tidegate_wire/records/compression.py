@@ -1,16 +1,15 @@
 """Compresses and decompresses record batches with every Kafka codec.
 
-The input is untrusted, so each codec stops at a limit on its output before allocating memory for it. zstandard is
-always installed, and gzip is in the standard library. snappy and LZ4 need cramjam, which an edge does not install.
+The input is untrusted, so each codec stops at a limit on its output before allocating memory for it. zstd and gzip
+are in the standard library. snappy and LZ4 need cramjam, which an edge does not install.
 """
 
 import struct
 import zlib
 from collections.abc import Callable, Iterator
+from compression import zstd
 from types import ModuleType
-from typing import Final
-
-import zstandard
+from typing import Final, NamedTuple
 
 from tidegate_wire.extras import install_command
 from tidegate_wire.records.errors import CodecMissing, MalformedRecords, RecordsTooLarge
@@ -19,8 +18,18 @@ from tidegate_wire.records.header import Buffer, Compression
 ZSTD_LEVEL_DEFAULT: Final = 3
 """zstd's own default: about 300 MB/s on one core, and most of what higher levels save."""
 
-_ZSTD_WINDOW_BYTES_MAX: Final = 8 * 1024 * 1024
+_ZSTD_MAGIC: Final = b"\x28\xb5\x2f\xfd"
+_ZSTD_WINDOW_LOG_MAX: Final = 23
+_ZSTD_WINDOW_BYTES_MAX: Final = 2**_ZSTD_WINDOW_LOG_MAX
 """What RFC 8878 asks every decoder to support; a frame that wants more memory than this is refused."""
+_ZSTD_LIMITED_WINDOW: Final[dict[int, int]] = {zstd.DecompressionParameter.window_log_max: _ZSTD_WINDOW_LOG_MAX}
+_ZSTD_ANY_WINDOW: Final[dict[int, int]] = {
+    zstd.DecompressionParameter.window_log_max: zstd.DecompressionParameter.window_log_max.bounds()[1]
+}
+"""For a frame that states its size. The decoder allocates no more than that size, whatever the window is."""
+_ZSTD_FRAMES_MAX: Final = 1_024
+"""Producers write one frame. Each further one needs a new decoder, so a batch of tiny frames would take seconds."""
+_ZSTD_BLOCK_BYTES_MAX: Final = 128 * 1024
 _ZSTD_BLOCK_HEAD_BYTES: Final = 3
 _ZSTD_BLOCK_RLE: Final = 1
 _ZSTD_BLOCK_COMPRESSED: Final = 2
@@ -56,10 +65,19 @@ _LZ4_FLAG_CONTENT_CHECKSUM: Final = 0x04
 _LZ4_FLAG_DICTIONARY: Final = 0x01
 _LZ4_BLOCK_BYTES_MAX: Final = {4: 64 * 1024, 5: 256 * 1024, 6: 1024 * 1024, 7: 4 * 1024 * 1024}
 
-_spare_decompressors: Final[list[zstandard.ZstdDecompressor]] = []
-"""Creating a decompressor takes longer than decompressing a small batch, and threads must not share one."""
-_spare_compressors: Final[list[zstandard.ZstdCompressor]] = []
-"""The same holds for compressors. One that has had a large batch is not kept, because it would keep its memory."""
+_spare_compressors: Final[list[zstd.ZstdCompressor]] = []
+"""Creating a compressor takes longer than compressing a small batch, and threads must not share one.
+
+One that has had a large batch is not kept, because it would keep its memory.
+"""
+
+
+class _ZstdHeader(NamedTuple):
+    """The fields of a frame's header (RFC 8878, section 3.1.1.1). The library reports only the content size."""
+
+    size_bytes: int
+    content_bytes: int | None
+    window_bytes: int
 
 
 def compress_zstd(data: bytes, level: int = ZSTD_LEVEL_DEFAULT) -> bytes:
@@ -69,8 +87,8 @@ def compress_zstd(data: bytes, level: int = ZSTD_LEVEL_DEFAULT) -> bytes:
     try:
         compressor = spares.pop()
     except IndexError:
-        compressor = zstandard.ZstdCompressor(level=level)
-    frame = compressor.compress(data)
+        compressor = zstd.ZstdCompressor(level)
+    frame = compressor.compress(data, zstd.ZstdCompressor.FLUSH_FRAME)
     spares.append(compressor)
     return frame
 
@@ -121,7 +139,7 @@ def pad_gzip(member: Buffer, extra_bytes: int) -> bytes:
 
 def pad_zstd(frame: Buffer, extra_bytes: int) -> bytes:
     """Lengthen a zstd frame by up to `extra_bytes` of empty blocks, whose headers are all zeros (RFC 8878, 3.1.1.2)."""
-    start = zstandard.frame_header_size(frame)
+    start = _zstd_header(frame).size_bytes
     return b"".join((frame[:start], bytes(extra_bytes - extra_bytes % _ZSTD_BLOCK_HEAD_BYTES), frame[start:]))
 
 
@@ -144,11 +162,11 @@ def decompressed_bytes_max(codec: int, data: Buffer) -> int:
     """
     try:
         if codec == Compression.ZSTD:
-            stated: int = zstandard.frame_content_size(data)
-            return stated if stated >= 0 else _zstd_output_bytes_max(data)
+            stated = _zstd_content_bytes(data)
+            return _zstd_output_bytes_max(data) if stated is None else stated
         if codec == Compression.LZ4:
             return _lz4_output_bytes_max(memoryview(data))
-    except zstandard.ZstdError, MalformedRecords:
+    except MalformedRecords:
         return len(data)
     if codec == Compression.GZIP:
         return int.from_bytes(data[-4:], "little")
@@ -157,11 +175,11 @@ def decompressed_bytes_max(codec: int, data: Buffer) -> int:
 
 def _zstd_output_bytes_max(data: Buffer) -> int:
     """Return the most bytes that a zstd frame can hold, from its block headers (RFC 8878, section 3.1.1.2)."""
-    total, position, is_last = 0, zstandard.frame_header_size(data), False
+    total, position, is_last = 0, _zstd_header(data).size_bytes, False
     while position < len(data) and not is_last:
         head = int.from_bytes(data[position : position + _ZSTD_BLOCK_HEAD_BYTES], "little")
         is_last, kind, size_bytes = bool(head & 1), head >> 1 & 3, head >> 3
-        total += zstandard.BLOCKSIZE_MAX if kind == _ZSTD_BLOCK_COMPRESSED else size_bytes
+        total += _ZSTD_BLOCK_BYTES_MAX if kind == _ZSTD_BLOCK_COMPRESSED else size_bytes
         position += _ZSTD_BLOCK_HEAD_BYTES + (1 if kind == _ZSTD_BLOCK_RLE else size_bytes)
     return total
 
@@ -172,36 +190,54 @@ def portable_zstd_bytes(data: Buffer) -> int:
     Raises:
         MalformedRecords: the frame does not state its size, or needs more memory than every decoder has.
     """
-    return _portable_frame(data).content_size
+    return _portable_frame(data)[0]
 
 
-def _portable_frame(data: Buffer) -> zstandard.FrameParameters:
-    try:
-        frame = zstandard.get_frame_parameters(data)
-    except zstandard.ZstdError as error:
-        raise MalformedRecords(f"zstd: {error}") from error
-    if data[:4] != zstandard.FRAME_HEADER or frame.content_size in (0, zstandard.CONTENTSIZE_UNKNOWN):
+def _portable_frame(data: Buffer) -> tuple[int, int]:
+    """Return the sizes of the content and of the window."""
+    _, content_bytes, window_bytes = _zstd_header(data)
+    if not content_bytes:
         raise MalformedRecords("zstd: the records are not in a frame that states its size")
-    if frame.window_size > _ZSTD_WINDOW_BYTES_MAX:
-        raise MalformedRecords(f"zstd: a window of {frame.window_size} bytes; the limit is {_ZSTD_WINDOW_BYTES_MAX}")
-    return frame
+    if window_bytes > _ZSTD_WINDOW_BYTES_MAX:
+        raise MalformedRecords(f"zstd: a window of {window_bytes} bytes; the limit is {_ZSTD_WINDOW_BYTES_MAX}")
+    return content_bytes, window_bytes
+
+
+def _zstd_content_bytes(data: Buffer) -> int | None:
+    """Return the size that the first frame states, if it does. The library checks the whole header for that."""
+    try:
+        return zstd.get_frame_info(data).decompressed_size
+    except zstd.ZstdError as error:
+        raise MalformedRecords("zstd: the records do not start with a frame header") from error
+
+
+def _zstd_header(data: Buffer) -> _ZstdHeader:
+    content_bytes = _zstd_content_bytes(data)
+    if data[:4] != _ZSTD_MAGIC:
+        raise MalformedRecords("zstd: the records start with a skippable frame")
+    flags = data[4]
+    size_bytes = 5 + (0, 1, 2, 4)[flags & 3] + (0, 2, 4, 8)[flags >> 6]  # with the dictionary id and the content size
+    if flags & 0x20:  # a single segment has no window descriptor, and its content size takes at least one byte
+        return _ZstdHeader(size_bytes + (flags < 0x40), content_bytes, content_bytes or 0)
+    exponent, eighths = divmod(data[5], 8)
+    return _ZstdHeader(size_bytes + 1, content_bytes, (8 + eighths) << (7 + exponent))
 
 
 def decompress_portable_zstd(data: Buffer) -> bytes:
     """Decompress exactly one frame that every Kafka client can read. The caller has limited `portable_zstd_bytes`.
 
+    A match may not reach further back than the frame's window. If one does, Java's client, which decodes a stream,
+    fails or gets other bytes than librdkafka, which decodes into one buffer. Python also decodes a stream, so a copy of
+    the frame whose window holds all the content shows what librdkafka would get.
+
     Raises:
         MalformedRecords: it is damaged, or bytes follow it.
     """
-    frame = _portable_frame(data)
-    records = _unzstd(data, frame.content_size)
-    if frame.content_size > frame.window_size:
-        # Java decompresses as a stream, which fails where a match reaches further back than the window.
-        try:
-            streamed = zstandard.ZstdDecompressor().decompressobj().decompress(data)
-        except zstandard.ZstdError as error:
-            raise MalformedRecords(f"zstd: {error}") from error
-        if streamed != records:
+    content_bytes, window_bytes = _portable_frame(data)
+    records = _unzstd(data, content_bytes)
+    if content_bytes > window_bytes:
+        descriptor = (content_bytes.bit_length() - 10) << 3
+        if _unzstd(b"".join((data[:5], bytes([descriptor]), data[6:])), content_bytes) != records:
             raise MalformedRecords("zstd: the frame refers to bytes outside its window")
     return records
 
@@ -231,38 +267,34 @@ def _gunzip(data: Buffer, bytes_max: int) -> bytes:
 
 
 def _unzstd(data: Buffer, bytes_max: int) -> bytes:
+    """Decompress one frame that states its size, or any frames of a stream, as Kafka's Java client writes them."""
+    content_bytes = _zstd_content_bytes(data)
     try:
-        content_bytes = zstandard.frame_content_size(data)  # -1 where the frame does not say
+        if not content_bytes:
+            return _unzstd_stream(memoryview(data), bytes_max)
         if content_bytes > bytes_max:
             raise _too_large(bytes_max)
-        if content_bytes > 0:
-            return _unzstd_frame(data, bytes_max)
-        return _unzstd_stream(data, bytes_max)
-    except zstandard.ZstdError as error:
+        decompressor = zstd.ZstdDecompressor(options=_ZSTD_ANY_WINDOW)
+        records = decompressor.decompress(data, content_bytes + 1)
+    except zstd.ZstdError as error:
         raise MalformedRecords(f"zstd: {error}") from error
-
-
-def _unzstd_frame(data: Buffer, bytes_max: int) -> bytes:
-    try:
-        decompressor = _spare_decompressors.pop()
-    except IndexError:
-        decompressor = zstandard.ZstdDecompressor(max_window_size=_ZSTD_WINDOW_BYTES_MAX)
-    records = decompressor.decompress(data, max_output_size=bytes_max, allow_extra_data=False)
-    _spare_decompressors.append(decompressor)
+    if not decompressor.eof or decompressor.unused_data or len(records) != content_bytes:
+        raise MalformedRecords("zstd: the records are not exactly one frame of the stated size")
     return records
 
 
-def _unzstd_stream(data: Buffer, bytes_max: int) -> bytes:
-    decompressor = zstandard.ZstdDecompressor(max_window_size=_ZSTD_WINDOW_BYTES_MAX)  # it keeps its window's memory
+def _unzstd_stream(view: memoryview, bytes_max: int) -> bytes:
     pieces: list[bytes] = []
     room = bytes_max
-    with decompressor.stream_reader(data, read_across_frames=True) as stream:
-        while piece := stream.read(min(_CHUNK_BYTES, room + 1)):
-            room -= len(piece)
-            if room < 0:
-                raise _too_large(bytes_max)
-            pieces.append(piece)
-    return b"".join(pieces)
+    for _ in range(_ZSTD_FRAMES_MAX):
+        frame_bytes = zstd.get_frame_size(view)  # it raises if the frame is truncated
+        decompressor = zstd.ZstdDecompressor(options=_ZSTD_LIMITED_WINDOW)
+        pieces.append(decompressor.decompress(view[:frame_bytes], room + 1))
+        if (room := room - len(pieces[-1])) < 0:
+            raise _too_large(bytes_max)
+        if not (view := view[frame_bytes:]):
+            return b"".join(pieces)
+    raise MalformedRecords(f"zstd: more than {_ZSTD_FRAMES_MAX} frames")
 
 
 def _unsnappy(data: Buffer, bytes_max: int) -> Buffer:
