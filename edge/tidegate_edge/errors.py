@@ -7,6 +7,7 @@ TidegateError
 +-- ConfigError
 |   +-- EventLogInUse     exit code 2: another edge runs on the same data directory
 |   +-- EventLogTooNew    exit code 2: a later version of Tidegate wrote the log
+|   +-- EventLogNeedsRoom exit code 2: the conversion of a log of format 1 needs more space, or a higher limit
 |   +-- WrongEdge         exit code 2: the log belongs to an edge of another name
 +-- IntegrityError
     +-- EventLogDamaged   exit code 5: the file is not a healthy event log
@@ -35,6 +36,10 @@ class EventLogInUse(ConfigError):  # noqa: N818  # says what happened
 
 class EventLogTooNew(ConfigError):  # noqa: N818  # says what happened
     """The event log has a schema that this version does not know."""
+
+
+class EventLogNeedsRoom(ConfigError):  # noqa: N818  # says what happened
+    """The events of an earlier format can't be converted within the disk's space and the backlog's limits."""
 
 
 class WrongEdge(ConfigError):  # noqa: N818  # says what happened

@@ -6,6 +6,7 @@ from contextlib import closing
 
 from tests.edge.support import EDGE
 from tidegate_edge.event_log.opening import FILE_NAME
+from tidegate_edge.event_log.storage import format1
 
 SCHEMA = f"""
 PRAGMA page_size = 4096; PRAGMA auto_vacuum = INCREMENTAL; PRAGMA journal_mode = WAL; BEGIN;
@@ -35,3 +36,10 @@ def write_format1(directory, events, *, first=1, cuts=()):
         for number, (start, last) in enumerate(cuts, 1):
             values = (number, number, start, last, start - first, last - start + 1)
             connection.execute("INSERT INTO batches VALUES (?, ?, 'events', 0, 0, ?, ?, 7, 0, ?, ?, 100, 1)", values)
+
+
+def migrate_only(directory):
+    """Give the log today's tables without converting its rows, as a power cut may leave it."""
+    with closing(sqlite3.connect(directory / FILE_NAME)) as connection, connection:
+        connection.execute("BEGIN")
+        format1.migrate(connection, EDGE)

@@ -7,7 +7,7 @@ import shutil
 import pytest
 
 from tests.edge.courier import Core, Courier, crashed, drained
-from tests.edge.format1 import write_format1
+from tests.edge.format1 import migrate_only, write_format1
 from tests.edge.logs import EVENTS, TakeNotes, fill, flip
 from tests.edge.support import EDGE, event, open_log, stored
 from tests.support.seeds import seeded
@@ -98,8 +98,7 @@ async def test_damage_in_a_large_log_ends_it_when_it_is_read_and_is_mended_by_th
 async def test_rows_of_format_1_are_salvaged_too(tmp_path, is_migrated):
     write_format1(tmp_path, [event(n) for n in range(1, EVENTS + 1)], cuts=[(1, 5)])
     if is_migrated:
-        async with open_log(tmp_path):
-            pass
+        migrate_only(tmp_path)
     content = bytearray((tmp_path / FILE_NAME).read_bytes())
     start = content.index(event(300).payload) // 4096 * 4096
     content[start : start + 4096] = bytes(4096)
@@ -107,13 +106,10 @@ async def test_rows_of_format_1_are_salvaged_too(tmp_path, is_migrated):
     assert 0 < await lost_from(tmp_path) < 70
 
 
-async def test_a_garbled_row_of_format_1_does_not_end_every_start(tmp_path):
+async def test_a_garbled_row_of_format_1_costs_only_its_event(tmp_path):
     write_format1(tmp_path, [event(n, headers=(("a", "b"),) if n == 300 else None) for n in range(1, EVENTS + 1)])
     path = tmp_path / FILE_NAME
     path.write_bytes(path.read_bytes().replace(b'[["a"', b'[{"a"'))
-    async with open_log(tmp_path) as log:
-        with pytest.raises(EventLogFailed):
-            await stored(log)
     assert await lost_from(tmp_path) == 1
 
 

@@ -1,4 +1,4 @@
-"""Tests the log's format: records and views, implied batch sets through crashes, and logs that began in format 1."""
+"""Tests the log's format: records and views, and implied batch sets through crashes."""
 
 import json
 import os
@@ -11,13 +11,11 @@ from tests.edge.courier import Core, Courier, crashed, drained
 from tests.edge.format1 import write_format1
 from tests.edge.logs import TakeNotes
 from tests.edge.support import EDGE, burst, event, open_log, query, small_disk
-from tests.support import tmpfs
 from tests.support.seeds import seeded
 from tests.support.waiting import until
 from tidegate_edge.devices.router import Router
 from tidegate_edge.event_log import SettleBatchSet
 from tidegate_edge.event_log.changes import Flush
-from tidegate_edge.event_log.opening import FILE_NAME
 from tidegate_wire.mqtt import ReceivedMessage
 from tidegate_wire.uplink.event import LOSS_STREAM, batch_bytes, property_name
 
@@ -188,27 +186,3 @@ async def test_through_any_crash_each_event_is_in_the_core_once_or_in_a_loss_rec
             assert own == sorted(set(own))
         losses = [json.loads(record.value) for record in core.records[LOSS_STREAM]]
         assert len(sequences) + sum(loss["count"] for loss in losses if loss["stream"] == name) == count
-
-
-async def test_format_1_keeps_its_batches_in_flight_and_leaves_nothing_behind_once_drained(tmp_path):
-    write_format1(tmp_path, [event(n) for n in range(101, 201)], first=101, cuts=[(101, 110), (111, 150)])
-    batches = query(tmp_path, "SELECT * FROM batches")
-    async with open_log(tmp_path) as log:
-        assert query(tmp_path, "SELECT * FROM batches") == batches
-        await log.append([event(201)])
-        assert (await drained(log)).sequences() == list(range(101, 202))
-    async with open_log(tmp_path) as log:
-        assert log.stats.streams["events"].next_sequence == 202
-    assert query(tmp_path, "SELECT name FROM sqlite_master WHERE sql LIKE '%format1%'") == []
-    assert query(tmp_path, "SELECT * FROM pragma_page_size, pragma_user_version") == [(2048, 4)]
-
-
-@pytest.mark.slow
-async def test_format_1_opens_and_drains_on_a_disk_with_no_room_but_its_reserve(tmp_path):
-    with tmpfs.small_disk(tmp_path, 24 * MIB) as disk:
-        write_format1(disk.path, [event(n, payload=bytes(3000)) for n in range(2500)], cuts=[(1, 10)])
-        (disk.path / f"{FILE_NAME}-reserve").write_bytes(bytes(MIB))
-        disk.fill()
-        async with open_log(disk.path, limits=small_disk(reserve_bytes=MIB)) as log:
-            assert (await drained(log)).sequences() == list(range(1, 2501))
-            await log.append([event(0)])

@@ -9,7 +9,6 @@ from types import SimpleNamespace
 import pytest
 
 from tests.edge.command_source import command_source, commanded_edge
-from tests.edge.support import EDGE
 from tests.support.device import Device
 from tests.support.ports import free_port
 from tests.support.waiting import until
@@ -172,7 +171,7 @@ async def test_the_answer_says_when_the_kept_topics_were_silent_during_the_trial
 async def test_a_rare_topic_is_protected_after_a_restart_although_the_log_has_none_of_its_events(source, edge):
     async with edge(backlog_events_max=4, when_full="drop_oldest"):
         await publish(source, "yearly/1", *["meters/1"] * 4)
-        assert list(await recent_topics(source.agent.running.log, EDGE)) == ["meters/1"]
+        assert list(await recent_topics(source.agent.running.log)) == ["meters/1"]
     async with edge():
         assert "does not match yearly/1" in (await source.outcome(send(source, {"forward": ["meters/#"]}))).reason
 

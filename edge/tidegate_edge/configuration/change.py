@@ -49,7 +49,7 @@ class SettingsChange:
 
         `earlier` is from an attempt that a power cut has ended.
         """
-        recent = await recent_topics(vitals.running.log, self._before.id)
+        recent = await recent_topics(vitals.running.log)
         for topic in {*recent, *forwarded.topics, *vitals.running.store.topics}:
             self._topics.take(topic)
             await asyncio.sleep(0)

@@ -33,7 +33,14 @@ from tidegate_edge.configuration.change import SettingsChange
 from tidegate_edge.configuration.stored import REASON_LENGTH_MAX, Stored
 from tidegate_edge.devices.forwarded_topics import ForwardedTopics
 from tidegate_edge.devices.forwarding import some_topics
-from tidegate_edge.errors import EventLogDamaged, EventLogFailed, EventLogInUse, EventLogTooNew, WrongEdge
+from tidegate_edge.errors import (
+    EventLogDamaged,
+    EventLogFailed,
+    EventLogInUse,
+    EventLogNeedsRoom,
+    EventLogTooNew,
+    WrongEdge,
+)
 from tidegate_edge.former_defaults import FORMER_DEFAULTS
 from tidegate_edge.settings import EdgeSettings
 from tidegate_runtime.address import hide_password
@@ -78,7 +85,7 @@ INTEGER_MAX: Final = 2**63 - 1
 """The largest that SQLite and status reports hold."""
 
 _ADDRESSES: Final = frozenset({"listen", "tls_listen", "listen_ws", "listen_wss", "metrics_listen"})
-_LOG_ERRORS: Final = (EventLogDamaged, EventLogFailed, EventLogInUse, EventLogTooNew, WrongEdge)
+_LOG_ERRORS: Final = (EventLogDamaged, EventLogFailed, EventLogInUse, EventLogNeedsRoom, EventLogTooNew, WrongEdge)
 
 SITE_ONLY: Final = frozenset(
     {"id", "join", "commands", "listeners", "allow_anonymous", "tls_require_certificate", "use_username_as_clientid"}

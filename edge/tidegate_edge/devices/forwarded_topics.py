@@ -107,7 +107,7 @@ class ForwardedTopics:
     async def keep_saving(self, log: EventLog, settings: EdgeSettings) -> NoReturn:
         """Write the file whenever it changes, until cancelled. Without a whole file, search the event log first."""
         if not self._is_searched:
-            for topic in await recent_topics(log, settings.id, Forwarding(settings).is_event):
+            for topic in await recent_topics(log, Forwarding(settings).is_event):
                 self.note(topic)
             self._is_searched = True
         await self.save()

@@ -54,7 +54,6 @@ class EventLog:
     def __init__(
         self,
         directory: Path,
-        edge: str,
         lock: DirectoryLock | None,
         database: Database,
         committer: Committer,
@@ -95,7 +94,6 @@ class EventLog:
         self._warned: set[str] = set()
         self._budget_warning_due_s = 0.0
         self._note_refusing()
-        self._edge = edge
         self._directory = directory
         self._lock = lock
         self._database = database
@@ -137,7 +135,7 @@ class EventLog:
                 suspect(directory)
                 raise failure(error, directory) from error
             raise
-        return cls(directory, edge, lock, database, committer, reader=reader)
+        return cls(directory, lock, database, committer, reader=reader)
 
     @property
     def batches(self) -> tuple[RecordedBatch, ...]:
@@ -359,7 +357,7 @@ class EventLog:
             return convert(planned[:rows_max])
 
         def work(connection: sqlite3.Connection) -> T | None:
-            rows = runs.read(connection, self._edge, state, first, last, rows_max=rows_max, bytes_max=bytes_max)
+            rows = runs.read(connection, state, first, last, rows_max=rows_max, bytes_max=bytes_max)
             return convert(rows) if rows else None
 
         return await self._read(work)
@@ -375,7 +373,7 @@ class EventLog:
         state = self.stats.streams[stream]
 
         def work(connection: sqlite3.Connection) -> T | None:
-            rows = kept.read(connection, self._edge, state, first, last, rows_max=rows_max, bytes_max=bytes_max)
+            rows = kept.read(connection, state, first, last, rows_max=rows_max, bytes_max=bytes_max)
             return convert(rows) if rows else None
 
         return await self._read(work) if state.kept_events else None

@@ -127,9 +127,14 @@ def open_log(
     """Create what is missing and load the log's state. Call `check_log` first.
 
     A stream that is no longer configured keeps its queue, and its events are still forwarded.
+
+    Raises:
+        EventLogNeedsRoom: see `format1.convert`.
     """
     _with_reserve(lambda: _prepare(connection, edge, streams), path, limits)
-    committer = Committer(connection, path, edge, load(connection, edge), limits)
+    if format1.unconverted(connection, state := _load(connection)):
+        format1.convert(connection, path, edge, state, limits)
+    committer = Committer(connection, path, edge, load(connection), limits)
     committer.prepare_files()
     for stream in committer.state.streams.values():
         if not stream.kept_events:  # there can be some from before a downgrade
@@ -138,20 +143,26 @@ def open_log(
             stream.stored_bytes = None
         elif stream.stored_bytes is None:
             stream.stored_bytes = runs.stored_bytes(connection, stream, stream.weighed_from)
-    assume_implied_batch_sets(connection, edge, committer)
+    assume_implied_batch_sets(connection, committer)
     return committer
 
 
-def load(connection: sqlite3.Connection, edge: str) -> LogState:
-    """Load the log's state, and begin a new epoch in it."""
-    return begin_epochs(connection, edge, _load(connection))
+def load(connection: sqlite3.Connection) -> LogState:
+    """Load the log's state, and begin a new epoch in it.
+
+    Raises:
+        sqlite3.DatabaseError: it is damaged, or has events that only a start with a writable disk can convert.
+    """
+    if format1.unconverted(connection, state := _load(connection)):
+        raise sqlite3.DatabaseError("its events of format 1 are not converted yet")
+    return begin_epochs(connection, state)
 
 
-def assume_implied_batch_sets(connection: sqlite3.Connection, edge: str, committer: Committer) -> None:
+def assume_implied_batch_sets(connection: sqlite3.Connection, committer: Committer) -> None:
     """Add the batch sets that the stored plans imply, because the previous process may have built and sent them."""
     for stream in committer.state.streams.values():
         if (plan := stream.plan) is not None:
-            rows = runs.read(connection, edge, stream, stream.first_unbatched, runs.UNLIMITED)
+            rows = runs.read(connection, stream, stream.first_unbatched, runs.UNLIMITED)
             if len(rows) != stream.unbatched:
                 raise Damage(f"{stream.name} has {len(rows)} of its {stream.unbatched} unbatched events")
             implied = AddBatchSet(
@@ -176,13 +187,18 @@ def verify(connection: sqlite3.Connection) -> int:
     (finding,) = connection.execute("PRAGMA quick_check(1)").fetchone()
     if finding != "ok":
         raise Damage(finding)
+    (edge,) = connection.execute("SELECT coalesce(max(value), '') FROM meta WHERE key = 'edge'").fetchone()
     if _version(connection) == 1:
         names = connection.execute("SELECT name FROM streams").fetchall()
-        return sum(connection.execute(f'SELECT count(*) FROM "stream_{name}"').fetchone()[0] for (name,) in names)
+        return sum(format1.count(connection, edge, f"stream_{name}") for (name,) in names)
     state = _load(connection)
     read_notes(connection)
-    for stream in state.streams.values():
-        runs.verify(connection, stream)
+    counts = {name: runs.verify(connection, stream) for name, stream in state.streams.items()}
+    for table, stream in format1.unconverted(connection, state).items():
+        counts[stream.name] += format1.count(connection, edge, table, stream.first_kept)
+    for name, stream in state.streams.items():
+        if counts[name] != stream.events:
+            raise Damage(f"{name} has {counts[name]} of its {stream.events} events")
     return state.events
 
 
@@ -265,9 +281,6 @@ def _prepare(connection: sqlite3.Connection, edge: str, streams: Sequence[str]) 
         elif version < SCHEMA_VERSION:  # later formats only add to formats 2 and 3
             connection.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
         queues = dict(connection.execute("SELECT stream, id FROM queues"))
-        for queue in queues.values():
-            if not format1.last_sequence(connection, queue):
-                connection.execute(f"DROP TABLE IF EXISTS format1_{queue}")
         for name in streams:
             if name not in queues:
                 queues[name] = len(queues) + 1
@@ -313,9 +326,8 @@ def _load(connection: sqlite3.Connection) -> LogState:
         stream.head = unpack_runs(name, kept_runs.get(name, b"") + data)
         state.head = {**state.head, name: (queue, name, text, crc)}
     for stream in state.streams.values():
-        stream.format1_last = format1.last_sequence(connection, stream.queue)
         (last,) = execute(f"SELECT max(last_sequence) FROM runs_{stream.queue}").fetchone()
-        stream.stored_last = last or stream.format1_last
+        stream.stored_last = last or 0
         stream.event_bytes = stream.event_bytes or state.log_bytes // max(1, state.events)
         kept.load(connection, stream)
         acknowledged.load(connection, stream)

@@ -86,7 +86,7 @@ class _Drop:
         sequence, body = rows.sequences[at], rows.bodies[at]
         self._sequences.append(sequence)
         stream = self._transaction.state.streams[self.name]
-        if (topic := birth_topic(body)) and sequence > max(stream.format1_last, stream.delivered_last):
+        if (topic := birth_topic(body)) and sequence > stream.delivered_last:
             return self._births.keep(topic, rows.pick([at]))
         return (body,)
 

@@ -97,7 +97,6 @@ class StreamState:
     swept: int = 0
     stored_last: int = 0
     """The tables have rows that end above `swept`, up to here."""
-    format1_last: int = 0
     stored_bytes: int | None = None
     """The size of the rows that end at `weighed_from` or later. It is only counted where a limit depends on it."""
     weighed_from: int = 0

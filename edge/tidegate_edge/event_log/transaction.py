@@ -186,9 +186,7 @@ class Transaction:
         bytes_max: int = runs.UNLIMITED,
     ) -> Rows:
         """Events as of this transaction."""
-        return runs.read(
-            self.connection, self._encoder.edge, stream, first, last, rows_max=rows_max, bytes_max=bytes_max
-        )
+        return runs.read(self.connection, stream, first, last, rows_max=rows_max, bytes_max=bytes_max)
 
     def remove(self, stream: StreamState, first: int, last: int, but: Rows = NO_ROWS) -> int:
         """Take events out of the middle of a stream; returns how many went."""
@@ -198,8 +196,7 @@ class Transaction:
 
     def keeps(self, stream: StreamState) -> bool:
         """Whether the events that the core acknowledges now are kept."""
-        is_wanted = self.limits.policy(stream.name).keep_delivered_ms > 0
-        return stream.kept_events > 0 or (is_wanted and stream.first_kept > stream.format1_last)
+        return stream.kept_events > 0 or self.limits.policy(stream.name).keep_delivered_ms > 0
 
     def note_delivered(self, stream: StreamState, count: int, last: int) -> None:
         """Count events that the core has acknowledged, before `first_kept` moves. `last` is their highest sequence."""
@@ -224,8 +221,7 @@ class Transaction:
         bytes_max: int = runs.UNLIMITED,
     ) -> Rows:
         """Kept events as of this transaction; see `kept.read`."""
-        edge = self._encoder.edge
-        return kept.read(self.connection, edge, stream, first, last, rows_max=rows_max, bytes_max=bytes_max)
+        return kept.read(self.connection, stream, first, last, rows_max=rows_max, bytes_max=bytes_max)
 
     def rewind(self, stream: StreamState, first: int) -> int:
         """Make the kept events from `first` on backlog again, and return how many they are.
@@ -277,7 +273,7 @@ class Transaction:
             gone = min(first - 1, stream.stored_last) - stream.swept
             if gone > 0 and (at_once or is_weighed or gone >= SWEEP_EVENTS or first > stream.stored_last):
                 stream = self.stream(known.name)
-                self._add(*runs.sweeping(stream))
+                self._add(runs.sweeping(stream))
                 stream.swept, self.has_swept = first - 1, True
 
     def _weigh(self, stream: StreamState) -> None:

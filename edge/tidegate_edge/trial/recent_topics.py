@@ -22,7 +22,7 @@ _STEP_BYTES: Final = 512 * 1024
 
 
 async def recent_topics(
-    log: EventLog, edge: str, is_wanted: Callable[[str], bool] = lambda _topic: True
+    log: EventLog, is_wanted: Callable[[str], bool] = lambda _topic: True
 ) -> dict[str, tuple[int, int]]:
     """Return each wanted topic, with the receive times of its first and its last event."""
     topics, times_ms = Topics(), dict[str, tuple[int, int]]()
@@ -31,7 +31,7 @@ async def recent_topics(
         for stream in streams:
             oldest = max(stream.first_delivered, stream.next_sequence - EVENTS_MAX // len(streams))
             for last in range(stream.next_sequence - 1, oldest - 1, -_STEP_EVENTS):
-                for topic, time_ms in await log.query(partial(_read, edge, stream, last)):
+                for topic, time_ms in await log.query(partial(_read, stream, last)):
                     if is_wanted(topic):
                         topics.note(topic)
                     if topic in topics:
@@ -40,9 +40,9 @@ async def recent_topics(
     return times_ms
 
 
-def _read(edge: str, stream: StreamState, last: int, connection: sqlite3.Connection) -> list[tuple[str, int]]:
+def _read(stream: StreamState, last: int, connection: sqlite3.Connection) -> list[tuple[str, int]]:
     try:
-        rows = runs.read(connection, edge, stream, last - _STEP_EVENTS + 1, last, bytes_max=_STEP_BYTES, with_kept=True)
+        rows = runs.read(connection, stream, last - _STEP_EVENTS + 1, last, bytes_max=_STEP_BYTES, with_kept=True)
     except sqlite3.DatabaseError:  # damage to events that were delivered must not stop the log
         return []
     return [(topic.decode(), int(received)) for _, _, _, topic, _, received, *_ in map(decode_body, rows.bodies)]

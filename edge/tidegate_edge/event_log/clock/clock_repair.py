@@ -150,7 +150,7 @@ class CorrectTimes(Change[tuple[int, bool]]):
     def apply(self, transaction: Transaction) -> tuple[int, bool]:
         """Return the last sequence that was checked, and whether later events may need a correction too."""
         known, spans = transaction.state.streams[self.stream], transaction.state.clock_spans
-        first = max(known.first_unbatched, known.format1_last + 1, known.delivered_last + 1)
+        first = max(known.first_unbatched, known.delivered_last + 1)
         rows = transaction.read(known, first, runs.UNLIMITED, bytes_max=max(STEP_BYTES_MIN, self.size_bytes))
         if not rows:
             return first - 1, True

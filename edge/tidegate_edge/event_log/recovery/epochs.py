@@ -28,7 +28,7 @@ _SALT: Final = "SELECT CAST(value AS BLOB) FROM meta WHERE key = 'epoch_salt' AN
 _NAME_BYTES: Final = 8
 
 
-def begin_epochs(connection: sqlite3.Connection, edge: str, state: LogState) -> LogState:
+def begin_epochs(connection: sqlite3.Connection, state: LogState) -> LogState:
     """Begin an epoch in each stream of a log that was just loaded. The disk learns of it with the first change."""
     for stream in state.streams.values():
         last = stream.next_sequence - 1
@@ -36,7 +36,7 @@ def begin_epochs(connection: sqlite3.Connection, edge: str, state: LogState) -> 
         epochs = [Epoch(*values) for values in stored_meta(connection, f"epochs {stream.name}")]
         # Written by a version without epochs; the name is chosen so that copies of the log agree.
         if not epochs and stream.events:
-            newest = b"".join(runs.read(connection, edge, stream, last, last).bodies) or secrets.token_bytes()
+            newest = b"".join(runs.read(connection, stream, last, last).bodies) or secrets.token_bytes()
             newest += b"".join(salt for (salt,) in connection.execute(_SALT))
             epochs = [Epoch(hashlib.sha256(newest).digest()[:_NAME_BYTES].hex(), stream.first_kept, last)]
         _begin(state, stream, [epoch for epoch in epochs if epoch.last >= stream.first_delivered], last + 1)
@@ -116,7 +116,6 @@ class Renumber(Change[int]):
             transaction.remove(stream, rows.sequences[0], rows.sequences[-1])
             moved = rows.renumbered([sequence + shift for sequence in rows.sequences])
             runs.put_back(transaction.connection, stream, moved, transaction.now_ms)
-            stream.format1_last = min(stream.format1_last, last)
             stream.stored_last = max(stream.stored_last, rows.sequences[-1] + shift)
         else:  # last, so that a restart before this point detects the old log and resumes renumbering
             stream.first_unbatched = EventSequence(_oldest(transaction, stream, 0))

@@ -46,8 +46,8 @@ log = structlog.get_logger()
 class _Remaining:
     """Reads the events that have not been removed. The file still has the removed ones."""
 
-    def __init__(self, connection: sqlite3.Connection, edge: str) -> None:
-        self._connection, self._edge = connection, edge
+    def __init__(self, connection: sqlite3.Connection) -> None:
+        self._connection = connection
         self._bounds: defaultdict[str, list[int]] = defaultdict(list)
         """By stream, the sorted sequences at which a removed range begins or has ended."""
 
@@ -61,7 +61,7 @@ class _Remaining:
         while True:
             if (at := bisect_right(bounds, first)) % 2:
                 first = bounds[at]
-            rows = runs.read(self._connection, self._edge, stream, first, last, rows_max=rows_max, bytes_max=bytes_max)
+            rows = runs.read(self._connection, stream, first, last, rows_max=rows_max, bytes_max=bytes_max)
             staying = [at for at, sequence in enumerate(rows.sequences) if bisect_right(bounds, sequence) % 2 == 0]
             if staying or not rows:
                 return rows.pick(staying)
@@ -101,7 +101,7 @@ class _MemoryCommitter(Committer):
         self, connection: sqlite3.Connection, path: Path, edge: str, state: LogState, limits: LogLimits
     ) -> None:
         super().__init__(connection, path, edge, state, limits)
-        self.remaining = _Remaining(connection, edge)
+        self.remaining = _Remaining(connection)
         connection.executescript(
             "PRAGMA temp_store = MEMORY; CREATE TEMP TABLE meta (key TEXT PRIMARY KEY, value);"
             "INSERT INTO temp.meta SELECT * FROM main.meta"
@@ -164,7 +164,7 @@ class ReadOnlyLog(EventLog):
             raise
         absent = {*streams, LOSS_STREAM} - committer.state.streams.keys()
         committer.state.streams |= {name: StreamState(0, name) for name in sorted(absent)}
-        self = cls(directory, edge, lock, database, committer, reader=database)
+        self = cls(directory, lock, database, committer, reader=database)
         self._remaining, self.halted, self.is_readable = committer.remaining, absent, is_readable
         self._failed.set_result(cause)
         return self
@@ -244,10 +244,10 @@ async def _connect(path: Path, edge: str, options: str) -> tuple[Database, _Memo
     def begin(connection: sqlite3.Connection) -> _MemoryCommitter:
         if options == _IN_MEMORY:
             schema.create(connection, edge, is_new_site=False)
-        state = load(connection, edge)
+        state = load(connection)
         check_owner(connection, path, edge)
         committer = _MemoryCommitter(connection, path, edge, state, LogLimits())  # no limit may drop an event
-        assume_implied_batch_sets(connection, edge, committer)
+        assume_implied_batch_sets(connection, committer)
         return committer
 
     database = await Database.open(path, options)

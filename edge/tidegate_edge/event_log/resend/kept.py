@@ -61,7 +61,6 @@ def head_bytes(stream: StreamState) -> int:
 
 def read(
     connection: sqlite3.Connection,
-    edge: str,
     stream: StreamState,
     first: int,
     last: int,
@@ -77,7 +76,7 @@ def read(
     if not stream.kept_events:
         return NO_ROWS
     first, end = max(first, stream.first_delivered), min(last, stream.first_kept - 1)
-    rows = runs.read(connection, edge, stream, first, end, rows_max=rows_max, bytes_max=bytes_max, with_kept=True)
+    rows = runs.read(connection, stream, first, end, rows_max=rows_max, bytes_max=bytes_max, with_kept=True)
     if stream.aside_last < first:
         return rows
     if rows and (len(rows) >= rows_max or rows.size_bytes >= bytes_max):

@@ -1,8 +1,8 @@
 """Reads, inserts and removes a stream's events on disk, with as few SQL steps as possible (ADR 0008).
 
-From oldest to newest, events are in `format1_N` (see `format1`), in `runs_N`, and in the head, of which `StreamState`
-has a copy. Events before `first_kept` have left the backlog. Those from `first_delivered` on are kept (see `kept`), and
-the others count as removed, even if their run has not been deleted yet.
+From oldest to newest, events are in `runs_N` and in the head, of which `StreamState` has a copy. Events before
+`first_kept` have left the backlog. Those from `first_delivered` on are kept (see `kept`), and the others count as
+removed, even if their run has not been deleted yet.
 """
 
 import sqlite3
@@ -11,7 +11,6 @@ from typing import Final
 
 from tidegate_edge.event_log.event import NO_ROWS, RUN_BYTES, Damage, Rows
 from tidegate_edge.event_log.state import StreamState
-from tidegate_edge.event_log.storage import format1
 from tidegate_edge.event_log.storage.database import Statement
 from tidegate_edge.event_log.storage.packing import Run, check_run, pack_again, unpack_runs
 
@@ -36,7 +35,6 @@ SELECT CAST(group_concat(run, '') AS BLOB) FROM (
 
 def read(
     connection: sqlite3.Connection,
-    edge: str,
     stream: StreamState,
     first: int,
     last: int,
@@ -54,19 +52,14 @@ def read(
     first = max(first, stream.first_delivered if with_kept else stream.first_kept)
     stored_last = min(last, stream.first_in_head - 1)
     while first <= stored_last:
-        if first <= stream.format1_last:
-            end = min(stored_last, stream.format1_last)
-            more = format1.read(connection, edge, stream.queue, first, end, rows_max=rows_max, bytes_max=bytes_max)
-        else:
-            end = stored_last
-            requested = {"first": first, "last": end, "events": rows_max - len(rows), "size": bytes_max}
-            (data,) = connection.execute(_READ.format(stream.queue), requested).fetchone()
-            more = unpack_runs(stream.name, data or b"", bytes_max + RUN_BYTES).between(first, end)
+        requested = {"first": first, "last": stored_last, "events": rows_max - len(rows), "size": bytes_max}
+        (data,) = connection.execute(_READ.format(stream.queue), requested).fetchone()
+        more = unpack_runs(stream.name, data or b"", bytes_max + RUN_BYTES).between(first, stored_last)
         rows += more
         bytes_max -= more.size_bytes
         if rows and (len(rows) >= rows_max or bytes_max <= 0):
             return rows[:rows_max]
-        first = (more.sequences[-1] if more else end) + 1
+        first = (more.sequences[-1] if more else stored_last) + 1
     return (rows + stream.head.between(first, last))[:rows_max]
 
 
@@ -93,24 +86,18 @@ def put_back(connection: sqlite3.Connection, stream: StreamState, rows: Rows, st
 def remove(connection: sqlite3.Connection, stream: StreamState, first: int, last: int, but: Rows) -> int:
     """Take the events from `first` to `last` out, none of which is in the head; returns how many went."""
     table = f"runs_{stream.queue}"
-    count = 0
-    if first <= stream.format1_last:
-        before_bytes = format1.stored_bytes(connection, stream.queue, first, last)
-        count = format1.remove(connection, stream.queue, first, last, but.sequences)
-        if stream.stored_bytes is not None:
-            stream.stored_bytes -= before_bytes - format1.stored_bytes(connection, stream.queue, first, last)
     at_or_after = f"(SELECT min(last_sequence) FROM {table} WHERE last_sequence >= ?)"
     ends = connection.execute(
         f"SELECT last_sequence, stored_ms, run FROM {table} WHERE last_sequence IN ({at_or_after}, {at_or_after})",
         (first, last),
     ).fetchall()
     if not ends:
-        return count
+        return 0
     span = (first, max(last, *(end for end, _, _ in ends)))
     where = f"FROM {table} WHERE last_sequence BETWEEN ? AND ?"
     sums = f"SELECT sum(events), sum(length(run) * (last_sequence >= ?)) {where}"
     events, size_bytes = connection.execute(sums, (stream.weighed_from, *span)).fetchone()
-    count += int(events)
+    count = int(events)
     if stream.stored_bytes is not None:
         stream.stored_bytes -= size_bytes
     connection.execute(f"DELETE {where}", span)
@@ -119,7 +106,6 @@ def remove(connection: sqlite3.Connection, stream: StreamState, first: int, last
         outside = rows.between(0, first - 1) + rows.between(last + 1, UNLIMITED)
         put_back(connection, stream, outside, stored_ms)
         count -= len(outside)
-    but = but.between(stream.format1_last + 1, UNLIMITED)
     put_back(connection, stream, but, ends[-1][1])
     return count - len(but)
 
@@ -129,33 +115,24 @@ def stored_bytes(connection: sqlite3.Connection, stream: StreamState, first: int
     (size_bytes,) = connection.execute(
         f"SELECT total(length(run)) FROM runs_{stream.queue} WHERE last_sequence BETWEEN ? AND ?", (first, last)
     ).fetchone()
-    if stream.format1_last:
-        size_bytes += format1.stored_bytes(connection, stream.queue, first, last)
     return int(size_bytes)
 
 
-def sweeping(stream: StreamState) -> list[Statement]:
-    """Return the statements that delete the runs that are entirely below `first_delivered`."""
-    first = (stream.first_delivered,)
-    statements: list[Statement] = [(f"DELETE FROM runs_{stream.queue} WHERE last_sequence < ?", first)]
-    if stream.swept < stream.format1_last:
-        statements.append((f"DELETE FROM format1_{stream.queue} WHERE sequence < ?", first))
-    return statements
+def sweeping(stream: StreamState) -> Statement:
+    """Return the statement that deletes the runs that are entirely below `first_delivered`."""
+    return f"DELETE FROM runs_{stream.queue} WHERE last_sequence < ?", (stream.first_delivered,)
 
 
-def verify(connection: sqlite3.Connection, stream: StreamState) -> None:
-    """Read all of a stream's runs.
+def verify(connection: sqlite3.Connection, stream: StreamState) -> int:
+    """Read all of a stream's runs, and return how many events of the backlog they and the head have.
 
     Raises:
-        sqlite3.DatabaseError: one is damaged or missing.
+        sqlite3.DatabaseError: one is damaged.
     """
     count, kept = len(stream.backlog_head), stream.first_kept
-    if stream.format1_last:
-        count += format1.count(connection, stream.queue, kept)
     for last, events, run in connection.execute(f"SELECT last_sequence, events, run FROM runs_{stream.queue}"):
         first, found, _ = check_run(stream.name, run)
         if (first + found - 1, found) != (last, events):
             raise Damage(f"the run of {stream.name} from sequence {first} is out of order")
         count += max(0, last + 1 - max(first, kept))
-    if count != stream.events:
-        raise Damage(f"{stream.name} has {count} of its {stream.events} events")
+    return count

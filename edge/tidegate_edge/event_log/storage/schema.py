@@ -154,14 +154,12 @@ def create_views(connection: sqlite3.Connection) -> None:
 
 def _views(connection: sqlite3.Connection) -> dict[str, str]:
     queues = dict(connection.execute("SELECT id, stream FROM queues"))
-    runs, events = [], []
+    runs = []
     for queue, name in queues.items():
         kept = f"(SELECT first_sequence FROM streams WHERE name = '{name}')"
         runs.append(
             f"SELECT stream, {kept} AS kept, last_sequence - events + 1 AS first, events, run FROM runs_{queue}"
         )
-        if has_table(connection, f"format1_{queue}"):
-            events.append(f"SELECT '{name}' AS stream, * FROM format1_{queue} WHERE sequence >= {kept}")
     runs.append(
         f"SELECT stream, 0, {_number('data', '4', 8)}, {_number('data', '12', 4)}, data FROM head"
         " WHERE queue > 0 AND length(data) > 0"
@@ -172,7 +170,6 @@ def _views(connection: sqlite3.Connection) -> dict[str, str]:
         f" FROM ({' UNION ALL '.join(runs)}) LIMIT -1)"
         " CROSS JOIN json_each('[' || replace(hex(zeroblob(events - 1)), '00', '0,') || '0]') WHERE first + key >= kept"
     )
-    events.append(f"SELECT stream, sequence, {_event_columns()} FROM records")
     states = "(SELECT q.stream, coalesce(h.state, q.state) AS state FROM queues q LEFT JOIN head h ON queue = id)"
     batch = [f"json_extract(value, '$[{at}]') AS {name}" for at, name in enumerate(BATCH_FIELDS)]
     batch.insert(2, "stream")
@@ -182,7 +179,7 @@ def _views(connection: sqlite3.Connection) -> dict[str, str]:
         " ORDER BY name",
         "batches": f"SELECT {', '.join(batch)} FROM {states}, json_each(state, '$.batches')",
         "records": f"SELECT stream, first + key AS sequence, is_burst, {_record_columns()} {each}",
-        "all_events": " UNION ALL ".join(events),
+        "all_events": f"SELECT stream, sequence, {_event_columns()} FROM records",
         **{
             f"stream_{name}": f"SELECT {EVENT_COLUMNS} FROM all_events WHERE stream = '{name}'"
             for name in queues.values()
