@@ -98,11 +98,11 @@ def test_a_site_and_a_server_work_together_if_one_of_them_runs_0_6_0(gateway, ol
 
 
 def test_a_site_rolls_back_to_0_6_0_with_its_data_and_refuses_to_go_further(gateway):
-    site = gateway.site
+    site, gateway.options["edge"] = gateway.site, ["--allow-anonymous"]
     gateway.start("core", "bridge", "edge")
     site.deliver(100)
     gateway.must("device", "add", "edge-1/pump", f"--dir={gateway.directory}", f"--wait={PATIENCE_S}")
-    settings = {"allow_anonymous": True, "local": ["lamps/#"]}
+    settings = {"local": ["lamps/#"]}
     document = {"version": 1, "settings": settings, "hold_s": 1, "may_stop_readings": True}
     assert ask_edge(gateway, "settings", document).status is Status.ANSWERED
     astray = document | {"version": 2, "settings": settings | {"uplink": "mqtt://127.0.0.1:1"}, "trial_s": 2}
@@ -139,7 +139,7 @@ def test_an_edge_of_0_3_0_returns_with_its_backlog_and_takes_an_upgrade(gateway)
     gateway.start("core", "bridge")
     assert_all_arrives(site)
     wait_for_report(site, software="tidegate-edge 0.3.0", online=True)
-    gateway.must("site", "upgrade", "9.1.0", "--site=edge-1", "--wait=0")
+    gateway.must("site", "upgrade", "9.1.0", "edge-1", "--wait=0")
     wait_until((home / "request").exists, PATIENCE_S, "the edge asks its installer for the download")
     assert {"download", "9.1.0"} <= set(json.loads((home / "request").read_bytes()).values())
 

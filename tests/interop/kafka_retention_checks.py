@@ -126,7 +126,7 @@ def stored_retention(address, stream):
 
 
 def check_upgrade(address, directory):
-    """A bridge of the release with format 1 creates a stream and notes its arrivals. Then a new bridge joins it."""
+    """A bridge of the release with format 1 creates a stream and notes its arrivals. Then a new bridge replaces it."""
     operator = Operator(str(address))
     for name in ("old", "new"):
         (directory / name).mkdir()
@@ -143,6 +143,7 @@ def check_upgrade(address, directory):
         brief = Core(operator.core).new_stream(1, retention_ms="8433000000008000")
         Core(operator.core).produce(brief, 3, partitions=1)
 
+        old.stop("bridge")
         new.start("bridge")
         deliver_old_events(new, "upgraded", 1)
         assert "sites may write to upgraded as before" in json.dumps(operator.json("status")["notes"])

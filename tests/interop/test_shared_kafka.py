@@ -214,11 +214,6 @@ def test_after_an_upgrade_writes_go_on_and_nothing_else_touches_a_doubtful_topic
         for name in ("payroll", "wages"):
             kafka.create(name)
             assert refusal(gateway, name)
-        with parts_of(V0_5_0.python_path()):
-            gateway.restart("bridge")
-        assert refusal(gateway, "payroll") is None
-        gateway.restart("bridge")
-        assert refusal(gateway, "payroll")
         assert "`tidegate stream adopt payroll wages`" in said(operator)
 
 
@@ -259,9 +254,7 @@ def test_an_administrator_creates_the_printed_topics_for_a_bridge_that_may_not(k
 
 @pytest.mark.long
 @pytest.mark.parametrize("who", ["bridge", "operator"])
-def test_the_site_list_outlasts_a_capped_retention_and_compaction_beside_an_earlier_bridge(
-    kafka, operator, tmp_path, who
-):
+def test_the_site_list_outlasts_a_capped_retention_and_compaction_after_an_upgrade(kafka, operator, tmp_path, who):
     """The cluster refuses a compaction lag, and compacts at once, so only the copies can save the earlier records."""
     kafka.restrict(PROVIDERS["ibm-standard"]._replace(limits={"*": "any", "min.compaction.lag.ms": None}))
     kafka.create("tidegate.sites", {"retention.ms": str(30 * DAY_MS)}, records=0)
@@ -289,28 +282,21 @@ def test_the_site_list_outlasts_a_capped_retention_and_compaction_beside_an_earl
             gateway.start("bridge-2")
         wait_until(lambda: kafka.settings("tidegate.sites")["cleanup.policy"] == "compact", PATIENCE_S, "it migrates")
         assert sum(key.startswith(b"north ") for key in keys()) == keys().count(b"north")
-        if who == "operator":
-            gateway.start("bridge-2")
+        gateway.restart(*BRIDGES)
+        gateway.wait_for_bridges()
 
         join_and_revoke("south")
-        wait_until(
-            lambda: sum(key.startswith(b"south ") for key in keys()) == keys().count(b"south"), PATIENCE_S, "copied"
-        )
         before = site_list(kafka)
         kafka.alter("tidegate.sites", {"segment.ms": 1, "min.cleanable.dirty.ratio": 0.0})
 
         def roll():
             Core(kafka.bootstrap).produce("tidegate.sites", 1, partitions=1, time_ms=time.time_ns() // 10**6)
 
-        wait_until(
-            lambda: roll() or keys().count(b"north") == keys().count(b"south") == 1, PATIENCE_S, "it is compacted"
-        )
+        wait_until(lambda: roll() or keys().count(b"north") == 1, PATIENCE_S, "it is compacted")
         after = site_list(kafka)
         assert (after.records, after.is_revoked("north"), after.is_revoked("south")) == (before.records, True, True)
 
-        gateway.restart("bridge-2")
-        with parts_of(V0_5_0.python_path()):
-            gateway.restart("bridge")
+        gateway.restart(*BRIDGES)
         gateway.wait_for_bridges()
         kafka.delete("tidegate.sites")
         gateway.part("bridge-2").wait_for_log("site_list_out_of_date", PATIENCE_S)

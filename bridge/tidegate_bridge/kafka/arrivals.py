@@ -184,8 +184,7 @@ class Arrivals:
         if any(offset > newest.get(partition, 0) for partition, offset in enumerate(offsets)):
             is_covered = len(ordered) > 1 and _is_spent(known[ordered[1][1]], stream, now)
             slot = ordered[0][1] if is_covered else _free_slot(ordered)
-            # A bridge that knows only format 1 reads `end_offsets`. It trusts one clock, so it gets nothing to delete.
-            value = {"topic_id": stream.topic_id, "ends": offsets, "running_ms": now.running_ms, "end_offsets": []}
+            value = {"topic_id": stream.topic_id, "ends": offsets, "running_ms": now.running_ms}
             records[f"{stream.name}/{slot}"] = to_json(value)
         return records
 

@@ -14,7 +14,6 @@ from tidegate_bridge.kafka.producer_connection import ProducerConnection
 from tidegate_bridge.kafka.shared_request import SharedRequest
 from tidegate_runtime.address import Address
 from tidegate_runtime.kafka_client.fetch import Fetched, fetch_request, read_fetched
-from tidegate_runtime.kafka_client.topic_settings import is_built_in_core
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.kafka.batch_lookup import (
     LOOKUP_API,
@@ -61,13 +60,6 @@ class BatchLookup:
     async def has_request(self, stream: str, partition: int) -> bool:
         """Whether the partition's leader answers probes itself, and so reports the state of producers."""
         return _has_request(await self._client.leader(stream, partition, LOOKUP_CHANNEL))
-
-    async def remedy(self, stream: str, partition: int, bridge: str) -> str:
-        """Explain why a batch is `UNSEEN`."""
-        connection = await self._client.leader(stream, partition, LOOKUP_CHANNEL)
-        if is_built_in_core(connection.conversation.versions):
-            return "the core is too old to check receipts; upgrade it"
-        return f"the bridge may not read {stream}; run `tidegate acl add {bridge} --allow read --stream {stream}`"
 
     async def find(self, probe: Probe) -> Location:
         """Answer one probe.

@@ -18,7 +18,7 @@ from tidegate_bridge.kafka.limits import change_topic_setting
 from tidegate_runtime.enrolment import SITES_STREAM
 from tidegate_runtime.kafka_client import topic_settings
 from tidegate_runtime.kafka_client.topic_settings import CLEANUP_POLICY
-from tidegate_wire.internal_streams import COMPACTION_LAG, NEVER_COMPACTED_MS, find_internal
+from tidegate_wire.internal_streams import COMPACTION_LAG, find_internal
 lazy from tidegate_runtime.enrolment.lasting_keys import Uncopied
 
 REFUSED_PAUSE_S: Final = 3_600.0
@@ -51,8 +51,6 @@ class LastingState:
             try:
                 if _needs_compaction(name, values):
                     await self._compact(name)
-                elif name == SITES_STREAM and (topic_settings.number(values, COMPACTION_LAG) or 0) < NEVER_COMPACTED_MS:
-                    await self._copy_sites()  # a bridge of an earlier version may still write
             except CoreRefused:  # if a promise depends on it, the check of the stream's settings says so
                 self._refused_until_s[name] = time.monotonic() + REFUSED_PAUSE_S
 

@@ -212,7 +212,8 @@ class ReceiptChecks:
         if not receipt.samples:
             return _Held(UNKNOWN, "the cluster has forgotten a producer whose offsets the edge never learned")
         self._fence.batches.postpone(claim.edge, claim.probe(), is_urgent=False)
-        return _Held(UNKNOWN, await self._lookup.remedy(claim.stream, receipt.partition, self._user))
+        command = f"tidegate acl add {self._user} --allow read --stream {claim.stream}"
+        return _Held(UNKNOWN, f"the bridge may not read {claim.stream}; run `{command}`")
 
     def _charge(self, edge: str, size_bytes: int) -> None:
         if size_bytes:

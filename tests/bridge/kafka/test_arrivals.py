@@ -195,12 +195,12 @@ def test_going_backwards_voids_even_the_checkpoints_that_look_right(ends, now):
     assert other.expired(STREAM, at(160_000)) == ends
 
 
-def test_checkpoints_of_format_1_are_replaced_and_its_bridges_get_none():
+def test_checkpoints_of_format_1_are_replaced():
     arrivals = Arrivals()
     write(dict.fromkeys(["events/0", "events/7"], b'{"topic_id":"a","end_offsets":[5,7]}'), 1_000, arrivals)
     assert arrivals.expired(STREAM, at(10**9)) == {}
     records = arrivals.checkpoint(STREAM, {0: 5, 1: 7}, at(500_000))
-    assert (json.loads(records["events/0"])["end_offsets"], records["events/7"]) == ([], None)
+    assert (json.loads(records["events/0"])["ends"], records["events/7"]) == ([5, 7], None)
     write(records, 500_000, arrivals)
     assert arrivals.expired(STREAM, at(600_000)) == {0: 5, 1: 7}
 
