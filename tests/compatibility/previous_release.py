@@ -9,6 +9,7 @@ The tests and the manual come from git. The release's own packages are deleted f
 # ruff: noqa: T201 # it is a command
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -32,12 +33,17 @@ def run_on_new_code(tree, arguments):
     return subprocess.run(command, cwd=tree, env=os.environ | {"PYTHONPATH": path}, check=False).returncode
 
 
-def _respell(tree, spellings):
-    """The tests' own set-up is not promised. It starts today's components, so it gets today's spellings."""
+def _adapt(tree, spellings):
+    """The tests' own set-up is not promised. It starts today's components, so it gets today's spellings.
+
+    The SDK's tests import lazily, so that an internal name that has gone fails only the tests that use it.
+    """
     for file in tree.glob("tests/**/*.py"):
         text = file.read_text("utf-8")
         for old, new in spellings.items():
             text = text.replace(old, new)
+        if file.match("tests/sdk/test_*.py"):
+            text = re.sub(r"(?m)^from tidegate", "lazy from tidegate", text)
         file.write_text(text, "utf-8")
 
 
@@ -49,7 +55,7 @@ def main(words):
         unpack(release.commit, tree := Path(folder))
         (CHECKOUT / "build").mkdir(exist_ok=True)
         (tree / "build").symlink_to(CHECKOUT / "build")  # it has other projects' programs
-        _respell(tree, listed["respelled"])
+        _adapt(tree, listed["respelled"])
         tests = list(public_tests(tree))
         for test, reason in exceptions.items():
             if not any(one.startswith(test.partition("[")[0]) for one in tests):

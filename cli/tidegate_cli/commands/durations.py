@@ -1,16 +1,13 @@
 """Defines the options whose value is a duration, such as `--wait 10m` or `--expires 30d`. Commands receive seconds."""
 
 import math
-from collections.abc import Callable
-from dataclasses import dataclass, replace
-from typing import Annotated, Any, Final
+from dataclasses import dataclass
+from typing import Any, Final
 
 import typer
 
 from tidegate_admin.units import exact_duration_ms, format_duration
 from tidegate_cli.commands.framework import DURATION
-from tidegate_cli.commands.tls_options import Command, declared, parameters_of
-from tidegate_wire.errors import ConfigError
 
 HOUR_S: Final = 3_600
 DAY_S: Final = 86_400
@@ -58,25 +55,3 @@ def duration_option(words: str, *flags: str, s_min: float = 0, s_max: float = ma
 def lifetime_option(words: str, *, s_min: float = 0, s_max: float = math.inf) -> Any:
     """Return the option --expires. It needs a unit, because lifetimes range from seconds to years."""
     return typer.Option("--expires", help=words, metavar=DURATION, parser=Duration(s_min, s_max, bare_unit_s=None))
-
-
-def with_former_flag(name: str, flag: str, unit_s: int = 1) -> Callable[[Command], Command]:
-    """Let a hidden flag of an earlier release, whose numbers count `unit_s`, also give the parameter `name`."""
-
-    def decorate(command: Command) -> Command:
-        parameters = parameters_of(command)
-        today = parameters[name]
-        parser = replace(today.annotation.__metadata__[0].parser, bare_unit_s=unit_s)
-        option = Annotated[float | None, typer.Option(flag, parser=parser, hidden=True)]
-        former = today.replace(name=f"former_{name}", annotation=option, default=None)
-
-        def run(**arguments: Any) -> None:
-            if (seconds := arguments.pop(former.name)) is not None:
-                if arguments[name] not in (today.default, seconds):
-                    raise ConfigError(f"{flag} is the former name of --{name.removesuffix('_s')}", hint="give only one")
-                arguments[name] = seconds
-            command(**arguments)
-
-        return declared(run, command, [*parameters.values(), former])
-
-    return decorate

@@ -4,15 +4,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from tidegate.event import StreamPartition
-from tidegate_runtime.kafka_client.metadata import ClusterInfo as ClusterInfo  # noqa: PLC0414 # these five are released names
-from tidegate_runtime.kafka_client.metadata import PartitionInfo as PartitionInfo  # noqa: PLC0414
-from tidegate_runtime.kafka_client.metadata import TopicInfo as TopicInfo  # noqa: PLC0414
-from tidegate_runtime.kafka_client.offsets import EARLIEST as EARLIEST  # noqa: PLC0414
-from tidegate_runtime.kafka_client.offsets import LATEST as LATEST  # noqa: PLC0414
 from tidegate_wire.kafka.messages import ErrorCode
 
 Place = StreamPartition
-"""The released name of `StreamPartition`."""
+"""A short name for `StreamPartition`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
