@@ -8,6 +8,7 @@ from importlib.metadata import version
 import pytest
 
 import tidegate
+from tests.cli.commands.tidegate import in_process
 from tests.support.commits import V0_1_0, V0_3_0, V0_6_0, parts_of
 from tests.support.gateway import Gateway
 from tests.support.site import PATIENCE_S
@@ -139,7 +140,7 @@ def test_an_edge_of_0_3_0_returns_with_its_backlog_and_takes_an_upgrade(gateway)
     gateway.start("core", "bridge")
     assert_all_arrives(site)
     wait_for_report(site, software="tidegate-edge 0.3.0", online=True)
-    gateway.must("site", "upgrade", "9.1.0", "edge-1", "--wait=0")
+    in_process("site", "upgrade", "9.1.0", "edge-1", "--wait=1s", "--core", gateway.address("core"))
     wait_until((home / "request").exists, PATIENCE_S, "the edge asks its installer for the download")
     assert {"download", "9.1.0"} <= set(json.loads((home / "request").read_bytes()).values())
 

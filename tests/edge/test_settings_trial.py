@@ -13,12 +13,13 @@ from tests.support.device import Device
 from tests.support.ports import free_port
 from tests.support.waiting import until
 from tidegate_edge.configuration import change
+from tidegate_edge.configuration.change import IF_MEANT
 from tidegate_edge.devices import forwarding
 from tidegate_edge.devices.forwarded_topics import FILE_NAME
 from tidegate_edge.silence import rule, watch
 from tidegate_edge.trial import recent_topics as recent_topics_module
 from tidegate_edge.trial.recent_topics import recent_topics
-from tidegate_wire.uplink.desired_config import IF_MEANT, SETTINGS_HANDLER, Document
+from tidegate_wire.uplink.desired_config import SETTINGS_HANDLER, Document
 
 METERS = {"name": "meters", "topics": ["meters/#"]}
 

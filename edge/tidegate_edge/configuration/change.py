@@ -17,7 +17,7 @@ from tidegate_runtime.address import Address
 from tidegate_runtime.causes import BACKLOG_EVENTS_MIN
 from tidegate_wire.uplink.desired_config import Document
 
-_IF_MEANT: Final = "if that is meant, apply it with --may-stop-readings"
+IF_MEANT: Final = "if that is meant, apply it with --may-stop-readings"
 _STAGES: Final = ("accepted", "acknowledged")
 """Deadbands, intervals and batching exist to lower the rates at the other stages."""
 _TOPICS_AWAITED_MAX: Final = 1_000
@@ -61,7 +61,7 @@ class SettingsChange:
         harm = self._topics.harm() or _drops_backlog(self._before, self._after, stats)
         if not harm and forwarded.topics.is_full:
             harm = narrowing(self._before, self._after)
-        return harm and f"{harm}; {_IF_MEANT}"
+        return harm and f"{harm}; {IF_MEANT}"
 
     def follow(self, forwarded: ForwardedTopics) -> Callable[[str], bool]:
         """Return the `on_topic` of the new agent.
@@ -98,7 +98,7 @@ class SettingsChange:
             await asyncio.sleep(look_interval_s)
         stats = vitals.running.endpoint.stats
         if self._is_guarding and (harm := self._topics.harm()):
-            return f"{harm}; {_IF_MEANT}"
+            return f"{harm}; {IF_MEANT}"
         self.is_tested = vitals.running.store.has_readings if self._is_guarding else stats.messages_received > 0
         self._has_passed, self._over_rate = True, vitals.running.store.screening.withheld.over_rate.total()
         return ""
@@ -153,8 +153,8 @@ class SettingsChange:
             why = health.link_trouble or f"it never lasted {self.document.hold_s:g} s"
             return f"no steady uplink within {self.document.trial_s:g} s ({why})"
         if obstacle.lack is not Lack.FAULT and _closes_listener(self._before, self._after):
-            return f"a listening address has changed, and {obstacle.text}; {_IF_MEANT}"
-        return obstacle.text if obstacle.lack is Lack.FAULT else f"{obstacle.text}; {_IF_MEANT}"
+            return f"a listening address has changed, and {obstacle.text}; {IF_MEANT}"
+        return obstacle.text if obstacle.lack is Lack.FAULT else f"{obstacle.text}; {IF_MEANT}"
 
 
 def _closes_listener(before: EdgeSettings, after: EdgeSettings) -> bool:
