@@ -24,6 +24,7 @@ from typing import Final
 
 from deb import CHECKOUT, EXTRAS, MACHINES, SCRIPTS, BuildError, Target, add_script, pack, revised, uv, write
 lazy import interpreter
+lazy from edge_files import UNUSED_LIBRARIES
 
 _PINS: Final = CHECKOUT / ".ci/constraints.txt"
 _CACHE: Final = CHECKOUT / "build/packages"
@@ -118,7 +119,7 @@ def _resolve(target: Target, wheel: Path) -> list[str]:
     pins = uv("--no-progress", "pip", "compile", "-", "-c", _PINS, *options, stdin=wanted).split()
     if loose := sorted(set(pins) - set(_PINS.read_text(encoding="utf-8").split())):
         raise BuildError(f"these dependencies are not pinned: {', '.join(loose)}; add them to {_PINS}")
-    return pins
+    return [pin for pin in pins if target.role != "edge" or pin.partition("==")[0] not in UNUSED_LIBRARIES]
 
 
 def _choice_of_wheels(target: Target) -> list[str]:
