@@ -3,7 +3,7 @@
     python packaging/edge_files.py SITE_PACKAGES
 
 A site keeps each module that the edge or a site's command can import, also lazily, unless that module can't be loaded
-without a server's component or a Kafka library. A site has never had those libraries, so its commands already expect
+without a server's component or library. A site has never had those libraries, so its commands already expect
 such an import to fail. The selection is computed from the source at each build, so a new import needs no entry here.
 """
 
@@ -32,10 +32,8 @@ _PROGRAMS: Final = (
 )
 _NOT_AT_A_SITE: Final = frozenset({
     "tidegate_alarms", "tidegate_bridge", "tidegate_core", "tidegate_devtools", "tidegate_sim", "tidegate_sinks",
-    "tidegate_tui", "cbor2", "confluent_kafka", "jsonpath", "kio",
+    "tidegate_tui", "cbor2", "confluent_kafka", "google", "jsonpath", "kio",
 })  # fmt: skip
-_SERVER_DATA: Final = ("grafana", "prometheus", "docs/development")
-"""The folders in `tidegate_admin/shipped` that a site does not get."""
 
 
 class _Import(NamedTuple):
@@ -54,8 +52,7 @@ def trim_to_edge(packages: Path) -> None:
         files[name].unlink()
         if files[name].name == "__init__.py":  # Python would import the folder as a namespace package
             shutil.rmtree(files[name].parent)
-    for folder in _SERVER_DATA:
-        shutil.rmtree(packages / "tidegate_admin/shipped" / folder)
+    shutil.rmtree(packages / "tidegate_admin/shipped/docs/development")
 
 
 def _site_modules(files: dict[str, Path]) -> set[str]:

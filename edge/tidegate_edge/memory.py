@@ -36,7 +36,7 @@ async def keep_returning_freed_memory() -> None:
     if not hasattr(libc, "malloc_trim") or not _resident_bytes():
         return
     libc.mallopt(_M_ARENA_MAX, 1)  # every thread can then reuse what the others have freed
-    trimmed_bytes = _resident_bytes()
+    trimmed_bytes = 0  # the start leaves free pages too
     while True:
         await asyncio.sleep(_CHECK_INTERVAL_S)
         if _resident_bytes() > trimmed_bytes + _GROWTH_BYTES:

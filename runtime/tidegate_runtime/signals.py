@@ -21,9 +21,9 @@ from typing import Any, Final, NoReturn
 
 lazy import structlog
 
+from tidegate_runtime import pending_work
 from tidegate_runtime.daemon_threads import DaemonLookupLoop
 from tidegate_runtime.first_process import hold_signals
-lazy from tidegate_runtime import pending_work
 
 STOP_DEADLINE_S: Final = 25.0
 """How long a service may take from the signal to its exit. The units and the containers allow 30 s or more."""

@@ -2,9 +2,11 @@
 
 import asyncio
 import base64
+import sys
 from datetime import UTC, datetime, timedelta
 
 import pytest
+from structlog.testing import capture_logs
 
 from tests.support.certificates import Authority
 from tidegate_runtime.enrolment.renewal import check_soon, keep_renewed
@@ -120,3 +122,19 @@ async def test_a_step_that_a_bridge_announces_during_a_check_brings_the_next_che
         keeper = tasks.create_task(keep_renewed(identity, ask))
         assert [await questions.get(), await questions.get()] == ["check", "check"]
         keeper.cancel()
+
+
+async def test_a_component_that_cannot_load_the_code_for_a_rotation_keeps_running(tmp_path, monkeypatch):
+    identity = Authority(tmp_path / "ca").identity("plant")
+    monkeypatch.setitem(sys.modules, "tidegate_runtime.enrolment.rotation", None)
+
+    async def ask(_question):
+        return {"step": 1, "steps": STEPS[:1]}
+
+    with capture_logs() as logs:
+        async with asyncio.timeout(60), asyncio.TaskGroup() as tasks:
+            keeper = tasks.create_task(keep_renewed(identity, ask))
+            while not logs:  # noqa: ASYNC110 # a list has no event
+                await asyncio.sleep(0.01)
+            keeper.cancel()
+    assert (logs[0]["event"], "can't be loaded" in logs[0]["reason"]) == ("certificate_not_renewed", True)

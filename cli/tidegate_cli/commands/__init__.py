@@ -19,6 +19,7 @@ from tidegate_cli.commands import completion, components
 from tidegate_cli.commands.components import ANY_ARGUMENTS
 from tidegate_cli.commands.failures import EXIT_INTERRUPTED, USAGE_ERROR, prepare_stdout, report_usage
 from tidegate_cli.commands.framework import HELP_FLAGS, CommandsByHeading, command_group
+from tidegate_runtime.imports import free_annotations_on_import
 lazy from tidegate_cli.commands import alarms, config, sink_postgres
 
 HELP = """Tidegate is a store-and-forward gateway from MQTT to Kafka.
@@ -102,6 +103,7 @@ COMPONENT_COMMANDS: Final[Mapping[str, Mapping[str, tuple[str, str]]]] = {
 def main() -> None:
     """Run the command with the process's arguments, then exit the process."""
     prepare_stdout()
+    free_annotations_on_import()
     gc.disable()  # importing creates no garbage
     try:
         command = typer.main.get_command(make_app(completed=completion.words_to_complete(), called=sys.argv[1:]))

@@ -184,7 +184,11 @@ async def follow_rotations(identity: TlsIdentity, ask: Ask) -> bool:
     if missed := [step for step in known if step.number > len(offered)]:  # the gateway was restored from a backup
         await ask({"ask": "rotations", "next": missed[0].signed})
     if len(offered) > last_number(known):
-        rotation = await asyncio.to_thread(importlib.import_module, "tidegate_runtime.enrolment.rotation")
+        try:  # only a rotation needs cryptography, which is large
+            rotation = await asyncio.to_thread(importlib.import_module, "tidegate_runtime.enrolment.rotation")
+        except ImportError as error:  # an upgrade is replacing the files, or the disk is failing
+            hint = "it is tried again; if this goes on, restart the component"
+            raise ConfigError(f"the code that checks a new CA can't be loaded: {error}", hint=hint) from error
         steps = tuple(await asyncio.to_thread(rotation.extended, known, trusted_in(identity.authorities, ()), offered))
     if steps != known:
         await asyncio.to_thread(replace_file, steps_file(identity.certificate), encode_steps(steps), mode=0o644)

@@ -153,9 +153,10 @@ def test_a_frame_that_states_its_size_is_read_whatever_its_window_is() -> None:
     assert decompress(Compression.ZSTD, _with_window(_zstd(data, window_log=10), 20 << 3), LIMIT) == data
 
 
-@pytest.mark.parametrize("distance", [400_000, 500_000, 1_000_000])
+@pytest.mark.parametrize("distance", [400_000, 1_000_000], ids=["a stream yields other bytes", "a stream fails"])
 def test_a_frame_that_refers_to_bytes_outside_its_window_is_not_portable(distance: int) -> None:
-    data = random.Random(1).randbytes(distance) * 2 + bytes(2**21)
+    noise = random.Random(1).randbytes(distance)
+    data = noise + noise[:20_000] + bytes(2**21)
     frame = _with_window(_zstd(data, window_log=21, enable_ldm=True), 7 << 3)  # it claims 128 KiB
     assert zstandard.decompress(frame) == data
     with pytest.raises(MalformedRecords):

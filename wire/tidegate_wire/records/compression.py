@@ -234,10 +234,10 @@ def decompress_portable_zstd(data: Buffer) -> bytes:
         MalformedRecords: it is damaged, or bytes follow it.
     """
     content_bytes, window_bytes = _portable_frame(data)
-    records = _unzstd(data, content_bytes)
+    records = _unzstd_frame(data, content_bytes)
     if content_bytes > window_bytes:
         descriptor = (content_bytes.bit_length() - 10) << 3
-        if _unzstd(b"".join((data[:5], bytes([descriptor]), data[6:])), content_bytes) != records:
+        if _unzstd_frame(b"".join((data[:5], bytes([descriptor]), data[6:])), content_bytes) != records:
             raise MalformedRecords("zstd: the frame refers to bytes outside its window")
     return records
 
@@ -268,13 +268,19 @@ def _gunzip(data: Buffer, bytes_max: int) -> bytes:
 
 def _unzstd(data: Buffer, bytes_max: int) -> bytes:
     """Decompress one frame that states its size, or any frames of a stream, as Kafka's Java client writes them."""
-    content_bytes = _zstd_content_bytes(data)
-    try:
-        if not content_bytes:
-            return _unzstd_stream(memoryview(data), bytes_max)
+    if content_bytes := _zstd_content_bytes(data):
         if content_bytes > bytes_max:
             raise _too_large(bytes_max)
-        decompressor = zstd.ZstdDecompressor(options=_ZSTD_ANY_WINDOW)
+        return _unzstd_frame(data, content_bytes)
+    try:
+        return _unzstd_stream(memoryview(data), bytes_max)
+    except zstd.ZstdError as error:
+        raise MalformedRecords(f"zstd: {error}") from error
+
+
+def _unzstd_frame(data: Buffer, content_bytes: int) -> bytes:
+    decompressor = zstd.ZstdDecompressor(options=_ZSTD_ANY_WINDOW)
+    try:
         records = decompressor.decompress(data, content_bytes + 1)
     except zstd.ZstdError as error:
         raise MalformedRecords(f"zstd: {error}") from error
