@@ -396,7 +396,7 @@ RUN_AS_RELEASED = """
 import json, sys
 from tidegate import Event
 from tidegate_alarms.engine import Engine
-from tidegate_alarms.evaluation import SNAPSHOT_FORMAT, Snapshot
+from SNAPSHOT_MODULE import SNAPSHOT_FORMAT, Snapshot
 from tidegate_alarms.rules import Rule
 
 rules, saved, events, now_ms = json.load(sys.stdin)
@@ -413,7 +413,8 @@ def run_as(release, rig, events):
     """Return the ids of a release's open alarms after the rig's snapshot and these events, and its own snapshot."""
     given = json.dumps([rig.rules, rig.save().decode(), events, at(60)])
     environment = os.environ | {"PYTHONPATH": release.python_path()}
-    command = [sys.executable, "-c", RUN_AS_RELEASED]
+    module = "tidegate_alarms.snapshot" if release >= V0_6_0 else "tidegate_alarms.evaluation"
+    command = [sys.executable, "-c", RUN_AS_RELEASED.replace("SNAPSHOT_MODULE", module)]
     return json.loads(subprocess.check_output(command, input=given, env=environment, text=True))
 
 

@@ -2,7 +2,6 @@
 
 import asyncio
 import hashlib
-import json
 import re
 from contextlib import asynccontextmanager, nullcontext
 
@@ -115,6 +114,11 @@ def received(hook):
     return [record["id"] for record in hook.records()]
 
 
+def stored_entries(journal):
+    """The alarms that a recipient has open, or has yet to confirm."""
+    return [key.split("/")[2] for key in journal.state if key.startswith("outbox/") and key.count("/") == 2]
+
+
 def released_key(url):
     return "sent/" + hashlib.pbkdf2_hmac("sha256", url.encode(), b"tidegate-alarms", 100_000, 8).hex()
 
@@ -145,8 +149,7 @@ async def test_a_position_of_release_0_4_0_is_taken_over_once(cluster, repair):
         await journal.store({released_key(hook.url): journal.loaded_end.encode()})
         await journal.publish([alarm("ends", "cleared"), *excursion("waits")])
         async with notifying(cluster, hook.url + repair) as (journal, _):
-            header = next(key for key in journal.state if key.startswith("outbox/") and key.count("/") == 1)
-            await until(lambda: received(hook) and json.loads(journal.state[header])["position"].startswith("7"))
+            await until(lambda: received(hook) and stored_entries(journal) == ["open"])
         assert not [key for key in (await next_instance(cluster)).state if key.startswith("sent")]
         async with notifying(cluster, hook.url + repair) as (journal, _):
             await journal.publish([alarm("open", "cleared")])
@@ -159,8 +162,7 @@ async def test_a_position_that_release_0_6_0_has_copied_is_deleted_and_repeats_n
         async with notifying(cluster, hook.url) as (journal, _):
             start = journal.loaded_end.encode()
             await journal.publish(excursion("sent"))
-            header = next(key for key in journal.state if key.startswith("outbox/"))
-            await until(lambda: received(hook) and json.loads(journal.state[header])["position"].startswith("2"))
+            await until(lambda: received(hook) and not stored_entries(journal))
         key = released_key(hook.url)
         await journal.store({key: start, key.replace("sent/", "sent-copy/"): start})
         async with notifying(cluster, hook.url) as (journal, _):

@@ -142,7 +142,7 @@ def test_an_edge_of_0_3_0_returns_with_its_backlog_and_takes_an_upgrade(gateway)
     wait_for_report(site, software="tidegate-edge 0.3.0", online=True)
     in_process("site", "upgrade", "9.1.0", "edge-1", "--wait=1s", "--core", gateway.address("core"))
     wait_until((home / "request").exists, PATIENCE_S, "the edge asks its installer for the download")
-    assert {"download", "9.1.0"} <= set(json.loads((home / "request").read_bytes()).values())
+    assert (home / "request").read_text().split()[:2] == ["download", "9.1.0"]
 
 
 def test_an_edge_before_0_2_0_is_refused_its_streams_and_keeps_its_events(gateway):
