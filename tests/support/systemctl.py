@@ -13,7 +13,7 @@ from collections import deque
 from contextlib import suppress
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).parents[2]))  # this script runs with -I
+sys.path += [str(Path(__file__).parents[2] / folder) for folder in ("", "devtools")]  # this script runs with -IS
 from tests.support.forking.client import fork
 from tidegate_devtools.local.pidfd import pidfd_open, pidfd_send_signal
 
