@@ -100,8 +100,8 @@ def test_config_apply_takes_every_spelling_of_wait_and_keeps_its_json_states(gat
         lines = map(json.loads, result.stdout.splitlines())
         return result.exit_code, {line["site"]: (line["status"], line["state"]) for line in lines}
 
-    assert apply(1, "--site", "b", "--wait", "FILE") == (0, {"b": ("applied", "applied")})
-    assert apply(1, "FILE", "--site", "b", "--wait") == (0, {"b": ("in sync", "in step")})
+    assert apply(1, "--site", "b", "FILE") == (0, {"b": ("applied", "applied")})
+    assert apply(1, "FILE", "--site", "b", "--wait", "5m") == (0, {"b": ("in sync", "in step")})
     assert apply(2, "FILE", "--site", "a", "--no-wait") == (0, {"a": ("queued", "on its way")})
     assert apply(3, "FILE", "--site", "a", "--wait", "0")[0] == 0
     assert apply(4, "FILE", "--site", "a", "--wait=5")[0] == 3
