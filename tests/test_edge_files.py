@@ -166,7 +166,7 @@ def test_a_site_joins_and_is_checked_and_goes_on_working_while_its_files_are_gon
         assert str(site.program.parent) in (machine.root / "etc/systemd/system/tidegate-edge.service").read_text()
         findings = json.loads(site.must("doctor", "edge", "--json", env=machine.env))["findings"]
         assert "running edge" in {one["check"] for one in findings}
-        site.must("edge", "backup", tmp_path / "plant-1.db", env=machine.env)
+        site.must("edge", "backup", tmp_path / "plant-1.db", "--config", machine.etc / "edge.toml", env=machine.env)
 
         ours = {one: one.with_name(f"gone-{one.name}") for one in site.packages.glob("tidegate*")}
         for folder, gone in ours.items():  # as in the middle of an upgrade
