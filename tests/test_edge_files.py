@@ -20,8 +20,6 @@ from packaging.utils import canonicalize_name
 
 from tests.support.device import Device
 from tests.support.gateway import Gateway
-from tests.support.server import PATIENCE_S
-from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -175,7 +173,7 @@ def test_a_site_joins_and_is_checked_and_goes_on_working_while_its_files_are_gon
         with Device(machine.ports["devices"], "pump") as device:
             device.connect()
             device.publish_acknowledged([b"21.5"], topic="plant/pump")
-        wait_until(lambda: [event.payload for event in gateway.read("events")] == [b"21.5"], PATIENCE_S, "it arrives")
+        assert "21.5" in gateway.server.must("tail", "events", "--from", "earliest", "--count", "1").stdout
         with urllib.request.urlopen(f"http://127.0.0.1:{machine.ports['metrics']}/metrics") as answer:
             assert b"tidegate_edge_connections" in answer.read()
 
