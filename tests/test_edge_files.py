@@ -173,7 +173,8 @@ def test_a_site_joins_and_is_checked_and_goes_on_working_while_its_files_are_gon
         with Device(machine.ports["devices"], "pump") as device:
             device.connect()
             device.publish_acknowledged([b"21.5"], topic="plant/pump")
-        assert "21.5" in gateway.server.must("tail", "events", "--from", "earliest", "--count", "1").stdout
+        # The first event is the one with which the site has joined.
+        assert "21.5" in gateway.server.must("tail", "events", "--from", "earliest", "--count", "2").stdout
         with urllib.request.urlopen(f"http://127.0.0.1:{machine.ports['metrics']}/metrics") as answer:
             assert b"tidegate_edge_connections" in answer.read()
 
