@@ -2,11 +2,14 @@
 
 The number is the commit's time in UTC, so a clone needs neither tags nor history. An sdist carries its version in
 PKG-INFO, which hatchling reads instead of calling this file.
+
+`make images` runs this file with the system's Python, so that a host of containers needs no Python 3.15.
 """
 
 import os
 import subprocess
 import time
+from contextlib import suppress
 from pathlib import Path
 
 _ROOT = Path(__file__).resolve().parents[1]
@@ -59,10 +62,9 @@ def _git(*words: str) -> str:
         return ""
     # With --git-dir, git also reads another user's checkout, as `sudo pip install .` needs.
     command = ["git", "--no-optional-locks", "--git-dir=.git", "-c", "log.showSignature=false", *words]
-    try:
+    with suppress(OSError, subprocess.CalledProcessError):
         return subprocess.run(command, cwd=_ROOT, capture_output=True, text=True, check=True).stdout
-    except OSError, subprocess.CalledProcessError:
-        return ""
+    return ""
 
 
 if __name__ == "__main__":

@@ -94,3 +94,7 @@ def test_the_wheel_of_an_sdist_has_the_checkouts_version(tmp_path):
     )  # the wheel is built from the sdist
     name = f"tidegate-{version_in(ROOT)}"
     assert {path.name for path in tmp_path.glob("tidegate*")} == {f"{name}.tar.gz", f"{name}-py3-none-any.whl"}
+
+
+def test_the_python_of_debian_prints_the_same_version():
+    assert run(ROOT, require_peer("/usr/bin/python3"), SCRIPT) == version_in(ROOT)

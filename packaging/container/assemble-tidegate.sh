@@ -1,23 +1,12 @@
 #!/bin/sh
-# A step of the Dockerfile. It installs Tidegate without its libraries, in /image and in /edge-image.
+# A step of the Dockerfile. It fills /image with Tidegate, without its libraries. The argument is `edge` or `server`.
 set -eu
-
-pip wheel --no-cache-dir --no-deps --wheel-dir /wheel /source
-python3 -m venv --without-pip /opt/tidegate
-pip --python /opt/tidegate/bin/python install --no-cache-dir --no-compile --no-deps /wheel/*.whl
-packages=$(echo /opt/tidegate/lib/python3*/site-packages)
+python /steps/pip/pip wheel --no-cache-dir --no-deps --wheel-dir /wheel /source
+python /steps/pip/pip install --no-cache-dir --no-compile --no-deps --root /image /wheel/*.whl
+packages=$(echo /image/opt/tidegate/lib/python3.*/site-packages)
+[ "$1" != edge ] || python /source/packaging/edge_files.py "$packages"
 # Tidegate reads this to suggest another image, and not pip, for a missing extra.
 echo container >"$(echo "$packages"/tidegate-*.dist-info)/INSTALLER"
-install -m 644 /source/packaging/container/healthcheck.py /opt
-
-copy_to() {
-  mkdir "$1"
-  cp -a --parents /opt/healthcheck.py /opt/tidegate/bin/tidegate /opt/tidegate/share "$packages" "$1"
-}
-
-# A container can't write bytecode. An edge's image saves the bytecode of the other components.
-python3 -m compileall -q -j 0 -x '/site-packages/tidegate_(alarms|bridge|core|devtools|sim|sinks|tui)/' "$packages"
-copy_to /edge-image
-python3 -m compileall -q -j 0 "$packages"
-copy_to /image
-rm -r /opt/tidegate /wheel
+install -m 644 /source/packaging/container/healthcheck.py /image/opt
+# A container can't write bytecode.
+python -m compileall -q -j 0 -s /image -p / "$packages"

@@ -3,37 +3,27 @@
 set -eu
 . /steps/copy-debian.sh
 
-if [ ! -e /opt/tidegate ]; then
-  python3 -m venv --without-pip /opt/tidegate
-  mkdir -p /image/opt
-  mv /opt/tidegate /image/opt
-  ln -s /image/opt/tidegate /opt
-fi
-python3 /steps/requirements.py /steps/pyproject.toml "$@" >/steps/requirements.txt
-pip --python /opt/tidegate/bin/python install --no-cache-dir --no-compile --only-binary :all: -r /steps/requirements.txt
-python=$(basename "$(readlink -f /usr/bin/python3)")
-packages=/opt/tidegate/lib/$python/site-packages
-
-# Remove zstandard's PyPy backend and the debugging symbols, which saves 25 MB.
-rm -f "$packages"/zstandard/_cffi*.so
-strip --preserve-dates "$packages"/zstandard/*.so "$packages"/cryptography/hazmat/bindings/*.so
+python /steps/requirements.py /steps/pyproject.toml "$@" >/steps/requirements.txt
+python /steps/pip/pip install --no-cache-dir --no-compile --only-binary :all: -r /steps/requirements.txt
+library=$(echo /opt/tidegate/lib/python3.*)
+packages=$library/site-packages
+strip --preserve-dates "$packages"/cryptography/hazmat/bindings/*.so
 rm -rf "$packages"/pyarrow/include "$packages"/pyarrow/tests
-# Precompile bytecode: the container can't write it, and starts three times slower without it. These are barely used.
-unused='pygments/lexers|pydantic/v1|cffi|pycparser'
-# An edge's image also saves the bytecode of the libraries that draw in a terminal.
-[ "$*" != edge ] || unused="$unused|pygments|rich|markdown_it"
-python3 -m compileall -q -j 0 -x "/site-packages/($unused)/" "$packages"
 
-cp -au --parents /usr/bin/python3 "/usr/bin/$python" "/usr/lib/$python" /etc/ssl/certs/ca-certificates.crt /image
-(cd "/image/usr/lib/$python" && rm -rf distutils lib2to3 pydoc_data test sitecustomize.py lib-dynload/_dbm.* lib-dynload/nis.* lib-dynload/_test*)
+# Precompile bytecode: the container can't write it, and starts three times slower without it. These are barely used.
+unused='/site-packages/(pygments/lexers|pydantic/v1|cffi|pycparser)/'
 if [ "$*" = edge ]; then
+  python /steps/pip/pip uninstall --yes $(cd /steps && python -c 'import edge_files; print(*edge_files.UNUSED_LIBRARIES)')
   # An edge does not import these modules, so their source is enough.
-  rare='(unittest|xml|xmlrpc|multiprocessing|wsgiref)/.*|encodings/.*/(cp|mac|iso).*'
-  rare="$rare|__pycache__/(_pydecimal|_pyio|doctest|imaplib|mailbox|optparse|pdb|pickletools|pydoc|turtle)\..*"
-  find /image/usr/lib -name '*.pyc' -regextype posix-extended -regex "/image/usr/lib/$python/($rare)" -delete
+  unused="$unused|^$library/(_pyrepl|multiprocessing|profiling|unittest|xml|xmlrpc)/|/encodings/(cp|mac|iso)"
+  unused="$unused|^$library/(_pydecimal|_pyio|doctest|imaplib|mailbox|optparse|pdb|pickletools|pydoc)\.py"
 fi
-copy_libraries "/usr/bin/$python"
-copy_package_records "$python-minimal" "lib$python-stdlib" ca-certificates
+python -m compileall -q -j 0 -x "$unused" "$library"
+
+mkdir /image
+cp -a --parents /opt/tidegate /etc/ssl/certs/ca-certificates.crt /usr/share/zoneinfo /image
+copy_libraries /opt/tidegate/bin/python
+copy_package_records ca-certificates tzdata
 make_system_files tidegate /var/lib/tidegate
 
 cd /image

@@ -4,6 +4,7 @@ import shutil
 from contextlib import ExitStack
 
 import pytest
+import zstandard
 
 from tests.containers.engine import ADDRESS
 from tests.containers.images import ROOT
@@ -21,6 +22,8 @@ def test_it_keeps_its_ports_data_and_backups_and_the_bridge_loses_the_operators_
         user = User(engine, tmp_path, stack)
         shutil.copy(V0_6_0.tree() / "deploy/compose/compose.yaml", user.folder)
         engine.use_source(V0_6_0.tree())
+        library = f"cp -r {zstandard.__path__[0]} opt/tidegate/lib/python3.*/site-packages"  # 0.6.0 needs it
+        engine.change_image("tidegate-server", "tidegate-server", library)
         (user.folder / ".env").write_text("COMPOSE_PROJECT_NAME=tidegate-1\nTIDEGATE_HOST=gw.example.com\n")
         _, *on_server, at_site = commands("Start the gateway")
         admit_site(user, user.type(*on_server), at_site)

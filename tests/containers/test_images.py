@@ -1,5 +1,7 @@
 """What the Dockerfile's images contain, and the playground in compose.yaml."""
 
+import json
+import platform
 import re
 from pathlib import Path
 
@@ -9,7 +11,8 @@ import yaml
 from paho.mqtt import publish
 
 from tests.containers.engine import DEADLINE_S
-from tests.containers.images import ROOT, fetch_wheels
+from tests.containers.images import ROOT, built_image, fetch_wheels
+from tests.support.carried_python import interpreter
 from tests.support.peers import require_peer
 from tests.support.waiting import wait_until
 
@@ -19,14 +22,42 @@ SERVICES = yaml.safe_load((ROOT / "compose.yaml").read_text())["services"]
 @pytest.mark.arm64
 def test_all_that_the_images_need_has_a_wheel_for_arm64(tmp_path):
     fetch_wheels(tmp_path, "aarch64")
-    assert list(tmp_path.glob("zstandard-*aarch64*.whl"))
+    assert list(tmp_path.glob("cryptography-*aarch64*.whl"))
 
 
-def test_the_image_of_an_edge_is_within_100_mb(engine, record_property):
-    size = engine.shell('du --summarize --bytes "$(podman mount "$(podman create tidegate-edge)")"')
-    size_bytes = int(size.stdout.split()[0])
+def test_the_image_of_an_edge_is_within_100_mb_and_has_no_code_of_a_server(engine, record_property):
+    script = f"""
+        cd "$(podman mount "$(podman create {built_image("edge")})")"
+        du --summarize --bytes | cut -f1
+        ls opt/tidegate/lib/python3.*/site-packages
+    """
+    size, *packages = engine.shell(script).stdout.split()
+    assert {"tidegate_edge", "tidegate_core", "tidegate_tui", "rich"} & set(packages) == {"tidegate_edge"}
+    size_bytes = int(size)
     record_property("image_bytes", size_bytes)
     assert 50e6 < size_bytes <= 100e6
+
+
+@pytest.mark.parametrize(("image", "debian"), [("edge", "13"), ("server", "12")])
+def test_an_image_runs_the_pinned_python_and_has_records_for_scanners(engine, image, debian):
+    program = """
+import json, pathlib, platform, ssl, zoneinfo
+assert ssl.create_default_context().get_ca_certs()
+zoneinfo.ZoneInfo("Europe/Berlin")
+assert "Apache License" in pathlib.Path("/opt/tidegate/share/doc/python/copyright").read_text()
+records = [json.loads(file.read_text()) for file in pathlib.Path("/opt/tidegate/conda-meta").iterdir()]
+of_debian = [file.name for file in pathlib.Path("/var/lib/dpkg/status.d").iterdir()]
+release = platform.freedesktop_os_release()["VERSION_ID"]
+print(json.dumps([release, {one["name"]: one["version"] for one in records}, of_debian]))
+"""
+    printed = engine.docker("run", "--entrypoint=python", f"tidegate-{image}", "-c", program)
+    release, of_conda, of_debian = json.loads(printed)
+    pins = interpreter.pins({"x86_64": "amd64", "aarch64": "arm64"}[platform.machine()])
+    assert (release, of_conda) == (debian, {pin.name: pin.version for pin in pins})
+    assert set(of_debian) >= set(interpreter.DEBIAN_PACKAGES)
+    assert [name for name in of_debian if "python" in name] == []
+    shown = json.loads(engine.docker("run", f"tidegate-{image}", "version", "--json"))
+    assert (shown["python"], shown["openssl"]) == (of_conda["python"], of_conda["openssl"])
 
 
 def test_the_server_image_has_what_the_commands_of_an_operator_need(engine):
@@ -128,7 +159,6 @@ def test_what_an_edge_took_alone_reaches_the_core_from_its_next_container(engine
     resident_bytes = int(process_status("edge")["VmRSS"][0]) * 1024
     record_property("resident_bytes", resident_bytes)
     assert resident_bytes <= 60e6
-    compose("exec", "edge", "python", "-c", "import ssl; assert ssl.create_default_context().get_ca_certs()")
     compose("exec", "edge", "python", "-c", "import cryptography.x509, wsproto")
     for name in ("sink-parquet", "edge", "bridge", "core"):
         assert engine.is_healthy(f"trial-test-{name}-1")

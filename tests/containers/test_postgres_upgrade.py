@@ -47,7 +47,7 @@ def check_database(user, major):
 
 
 def test_no_row_is_lost_on_the_way_to_the_next_major_version_or_back(images, tmp_path):
-    build_once(images / "trixie", "trixie")
+    build_once(images / "trixie", "trixie", ["server", "postgres"])
     with chosen_engine(images, trixie=images / "trixie") as engine, ExitStack() as stack:
         start(user := User(engine, tmp_path, stack))
         user.sql("CREATE TABLE notes AS SELECT 'no stream has this'; CREATE ROLE inspector")
