@@ -179,7 +179,7 @@ def test_protocol_code_does_no_io(pattern: str) -> None:
 
 
 def test_no_modules_import_each_other_in_a_cycle() -> None:
-    """Imports inside functions and under TYPE_CHECKING count too."""
+    """Lazy imports count too."""
     graph = grimp.build_graph(*(Path(package).name for package in PACKAGES), cache_dir=None)
     imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
     try:

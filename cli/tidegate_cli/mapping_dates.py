@@ -1,7 +1,5 @@
 """Resolves the times that `tidegate mapping` is given, and writes the commands that give a saved change a date."""
 
-# `tidegate --help` must not load the model of a mapping
-
 import shlex
 from collections.abc import Callable
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Finds out whether this server has lost its cluster, so that every command gives the services' own diagnosis."""
 
-# a bridge needs no core
-
 import os
 from contextlib import suppress
 from pathlib import Path

@@ -21,8 +21,6 @@ lazy from tidegate_admin.trust.readers.grants import add_acls_by_hand, remove_ac
 lazy from tidegate_runtime.kafka_client.client_files import read_text
 lazy from tidegate_wire.kafka.acls import Acl, AclFilter
 
-# `tidegate --help` must not load a Kafka client
-
 USER_HELP = """\b
 Examples:
   tidegate user add anna

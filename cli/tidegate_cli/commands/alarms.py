@@ -32,8 +32,6 @@ lazy from tidegate_alarms.settings import AlarmSettings
 lazy from tidegate_alarms.wording import describe, local_time, printable
 lazy from tidegate_cli.commands.component_command import keyword, make_function
 
-# `--help` needs neither pydantic nor the service
-
 TRY_HELP: Final = """\b
 Examples:
   # Needs rules in alarms.toml:

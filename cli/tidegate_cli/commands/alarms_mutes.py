@@ -20,8 +20,6 @@ lazy from tidegate_alarms.settings import AlarmSettings
 lazy from tidegate_alarms.wording import local_time, printable
 lazy from tidegate_cli.commands.component_command import make_function
 
-# `--help` needs neither pydantic nor the service
-
 MUTE_HELP: Final = """\b
 Examples:
   # Needs the alarm service, and the sensor freezers/3 at the site shop-7:

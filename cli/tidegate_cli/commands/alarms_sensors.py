@@ -19,8 +19,6 @@ lazy from tidegate_alarms.control import Control
 lazy from tidegate_alarms.outcomes import Outcome
 lazy from tidegate_alarms.wording import local_time, printable, shortened, with_unit
 
-# `--help` needs neither pydantic nor the service
-
 HELP: Final = """\b
 Examples:
   # Needs the alarm service:

@@ -1,7 +1,5 @@
 """Implements `tidegate cluster backup` and `restore`, which are run on each node because they work on its files."""
 
-# `tidegate --help` must not load the core
-
 from pathlib import Path
 from typing import Annotated, Final
 

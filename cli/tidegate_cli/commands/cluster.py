@@ -1,7 +1,5 @@
 """Implements `tidegate cluster`, with its health check and its rolling restart."""
 
-# `tidegate --help` must not load a client
-
 import asyncio
 import dataclasses
 import json

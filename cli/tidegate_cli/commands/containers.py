@@ -1,7 +1,5 @@
 """Implements the two commands that a gateway's containers run: `tidegate service` and `tidegate server setup`."""
 
-# `tidegate --help` loads this file, and must not load a component
-
 import os
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Implements `tidegate context`, which saves clusters with their credentials, and chooses the one that commands use."""
 
-# `tidegate --help` must not load the contexts
-
 import json
 import sys
 from pathlib import Path

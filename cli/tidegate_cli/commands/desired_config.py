@@ -1,7 +1,5 @@
 """Implements `tidegate config diff`, `apply` and `rollback`, which manage the desired configuration of sites."""
 
-# `tidegate --help` loads this file, and must not load a Kafka client
-
 import json
 import sys
 from functools import partial

@@ -1,7 +1,5 @@
 """Implements `tidegate device`, which manages the device accounts and topic ACLs of all sites from one place."""
 
-# `tidegate --help` loads this file, and must not load a Kafka client or the broker
-
 import json
 import sys
 from collections.abc import Callable, Coroutine

@@ -1,7 +1,5 @@
 """Implements `tidegate edge backup` and `tidegate edge restore`."""
 
-# `tidegate --help` loads this file, and must not load a component
-
 from pathlib import Path
 from typing import Annotated, Final
 

@@ -1,7 +1,5 @@
 """Implements `tidegate edge import`, which converts a mosquitto configuration into an edge's settings."""
 
-# `tidegate --help` loads this file, and must not load the edge
-
 from enum import StrEnum
 from pathlib import Path
 from typing import Annotated

@@ -1,7 +1,5 @@
 """Implements `tidegate edge join`."""
 
-# `tidegate --help` loads this file, and must not load a component
-
 import sys
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Implements `tidegate group`, which shows the lag of consumer groups, resets their offsets, and deletes them."""
 
-# `tidegate --help` must not load a client
-
 import dataclasses
 import json
 from datetime import UTC, datetime

@@ -4,8 +4,6 @@
 stated by the code that writes it, through `tidegate_runtime.writes`. So a new command needs no entry anywhere.
 """
 
-# on any other machine, a command loads nothing for this
-
 import os
 import sys
 from collections.abc import Callable, Collection, Iterator

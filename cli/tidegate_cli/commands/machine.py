@@ -1,7 +1,5 @@
 """Implements `install` and `uninstall` for each component, and `tidegate monitoring`."""
 
-# `tidegate --help` loads this file, and must not load a component
-
 import os
 import shlex
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Implements `tidegate mapping`, which says how the payloads of some topics are turned into values."""
 
-# `tidegate --help` must not load a Kafka client
-
 import json
 import os
 import shlex

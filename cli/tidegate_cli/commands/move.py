@@ -1,7 +1,5 @@
 """Implements `tidegate cluster move` and `tidegate cluster reopen`."""
 
-# `tidegate --help` must not load a client
-
 from contextlib import aclosing, closing
 from pathlib import Path
 from typing import Annotated

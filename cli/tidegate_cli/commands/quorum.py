@@ -1,7 +1,5 @@
 """Implements `tidegate server quorum`, which shows and changes the voters of the core's metadata quorum."""
 
-# `tidegate --help` must not load a client
-
 import dataclasses
 import json
 from typing import Annotated

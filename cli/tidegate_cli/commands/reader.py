@@ -1,7 +1,5 @@
 """Implements `tidegate reader`, which gives consumers their credentials and read access."""
 
-# `tidegate --help` must not load a Kafka client
-
 import json
 import shlex
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Implements `tidegate site resend`, and prints what the sites resend after `tidegate server restore`."""
 
-# `tidegate --help` must not load a Kafka client
-
 import json
 import time
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """Implements `tidegate server`, which sets up a secured gateway with one command."""
 
-# `tidegate --help` loads this file, and must not load a component
-
 import shlex
 from pathlib import Path
 from typing import Annotated

@@ -1,7 +1,5 @@
 """Implements `tidegate server backup` and `tidegate server restore`."""
 
-# `tidegate --help` loads this file, and must not load a component
-
 import shlex
 import signal
 import time

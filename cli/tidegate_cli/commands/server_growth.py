@@ -1,7 +1,5 @@
 """Implements `tidegate server add` and `tidegate server join`, which add a core node or a bridge to a gateway."""
 
-# `tidegate --help` loads this file, and must not load a component
-
 import shlex
 import time
 from enum import StrEnum

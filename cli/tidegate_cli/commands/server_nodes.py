@@ -1,7 +1,5 @@
 """Implements `tidegate server rebalance` and `tidegate server remove`."""
 
-# `tidegate --help` must not load a client
-
 from pathlib import Path
 from typing import Annotated
 

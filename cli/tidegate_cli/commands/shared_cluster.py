@@ -1,7 +1,5 @@
 """Implements the commands for a Kafka that others use too: `stream adopt`, `disown` and `plan`, and `acl plan`."""
 
-# `tidegate --help` must not load a client
-
 from functools import partial
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """Asks the operator before a command revokes an edge that has events to send."""
 
-# `tidegate --help` must not load a Kafka client
-
 from functools import partial
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Implements `tidegate site desired`, which shows what is declared for sites, and which sites differ from it."""
 
-# `tidegate --help` must not load a Kafka client
-
 import json
 from datetime import UTC, datetime
 from typing import Annotated

@@ -1,7 +1,5 @@
 """Implements `tidegate site token`, `approve` and `replace`, with which many machines join from one image."""
 
-# `tidegate --help` must not load cryptography
-
 import json
 from collections.abc import Iterator
 from contextlib import contextmanager

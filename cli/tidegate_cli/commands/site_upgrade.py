@@ -1,7 +1,5 @@
 """Implements `tidegate site upgrade` and `tidegate site restart`, which work over the sites' uplinks."""
 
-# `tidegate --help` must not load a Kafka client
-
 import json
 from collections.abc import Sequence
 from functools import partial

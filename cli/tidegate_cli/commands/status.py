@@ -1,7 +1,5 @@
 """Implements `tidegate status`, which prints the state of the whole gateway on one screen."""
 
-# `tidegate --help` must not load a client
-
 import json
 from dataclasses import replace
 from typing import Annotated, Final

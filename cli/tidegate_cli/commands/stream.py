@@ -1,7 +1,5 @@
 """Implements `tidegate stream`, which lists, describes, creates, changes, fixes, moves and deletes streams."""
 
-# `tidegate --help` must not load a client
-
 import dataclasses
 import json
 from functools import partial

@@ -1,7 +1,5 @@
 """Lets the monitor run `alarms mute`, `alarms unmute`, `site restart` and `site logs`, with those commands' code."""
 
-# the monitor starts without what only a change needs
-
 import asyncio
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Implements `tidegate version`."""
 
-# `tidegate --help` must not load a client
-
 import json
 from collections import Counter
 from collections.abc import Sequence

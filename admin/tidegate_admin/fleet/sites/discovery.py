@@ -5,8 +5,6 @@ names that the folder has given out, so that no machine takes one. With any kind
 learn which sites have device passwords.
 """
 
-# without a reusable token, no command loads cryptography for this
-
 import os
 import time
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Starts an edge in a container. With an empty volume it joins first. With a site's volume, no token holds it up."""
 
-# an edge that has used its token does not load the code for joining
-
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Decides whether `tidegate server install` may begin a new cluster, and prepares the services for one."""
 
-# a bridge needs no core
-
 from collections.abc import Mapping
 from pathlib import Path
 

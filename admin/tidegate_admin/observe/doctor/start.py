@@ -1,7 +1,5 @@
 """Checks what a component needs at start-up: its own data directory, a matching certificate, and readable files."""
 
-# a machine has only its own component's packages
-
 import grp
 import json
 import pwd

@@ -20,8 +20,6 @@ backup gets `later-files.900`. At 950, `mapping set` writes a record, step 1 cop
 it finds 950 in the backup, but the last revision that it remembers is 900. It leaves the backup as it is, and warns.
 """
 
-# most commands change nothing, and must not load a component for this
-
 import fcntl
 import hashlib
 import os

@@ -10,8 +10,6 @@ that a restore takes from the backup and not from its change set. So a backup fr
 new key, which opens the newest change set.
 """
 
-# a server whose backups are not encrypted needs no extra `pki`
-
 import json
 import os
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Checks the CA's folder for damaged files, and for a rotation that has not finished."""
 
-# a machine without the CA's folder needs no extra `pki`
-
 from pathlib import Path
 
 from tidegate_admin.trust.ca.bridge_addresses import BridgeAddresses

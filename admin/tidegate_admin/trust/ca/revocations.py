@@ -3,8 +3,6 @@
 The monitor needs no extra `pki`. Without it, a revoked site is only reported as offline.
 """
 
-# the monitor needs no extra `pki`; without it, a revoked site is only reported as offline
-
 import time
 from contextlib import suppress
 from pathlib import Path

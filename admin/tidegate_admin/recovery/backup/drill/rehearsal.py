@@ -1,7 +1,5 @@
 """The drill's own process. It restores the backup, starts the services, and reports each step as a line of JSON."""
 
-# only a backup with a database needs psycopg
-
 import json
 import os
 import subprocess
