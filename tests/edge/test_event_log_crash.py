@@ -52,7 +52,8 @@ async def test_nothing_acknowledged_is_lost_or_doubled_by_kill_9_at_any_write(tm
 
 @pytest.mark.peer("strace")
 async def test_a_failing_fsync_ends_the_log_and_nothing_is_acknowledged_after_it(tmp_path):
-    child = await survives(tmp_path, "fdatasync", f"error=EIO:when={seeded().randrange(25, 35)}+")
+    """The fault comes after the log has been opened. Which of the two calls SQLite uses depends on its build."""
+    child = await survives(tmp_path, "fsync,fdatasync", f"error=EIO:when={seeded().randrange(35, 45)}+")
     assert "EventLogFailed" in child.stderr
     assert "SQLITE_IOERR_FSYNC" in child.stderr
 
