@@ -88,7 +88,7 @@ def test_the_wheel_has_every_page_and_the_files_for_prometheus_and_grafana(tmp_p
 
 def test_a_users_page_links_to_no_decision_record_and_discusses_no_old_version():
     about_versions = ("operate/upgrade", "operate/downgrade", "reference/compatibility", "reference/measurements")
-    about_versions += ("reference/kept-defaults",)
+    about_versions += ("reference/kept-defaults", "reference/uplink")
     current = (ROOT / "packaging/release").read_text("utf-8").strip()
     old = "|".join(re.escape(release.name) for release in RELEASES if release.name != current)
     for name in pages():
