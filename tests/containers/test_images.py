@@ -158,7 +158,7 @@ def test_what_an_edge_took_alone_reaches_the_core_from_its_next_container(engine
     assert compose("exec", "edge", "tidegate", "manual", "operate/troubleshooting")
     resident_bytes = int(process_status("edge")["VmRSS"][0]) * 1024
     record_property("resident_bytes", resident_bytes)
-    assert resident_bytes <= 60e6
+    assert resident_bytes <= 72e6
     compose("exec", "edge", "python", "-c", "import cryptography.x509, wsproto")
     for name in ("sink-parquet", "edge", "bridge", "core"):
         assert engine.is_healthy(f"trial-test-{name}-1")

@@ -5,7 +5,7 @@ from enum import Enum
 from typing import Annotated, Final
 
 import typer
-lazy from typer.completion import get_completion_inspect_parameters, get_completion_script
+lazy from typer.completion import get_completion_inspect_parameters, get_completion_script  # type: ignore[attr-defined]
 
 from tidegate_cli.commands.kept_changes import Keeping
 
