@@ -15,7 +15,7 @@ from functools import cache
 from pathlib import Path
 from typing import Final, NamedTuple
 
-SITE_COMMANDS: Final = (
+_COMMAND_MODULES: Final = (
     *("completion", "config", "device", "doctor", "edge_backup", "edge_import", "edge_join", "machine", "manual"),
     "version",
 )
@@ -28,7 +28,7 @@ _PROGRAMS: Final = (
     "tidegate.__main__",
     "tidegate_cli.after_upgrade",
     "tidegate_admin.machine.remote_upgrades",  # every release's installer runs it in the new version
-    *(f"tidegate_cli.commands.{name}" for name in SITE_COMMANDS),
+    *(f"tidegate_cli.commands.{name}" for name in _COMMAND_MODULES),
 )
 _NOT_AT_A_SITE: Final = frozenset({
     "tidegate_alarms", "tidegate_bridge", "tidegate_core", "tidegate_devtools", "tidegate_sim", "tidegate_sinks",

@@ -1,7 +1,7 @@
 """Makes the Python that the Debian packages and the container images carry.
 
 It is conda-forge's build, with the three libraries of which Debian 12 has no usable version: OpenSSL, expat and
-mpdecimal. The other libraries, the trusted certificate authorities and the time zones are the system's.
+mpdecimal. The other libraries, the trusted certificate authorities, openssl.cnf and the time zones are the system's.
 interpreter.lock pins each download by its SHA-256. Nothing that is downloaded runs here, and only the standard library
 is used, so any machine can make the interpreter of any architecture.
 """
@@ -40,6 +40,7 @@ CACHE: Final = Path(__file__).resolve().parents[1] / "build/interpreter"
 
 _CHANNEL: Final = "https://conda.anaconda.org/conda-forge"
 _PLATFORMS: Final = {"amd64": "linux-64", "arm64": "linux-aarch64"}
+_MACHINES: Final = {"amd64": "x86_64", "arm64": "aarch64"}
 _LAYOUT: Final = 1
 """Raise this when a change to this file's code changes what `lay_out` writes."""
 _BUNDLED: Final = {
@@ -57,6 +58,8 @@ _LINKS: Final = {
     "bin/python3": f"python{VERSION}",
     "ssl/cert.pem": "/etc/ssl/certs/ca-certificates.crt",
     "ssl/certs": "/etc/ssl/certs",
+    "ssl/openssl.cnf": "/etc/ssl/openssl.cnf",
+    "lib/ossl-modules": "/usr/lib/{machine}-linux-gnu/ossl-modules",  # the providers that openssl.cnf may activate
     "share/zoneinfo": "/usr/share/zoneinfo",
 }
 
@@ -131,7 +134,7 @@ def lay_out(architecture: str, tree: Path, prefix: str) -> Path:
     (home / LIBRARY / "site-packages").mkdir()
     for name, target in _LINKS.items():
         (home / name).parent.mkdir(exist_ok=True)
-        (home / name).symlink_to(target)
+        (home / name).symlink_to(target.format(machine=_MACHINES[architecture]))
     return home
 
 

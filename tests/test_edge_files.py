@@ -20,13 +20,16 @@ from packaging.utils import canonicalize_name
 
 from tests.support.device import Device
 from tests.support.gateway import Gateway
+from tidegate_cli.commands.at_a_site import SITE_COMMANDS
 
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[1]
 EDGE_FILES = runpy.run_path(str(ROOT / "packaging/edge_files.py"))
 SERVER_PACKAGES = [f"tidegate_{name}" for name in ("alarms", "bridge", "core", "devtools", "sim", "sinks", "tui")]
-ON_A_SERVER = re.compile(r"error: run this command on a server, .*: sudo apt install \S*tidegate-server\S*\n")
+ON_A_SERVER = re.compile(
+    r"error: run this command on a server, .*doctor edge.*: sudo apt install \S*tidegate-server\S*\n"
+)
 
 RESOLVE_IMPORTS = """
 import importlib, sys, types
@@ -130,9 +133,12 @@ def test_each_command_that_the_manual_types_at_a_site_is_there(site):
 
 
 def test_the_help_and_the_completions_work_at_a_site(site):
-    assert {"edge", "core", "status", "doctor"} <= set(re.findall(r"^  (\w+) ", site.must("--help"), re.M))
+    listed = set(re.findall(r"^  ([a-z][a-z-]+)  ", site.must("--help"), re.M))
+    assert listed == {command.split()[0] for command in SITE_COMMANDS}
+    assert re.findall(r"^  ([a-z][a-z-]+)  ", site.must("device", "--help"), re.M) == ["password-file"]
+    assert "`sudo tidegate doctor edge`" in site.run(site.program, "stauts").stderr
     assert "_TIDEGATE_COMPLETE" in site.must("completion", "bash")
-    for words, offered in (("edge j", "join"), ("edge --upl", "--uplink"), ("stat", "status"), ("core --", "")):
+    for words, offered in (("edge j", "join"), ("edge --upl", "--uplink"), ("doc", "doctor"), ("core --", "")):
         env = {"_TIDEGATE_COMPLETE": "complete_bash", "COMP_WORDS": f"tidegate {words}"}
         done = site.run(site.program, env=env | {"COMP_CWORD": str(len(words.split()))})
         assert (done.stderr, offered in done.stdout) == ("", True)
@@ -152,7 +158,8 @@ def test_the_commands_that_need_no_gateway_work_at_a_site(site, tmp_path):
 def test_a_command_of_a_server_reports_in_one_line_where_to_run_it(site, tmp_path):
     absent = ("status --json", "server install --host x", "core --node-id 1", "bridge -h", "sim")
     partly_there = ("sink postgres", "alarms", "init core", "core install", "version --all --core 127.0.0.1:1")
-    for command in (*absent, *partly_there):
+    beside_its_own = ("device add plant-1/pump", "device enrol plant-1/pump", "config apply a.toml", "doctor bridge")
+    for command in (*absent, *partly_there, *beside_its_own):
         done = site.run(site.program, *command.split(), cwd=tmp_path, env={"TIDEGATE_ROOT": str(tmp_path)})
         assert (done.returncode, bool(ON_A_SERVER.fullmatch(done.stderr))) == (2, True), (command, done.stderr)
 

@@ -17,7 +17,7 @@ def not_at_a_site() -> ConfigError:
     """Return the error for a command that needs more than the edge's package has."""
     return ConfigError(
         "run this command on a server, because this machine has only Tidegate's edge."
-        f" To get all commands here: {install_command('core')}"
+        f" `tidegate doctor edge` checks this site. To make it a server instead: {install_command('core')}"
     )
 
 

@@ -14,7 +14,8 @@ pytestmark = [pytest.mark.packages, pytest.mark.peer("mmdebstrap"), pytest.mark.
 
 PREFIX = "/usr/lib/carried"
 PROGRAM = """
-import ctypes, datetime, decimal, importlib, json, os, pathlib, platform, pyexpat, sqlite3, ssl, sysconfig, zoneinfo
+import ctypes, datetime, decimal, hashlib, importlib, json, os, pathlib, platform, pyexpat, sqlite3, ssl, sysconfig
+import zoneinfo
 from compression import zstd
 
 for file in pathlib.Path(sysconfig.get_path("stdlib"), "lib-dynload").iterdir():
@@ -42,6 +43,8 @@ def is_trusted(name):
 print(json.dumps({
     "machine": platform.machine(),
     "trusted": [name for name in ("bundled", "hashed", "unknown") if is_trusted(name)],
+    "ciphers": [one["name"] for one in ssl.create_default_context().get_ciphers() if one["protocol"] == "TLSv1.3"],
+    "has_legacy_provider": bool(hashlib.new("md4")),
     "versions": {
         "python": platform.python_version(),
         "openssl": ssl.OPENSSL_VERSION.split()[1],
@@ -49,6 +52,22 @@ print(json.dumps({
         "libmpdec": decimal.__libmpdec_version__,
     },
 }))
+"""
+
+OPENSSL_POLICY = """openssl_conf = init
+config_diagnostics = 1
+[init]
+providers = providers
+ssl_conf = ssl
+[providers]
+default = active
+legacy = active
+[active]
+activate = 1
+[ssl]
+system_default = tls
+[tls]
+Ciphersuites = TLS_CHACHA20_POLY1305_SHA256
 """
 
 
@@ -67,7 +86,9 @@ def add_certificates(root, folder):
 
 @pytest.mark.parametrize("debian", CODENAMES)
 @pytest.mark.parametrize(("architecture", "machine"), [("amd64", "x86_64"), ("arm64", "aarch64")])
-def test_it_has_the_pinned_versions_and_uses_the_systems_cas_and_time_zones(tmp_path, debian, architecture, machine):
+def test_it_has_the_pinned_versions_and_uses_the_systems_tls_policy_and_time_zones(
+    tmp_path, debian, architecture, machine
+):
     root = tmp_path / "root"
     run("cp", "--archive", unpacked_root(debian, architecture, sorted(interpreter.DEBIAN_PACKAGES)), root)
     for name in ("lib", "lib64"):  # a package that is not installed here merges these into /usr
@@ -75,11 +96,13 @@ def test_it_has_the_pinned_versions_and_uses_the_systems_cas_and_time_zones(tmp_
             (root / name).symlink_to(f"usr/{name}")
     shutil.copy(require_peer(f"qemu-{machine}-static"), root / "qemu")
     add_certificates(root, tmp_path)
+    (root / "etc/ssl/openssl.cnf").write_text(OPENSSL_POLICY)
     home = interpreter.lay_out(architecture, root, PREFIX)
 
     python = ["env", "--ignore-environment", shutil.which("chroot"), root, "/qemu", f"{PREFIX}/bin/python"]
     versions = {pin.name: pin.version for pin in interpreter.pins(architecture)}
     expected = {"machine": machine, "trusted": ["bundled", "hashed"], "versions": versions}
+    expected |= {"ciphers": ["TLS_CHACHA20_POLY1305_SHA256"], "has_legacy_provider": True}
     assert json.loads(run(*python, "-Bc", PROGRAM)) == expected
 
     records = [json.loads(file.read_text()) for file in home.glob("conda-meta/*.json")]

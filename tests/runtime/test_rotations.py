@@ -9,6 +9,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from tests.support.certificates import Authority
+from tests.support.waiting import until
 from tidegate_runtime.enrolment.renewal import check_soon, keep_renewed
 from tidegate_runtime.enrolment.rotation import extended
 from tidegate_runtime.enrolment.signing import Signer, Statement, to_der
@@ -134,7 +135,6 @@ async def test_a_component_that_cannot_load_the_code_for_a_rotation_keeps_runnin
     with capture_logs() as logs:
         async with asyncio.timeout(60), asyncio.TaskGroup() as tasks:
             keeper = tasks.create_task(keep_renewed(identity, ask))
-            while not logs:  # noqa: ASYNC110 # a list has no event
-                await asyncio.sleep(0.01)
+            await until(lambda: logs)
             keeper.cancel()
     assert (logs[0]["event"], "can't be loaded" in logs[0]["reason"]) == ("certificate_not_renewed", True)

@@ -12,9 +12,11 @@ from tidegate_admin.install import remote_upgrades
 from tidegate_admin.install.installation import Installation
 from tidegate_admin.killed import check_not_killed
 from tidegate_admin.service_names import ServiceName, installed_services
+from tidegate_admin.settings.loading import variable_for
 from tidegate_admin.settings.models import settings_model
 from tidegate_edge.upgrade.installer import State
 from tidegate_runtime.files import read_text, replace_file
+from tidegate_runtime.former_settings import FORMER_SETTINGS
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.tls.identity import TlsIdentity
 from tidegate_wire.errors import RefusedError, TidegateError
@@ -51,6 +53,7 @@ async def upgrade_services() -> AsyncIterator[str]:
         is_running = state in {"active", "activating", "reloading"}
         try:
             installation = _rewrite_unit(service)
+            _check_variables(service.component, unit)
             if state == "active" and service.component == "core" and (problem := await wait_until_spare(installation)):
                 yield f"warning: {unit} was not restarted, because the cluster is not healthy: {problem}"
                 yield f"hint: once `sudo tidegate cluster health` prints healthy, run: sudo systemctl restart {unit}"
@@ -93,6 +96,17 @@ def _rewrite_unit(service: ServiceName) -> Installation:
     installation = Installation(service.component, model, Path("/"), instance=service.instance)
     installation.install(read_text(installation.config), gives_groups=False)
     return installation
+
+
+def _check_variables(component: str, unit: str) -> None:
+    """Raise `RefusedError` if the unit sets a variable by a former name, with which the service would not start."""
+    _systemctl("daemon-reload")
+    names = {one.lstrip('"').partition("=")[0] for one in _systemctl("show", "-P", "Environment", unit).split()}
+    for former, name in FORMER_SETTINGS.get(component, {}).items():
+        if (variable := variable_for(component, former)) in names:
+            raise RefusedError(
+                f"{variable} is now called {variable_for(component, name)}", hint=f"sudo systemctl edit {unit}"
+            )
 
 
 async def wait_until_spare(node: Installation, timeout_s: float = _HEALTHY_WITHIN_S) -> str | None:

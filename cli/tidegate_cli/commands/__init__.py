@@ -14,10 +14,9 @@ lazy from importlib import metadata
 import typer
 
 from tidegate_admin.components import COMPONENTS, Component
-from tidegate_admin.extras import not_at_a_site
-from tidegate_cli.commands import completion, components
-from tidegate_cli.commands.components import ANY_ARGUMENTS
-from tidegate_cli.commands.failures import EXIT_INTERRUPTED, USAGE_ERROR, prepare_stdout, report_usage
+from tidegate_admin.extras import has_only_the_edge, not_at_a_site
+from tidegate_cli.commands import at_a_site, completion, components
+from tidegate_cli.commands.failures import EXIT_INTERRUPTED, USAGE_ERROR, prepare_stdout, report_usage, say
 from tidegate_cli.commands.framework import HELP_FLAGS, CommandsByHeading, command_group
 from tidegate_runtime.imports import free_annotations_on_import
 lazy from tidegate_cli.commands import alarms, config, sink_postgres
@@ -99,17 +98,26 @@ COMPONENT_COMMANDS: Final[Mapping[str, Mapping[str, tuple[str, str]]]] = {
 }
 """Like `COMMANDS`, for the subcommands of a component, such as `tidegate edge join`."""
 
+_FIRST_WORDS: Final = {*COMMANDS, *(component.words[0] for component in COMPONENTS)}
+
 
 def main() -> None:
     """Run the command with the process's arguments, then exit the process."""
     prepare_stdout()
+    is_site, called = has_only_the_edge(), sys.argv[1:]
+    if is_site and not at_a_site.runs_at_a_site(called) and called[0] in {*_FIRST_WORDS, "config"}:
+        error = not_at_a_site()
+        say(f"error: {error}")
+        sys.exit(error.exit_code)
     free_annotations_on_import()
     gc.disable()  # importing creates no garbage
     try:
-        command = typer.main.get_command(make_app(completed=completion.words_to_complete(), called=sys.argv[1:]))
+        command = typer.main.get_command(make_app(completed=completion.words_to_complete(), called=called))
     finally:
         gc.freeze()  # otherwise the first collections would scan everything that was imported
         gc.enable()
+    if is_site:
+        at_a_site.limit_to_a_site(command)
     try:
         code = command.main(prog_name="tidegate", standalone_mode=False)
     except USAGE_ERROR as error:
@@ -128,7 +136,7 @@ def make_app(*, completed: Container[str] = (), called: Sequence[str] = ()) -> t
     app = command_group(HELP)
     app.callback(cls=CommandsByHeading, epilog=_EPILOG)(_tidegate)
     first = called[0] if called else ""
-    wants_all = first not in {*COMMANDS, *(component.words[0] for component in COMPONENTS)}
+    wants_all = first not in _FIRST_WORDS
     sinks = command_group(components.SINK_HELP)
     for component in COMPONENTS:
         if wants_all or component.words[0] == first:
@@ -161,8 +169,7 @@ def _add_component(app: typer.Typer, component: Component, completed: Container[
 def _add(app: typer.Typer, commands: Mapping[str, tuple[str, str]], component: Component | None = None) -> None:
     for name, (where, summary) in commands.items():
         module_name, _, function_name = where.rpartition(".")
-        if find_spec(f"{__name__}.{module_name}") is None:
-            app.command(name, short_help=summary, add_help_option=False, context_settings=ANY_ARGUMENTS)(_absent)
+        if find_spec(f"{__name__}.{module_name}") is None:  # the edge's package lacks it
             continue
         module = importlib.import_module(f"{__name__}.{module_name}")
         function = getattr(module, function_name)
@@ -175,11 +182,6 @@ def _add(app: typer.Typer, commands: Mapping[str, tuple[str, str]], component: C
                     "{component}", component.name
                 )
             app.command(name, help=words, short_help=summary)(function)
-
-
-def _absent() -> None:
-    """Stand in for a command whose module the edge's package lacks."""
-    raise not_at_a_site()
 
 
 def _print_version(requested: bool) -> None:

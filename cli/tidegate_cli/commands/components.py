@@ -15,7 +15,7 @@ from tidegate_cli.commands.platforms import PORTABLE, require_linux
 from tidegate_wire.errors import ConfigError
 lazy from tidegate_cli.commands import component_command
 
-ANY_ARGUMENTS: Final = {"allow_extra_args": True, "ignore_unknown_options": True}
+_ANY_ARGUMENTS: Final = {"allow_extra_args": True, "ignore_unknown_options": True}
 
 SINK_HELP: Final = """\b
 Examples:
@@ -87,7 +87,7 @@ def add_component_command(
         help=summary,
         short_help=summary,
         add_help_option=False,
-        context_settings=ANY_ARGUMENTS,
+        context_settings=_ANY_ARGUMENTS,
     )(command)
 
 
