@@ -185,6 +185,9 @@ def test_a_site_joins_and_is_checked_and_goes_on_working_while_its_files_are_gon
         with urllib.request.urlopen(f"http://127.0.0.1:{machine.ports['metrics']}/metrics") as answer:
             assert b"tidegate_edge_connections" in answer.read()
 
+        refused = gateway.server.run("site", "doctor", "plant-1")
+        assert "the checks can't be loaded" in refused.stdout + refused.stderr
+
         for folder, gone in ours.items():
             gone.rename(folder)
         assert "kept events" in gateway.server.must("site", "doctor", "plant-1").stdout

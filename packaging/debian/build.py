@@ -24,11 +24,15 @@ lazy import interpreter
 lazy from edge_files import trim_to_edge
 
 _HOME: Final = "usr/lib/tidegate"
-_PROGRAM: Final = f"""#!/{_HOME}/bin/python
+_PROGRAM: Final = f"""#!/{_HOME}/bin/python -I
+import os
 import sys
 
 from tidegate_cli.commands import main
 
+# These variables belong to the system's Python. -I ignores them, but not in the processes that this one starts.
+for name in ("PYTHONHOME", "PYTHONPATH"):
+    os.environ.pop(name, None)
 sys.exit(main())
 """
 _SYSTEM_PYTHON: Final = "python3 | python3.13 | python3.11"

@@ -94,9 +94,9 @@ def spawn[T](coroutine: Coroutine[Any, Any, T], *, name: str | None = None) -> a
 
 def _background_task_done(supervisor: _Supervisor | None, task: asyncio.Task[Any]) -> None:
     if (error := _failure_of(task)) is not None:
-        _log_failure("task_failed", task, error)
         if supervisor is not None and supervisor in _supervisors.get(task.get_loop(), ()):
-            supervisor.fail(error)
+            supervisor.fail(error)  # first, because formatting a traceback reads files, and can fail too
+        _log_failure("task_failed", task, error)
 
 
 def spawn_for_client(

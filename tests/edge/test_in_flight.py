@@ -42,10 +42,10 @@ def test_pauses_double_up_to_a_limit_and_end_early_on_a_steadier_connection():
     assert a_chain(a_flight(1), not_before_ms=-math.inf).ready_ms(200.0, 200.0) == -math.inf
 
 
-@pytest.mark.parametrize(("is_probing", "meant"), [(False, [None, 10]), (True, [1])])
+@pytest.mark.parametrize(("is_probing", "meant"), [(False, [10]), (True, [1])])
 def test_an_ack_is_for_either_the_batch_or_its_probe(is_probing, meant):
     flight = a_flight(1, is_probing=is_probing)
-    assert [records for records in (None, 1, 2, 10) if flight.is_meant_by(records)] == meant
+    assert [records for records in (1, 2, 10) if flight.is_meant_by(records)] == meant
 
 
 @pytest.mark.parametrize(

@@ -58,6 +58,7 @@ def test_a_package_brings_its_licences_and_names_the_package_with_the_other_comm
     assert "Python Software Foundation" in plant.run("cat /usr/share/doc/tidegate-edge-deps-py*/copyright")
     assert "TidegateEdgeOffline" in lab["server"].run("cat /usr/share/tidegate/prometheus/alerts.yml")
     assert plant.run("tidegate manual install/software").startswith("# Install")
+    assert "(Python 3.15" in plant.run("PYTHONHOME=/usr PYTHONPATH=/usr/lib/python3.11 tidegate version")
     assert "sudo apt install tidegate-server" in plant.attempt("sudo tidegate server install --host plant-1").stdout
 
 
@@ -224,7 +225,13 @@ def test_a_service_keeps_running_if_the_new_version_rejects_its_settings(lab, pu
     assert done.returncode
     assert "no_such_setting" in done.stdout
     assert started(plant, "tidegate-edge") == before
-    plant.run("sudo sed -i 1d /etc/tidegate/edge.toml && sudo dpkg --configure --pending")
+    plant.run("sudo sed -i 1d /etc/tidegate/edge.toml")
+    (drop_in := plant.path("/etc/systemd/system/tidegate-edge.service.d/former.conf")).parent.mkdir(exist_ok=True)
+    drop_in.write_text("[Service]\nEnvironment=TIDEGATE_EDGE_INFLIGHT_MESSAGES_MAX=5\n")
+    assert "is now called TIDEGATE_EDGE_IN_FLIGHT" in plant.attempt("sudo dpkg --configure --pending").stdout
+    assert started(plant, "tidegate-edge") == before
+    drop_in.unlink()
+    plant.run("sudo dpkg --configure --pending")
     assert started(plant, "tidegate-edge") != before
     assert_table_is_complete(lab, pump)
 

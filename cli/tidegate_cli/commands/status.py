@@ -22,7 +22,7 @@ lazy from tidegate_admin.recovery.backup.report import backup_report
 lazy from tidegate_admin.recovery.lost_data import cluster_alerts, diagnose
 lazy from tidegate_cli import status_report
 lazy from tidegate_runtime.gc_pacing import paced_collections
-lazy from tidegate_wire.fleet_size import SITES_MAX
+lazy from tidegate_wire import fleet_size
 
 HELP = """\b
 Examples:
@@ -65,7 +65,7 @@ def status(
         return snapshot, returned, [*returned.notes, *await alarm_notes(admin)], await read_tenancy(admin)
 
     try:
-        with paced_collections(young_objects_min=_OBJECTS_PER_SITE * SITES_MAX):
+        with paced_collections(young_objects_min=_OBJECTS_PER_SITE * fleet_size.SITES_MAX):
             snapshot, returned, notes, tenancy = ask_core(core, login, read, _ANSWER_S)
     except TidegateError as error:
         if lost := diagnose(core, answers=False):

@@ -75,6 +75,8 @@ class RemoteDoctor:
                 findings = await asyncio.shield(self._checks)
         except TimeoutError:
             raise RefusedError(f"the checks took more than {TIMEOUT_S:g} s; the site's disk may be hanging") from None
+        except ImportError:
+            raise RefusedError("the checks can't be loaded, as during an upgrade; restart the edge") from None
         self._checks = None
         return Diagnostics.fitting(
             {

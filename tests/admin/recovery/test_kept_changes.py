@@ -131,6 +131,7 @@ def test_a_command_does_not_touch_the_share_before_it_knows_that_it_answers(tmp_
     def refuse(*_, **__):
         raise UnreachableError("it hangs")
 
+    monkeypatch.setattr("tidegate_cli.commands.server_backup.check_share_answers", refuse)
     monkeypatch.setattr(changes, "check_share_answers", refuse)
     monkeypatch.setattr(os, "stat", lambda path, **options: touched.append(str(path)) or stat(path, **options))
     result = CliRunner().invoke(make_app(called=["server"]), ["server", command, str(share), f"--root={tmp_path}"])

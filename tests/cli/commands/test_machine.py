@@ -140,7 +140,7 @@ def test_a_token_can_come_from_a_file_or_from_stdin(tmp_path, monkeypatch, comma
         received.extend(one for one in arguments if isinstance(one, str))
         raise RefusedError("enough")
 
-    monkeypatch.setattr("tidegate_admin.install.edge.join_site", refuse)
+    monkeypatch.setattr("tidegate_cli.commands.edge_join.join_site", refuse)
     monkeypatch.setattr("tidegate_admin.trust.server.token.ServerToken.parse", refuse)
     (file := tmp_path / "token").write_bytes(f"sudo tidegate {command} join abc.def\r\n".encode("utf-16"))
     join = (command, "join", "--root", str(tmp_path))
