@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from tests.edge.support import event, open_log
+from tests.edge.support import EDGE, event, open_log
 from tidegate_core.partition.data_dir import DataDir
 from tidegate_edge.event_log.recovery.backup import back_up, restore
 from tidegate_edge.event_log.recovery.salvage import salvage
@@ -30,7 +30,7 @@ async def test_a_new_log_its_backup_its_restore_and_its_salvage_are_private(tmp_
         back_up(data_dir, tmp_path / "backup.db")
     restore(tmp_path / "backup.db", restored)
     restore(tmp_path / "backup.db", restored, replace=True)
-    salvage(data_dir / "event-log.db", log._edge, "a test")
+    salvage(data_dir / "event-log.db", EDGE, "a test")
     assert exposed(*tmp_path.rglob("*")) == []
 
 

@@ -13,7 +13,7 @@ RECORDS = {
     "tidegate.desired.accounts": "device: add passwd acl remove sync adopt",
     "tidegate.commands": "command: cancel",
     "tidegate.commands.": "command: cancel",
-    "tidegate.bridges": "bridge: forget; server: remove",
+    "tidegate.bridges": "server: remove",
 }
 OTHER_STREAMS = {
     "the CA's folder has the original": "sites",
@@ -27,26 +27,26 @@ OTHER_COMMANDS = {
     "returns with the server's files": (
         "core: install; bridge: install; alarms: install uninstall; sink postgres: install uninstall; "
         "sink parquet: install uninstall; sink mqtt: install uninstall; server: install setup add join backup; "
-        "site: init add token approve replace rename devices revoke remove sync; pki: init issue rotate revoke; "
+        "site: init add token approve replace rename revoke remove sync; pki: init issue rotate revoke; "
         "cluster: move; device: enrol issue revoke; server: revoke"
     ),
     "returns as metadata": "stream: create alter fix; user: add remove; acl: add remove; reader: add remove repair",
     "the restore names it": "stream: delete move; command: send; core: uninstall; bridge: uninstall",
     "the restore prints it": "group: reset delete; sink postgres: remap reload retention retry",
     "the other nodes have it, or it is part of the data": (
-        "node: add drain; quorum: add remove; cluster: reopen; server: rebalance; server quorum: add remove"
+        "cluster: reopen; server: rebalance; server quorum: add remove"
     ),
     "it changes something only on Apache Kafka, which keeps it": "stream: adopt disown",
     "a restore is meant to undo it": "server: uninstall restore; cluster: restore",
     "changes an edge, or the user's own files": (
-        ": passwd init monitoring; edge: join install uninstall import backup restore; site: restart resend; "
+        ": init monitoring; edge: join install uninstall import backup restore; site: restart resend; "
         "context: add use remove import; dev: kill-leader kill-broker cut-uplink stop; device: password-file"
     ),
     "changes nothing that lasts": (
         ": service sim tail status tui verify demo doctor version manual completion; "
         "alarms: try test list sensors mutes; "
         "sink postgres: schema; command: list; stream: list describe plan; group: list describe; mapping: try list; "
-        "device: list; context: list show export; dev: status; cluster: health restart backup; quorum: describe; "
+        "device: list; context: list show export; dev: status; cluster: health restart backup; "
         "user: list; acl: list plan; server: backup-changes; reader: list; site: list doctor logs; pki: show; "
         "config: diff; config explain: core bridge edge sim sink-postgres sink-parquet sink-mqtt alarms; "
         "server quorum: describe"
