@@ -103,7 +103,12 @@ def test_two_rotations_lose_no_event_and_a_restore_fails_closed(story, monkeypat
     online, revoked = story.install_site("online"), story.install_site("gone")
     offline = story.install_site("offline", token_options=["--host=edge.example"])
     server.must("reader", "add", "dashboards", "--stream", "events")
-    assert story.est("simpleenroll", token=server.token("online/pump").partition(":")[2]) == "devices"
+    assert (
+        story.est(
+            "simpleenroll", token=server.must("device", "enrol", "online/pump").stdout.split()[-1].partition(":")[2]
+        )
+        == "devices"
+    )
     server.must("site", "revoke", "gone")
     wait_until(lambda: "revoked" in log_of(revoked, "edge"), PATIENCE_S, "the bridge has closed its uplink")
     story.send(revoked, arrives=False)
@@ -209,7 +214,7 @@ def test_added_servers_follow_also_if_they_are_offline_at_the_retirement(story):
 @pytest.mark.long
 def test_a_rotation_whose_key_is_lost_is_abandoned_and_another_follows(story):
     server, online, offline = story.server, story.install_site("online"), story.install_site("offline")
-    story.est("simpleenroll", token=server.token("online/pump").partition(":")[2])
+    story.est("simpleenroll", token=server.must("device", "enrol", "online/pump").stdout.split()[-1].partition(":")[2])
     story.rotate()
     story.wait_for_dependents("online/pump")
     wait_for_issuer("sites 2", online, offline)
