@@ -98,6 +98,7 @@ def stop_for_restart_after(wait: Callable[[], None]) -> None:
         os.kill(os.getpid(), signal.SIGUSR1)
 
     signal.signal(signal.SIGUSR1, lambda *_: sys.exit(0))
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGUSR1])  # Podman blocks it in a container that it restarts
     _stop.signals = (*_SIGNALS, signal.SIGUSR1)
     threading.Thread(target=wait_and_stop, name="restart", daemon=True).start()
 
