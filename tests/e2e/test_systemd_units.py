@@ -2,6 +2,7 @@
 restrictions.
 """
 
+import mmap
 import re
 import shlex
 import shutil
@@ -144,7 +145,9 @@ def test_no_part_does_what_its_unit_forbids(tmp_path: Path) -> None:
         assert {"fdatasync", "accept4"} & calls, f"{part}: it has not been traced"
         assert calls <= allowed, part
         assert set(re.findall(r"\bsocket(?:pair)?\((AF_\w+)", text)) <= SOCKETS, part
-        assert not re.search(r"^\d+ +mmap\(.*PROT_WRITE\|PROT_EXEC|^\d+ +mprotect\(.*PROT_EXEC", text, re.MULTILINE)
+        # Importing ctypes asks libffi for one executable page for callbacks, and goes on if that is refused.
+        executable = re.findall(r"(?m)^\d+ +(mmap\(.*PROT_WRITE\|PROT_EXEC|mprotect\(.*PROT_EXEC)", text)
+        assert executable in ([], [f"mmap(NULL, {mmap.PAGESIZE}, PROT_READ|PROT_WRITE|PROT_EXEC"]), part
 
 
 def publish_and_read(directory: Path, ports: dict[str, int]) -> None:
