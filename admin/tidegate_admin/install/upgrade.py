@@ -105,7 +105,7 @@ def _check_variables(component: str, unit: str) -> None:
     for former, name in FORMER_SETTINGS.get(component, {}).items():
         if (variable := variable_for(component, former)) in names:
             raise RefusedError(
-                f"{variable} is now called {variable_for(component, name)}", hint=f"sudo systemctl edit {unit}"
+                f"{variable} is now called {variable_for(component, name)}", hint=f"rename it in the unit {unit}"
             )
 
 
