@@ -4,19 +4,21 @@ from collections.abc import Sequence
 from itertools import takewhile
 from typing import Any, Final
 
+from tidegate_runtime.hints import as_root
+
 SITE_COMMANDS: Final = (
     *("edge", "doctor edge", "init edge", "config explain edge", "device password-file"),
     *("manual", "version", "completion"),
 )
 
-_HELP: Final = """Tidegate is a store-and-forward gateway from MQTT to Kafka.
+_HELP: Final = f"""Tidegate is a store-and-forward gateway from MQTT to Kafka.
 
 This machine has only its edge, which stores the devices' MQTT messages on disk and forwards them. All other commands,
 such as `status`, run on a server.
 
 \b
 Examples:
-  sudo tidegate doctor edge
+  {as_root("tidegate doctor edge")}
   tidegate edge --help
   tidegate manual
 """
