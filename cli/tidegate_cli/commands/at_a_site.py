@@ -11,14 +11,14 @@ SITE_COMMANDS: Final = (
     *("manual", "version", "completion"),
 )
 
-_HELP: Final = f"""Tidegate is a store-and-forward gateway from MQTT to Kafka.
+_HELP: Final = """Tidegate is a store-and-forward gateway from MQTT to Kafka.
 
 This machine has only its edge, which stores the devices' MQTT messages on disk and forwards them. All other commands,
 such as `status`, run on a server.
 
 \b
 Examples:
-  {as_root("tidegate doctor edge")}
+  {doctor}
   tidegate edge --help
   tidegate manual
 """
@@ -36,7 +36,7 @@ def runs_at_a_site(arguments: Sequence[str]) -> bool:
 def limit_to_a_site(tidegate: Any) -> None:
     """Remove all other commands, so that the help, the completions and the hints offer only those that work."""
     _remove_others(tidegate, [])
-    tidegate.help, tidegate.epilog = _HELP, _EPILOG
+    tidegate.help, tidegate.epilog = _HELP.format(doctor=as_root("tidegate doctor edge")), _EPILOG
 
 
 def _remove_others(group: Any, words: list[str]) -> None:
