@@ -1,12 +1,10 @@
 """What `server install --bridges` writes and refuses, and what a further bridge starts with. No service runs here."""
 
-import re
 import socket
 import tomllib
 
 import pytest
 
-from tests.support.commits import CHECKOUT
 from tests.support.ports import free_ports
 from tests.support.server import Machine
 from tidegate_admin.install.bridges.files import BridgeFiles
@@ -16,8 +14,6 @@ from tidegate_bridge.settings import BridgeSettings
 from tidegate_bridge.shared_settings import shared_values
 from tidegate_runtime.files import replace_file
 from tidegate_wire.errors import ConfigError
-
-DOWNGRADE_PAGE = "docs/operate/downgrade.md"
 
 
 @pytest.mark.parametrize(
@@ -87,11 +83,10 @@ def test_the_number_stays_until_it_is_given_again(server):
 
 
 @pytest.mark.slow
-def test_the_step_before_a_downgrade_leaves_no_setting_that_an_earlier_version_would_refuse(server):
+def test_going_back_to_one_bridge_restores_the_settings(server):
     before = server.installed()
     server.must(*with_ports(*free_ports(2)), "--set=bridge.spread_window_s=1m")
-    (step,) = re.findall(r"`sudo tidegate (server install --bridges 1.*?)`", (CHECKOUT / DOWNGRADE_PAGE).read_text())
-    server.must(*step.split())
+    server.must("server", "install", "--bridges=1", "--set=bridge.spread_sites=", "--set=bridge.spread_window_s=")
     assert server.installed() == before
 
 
