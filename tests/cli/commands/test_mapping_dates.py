@@ -137,7 +137,7 @@ def test_joining_client_ids_changes_the_past(office):
 def test_a_probe_moves_and_moves_back(office):
     office.run(f"mapping name fridge {NAME}")
     refusal = office.run(f"mapping name freezer {NAME}", code=4).stderr
-    assert "need 0.6.0 or later" in paste(refusal)
+    assert "meters/1: saved" in paste(refusal)
     office.run(f"mapping name fridge {NAME} --since 2090-01-01T00:00Z")
     times_ms = PAST_MS, time.time_ns() // 1_000_000, 4_000_000_000_000
     assert [reading(saved(office), one)[0] for one in times_ms] == ["fridge", "freezer", "fridge"]
