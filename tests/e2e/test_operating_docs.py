@@ -188,6 +188,8 @@ def test_commands_that_are_not_run_here_install_what_there_is() -> None:
         assert words[0] in {
             "apt",
             "python3",
+            "python3.15",
+            "micromamba",
             "/opt/tidegate/bin/pip",
             "ln",
             "install",
