@@ -136,7 +136,9 @@ def test_a_device_opens_its_own_edge_until_it_is_revoked(gateway, tmp_path):
     gateway.enrolled("north", tmp_path)
     gateway.registry.token("south", hosts=[], hours=1)
     (tmp_path / "list.csv").write_text("site,device\nnorth,boiler\nnorth,pump\nsouth,boiler\n")
-    files = [gateway.directory / file for file in gateway.site_command("devices", str(tmp_path / "list.csv")).split()]
+    issued = tidegate("device", "issue", str(tmp_path / "list.csv"), cwd=gateway.directory, timeout_s=PATIENCE_S)
+    assert issued.returncode == 0, issued.stderr
+    files = [gateway.directory / file for file in issued.stdout.split()]
     believed = tmp_path / "both.crt"
     believed.write_text("".join(file.read_text() for file in gateway.pki.glob("*authority.crt")))
     boiler, pump, far = (TlsIdentity(file, file.with_suffix(".key"), believed) for file in files)

@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.device import Device
 from tests.support.gateway import DEFAULT_STREAM, Gateway
-from tests.support.injection import failing_syncs, injected
+from tests.support.injection import SYNCS, failing_syncs, injected
 from tests.support.seeds import seeded
 from tests.support.waiting import wait_until
 from tidegate_wire.mqtt.packets import Puback, Publish, Suback, Subscribe, Subscription
@@ -80,8 +80,8 @@ def test_a_used_up_quota_is_waited_out_like_a_full_disk(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.peer("strace")
-@pytest.mark.parametrize("call", ["pwrite64", "fdatasync"])
-def test_while_the_card_hangs_devices_hear_each_other_and_nothing_is_acknowledged(tmp_path: Path, call: str) -> None:
+@pytest.mark.parametrize("calls", [["pwrite64"], SYNCS], ids=["write", "sync"])
+def test_while_the_card_hangs_devices_hear_each_other_and_nothing_is_acknowledged(tmp_path, calls):
     with (
         Gateway(tmp_path) as gateway,
         Device(gateway.ports["edge"], "switch") as switch,
@@ -92,7 +92,7 @@ def test_while_the_card_hangs_devices_hear_each_other_and_nothing_is_acknowledge
         lamp.connect()
         lamp.send(Subscribe(packet_id=1, subscriptions=(Subscription(topic_filter="light"),)))
         lamp.receive(Suback)
-        with injected(gateway.part("edge").pid, tmp_path / "strace.log", [call], "delay_enter=600s"):
+        with injected(gateway.part("edge").pid, tmp_path / "strace.log", calls, "delay_enter=600s"):
             for number in (1, 2, 3):
                 switch.publish(b"%d" % number, number, topic="light")
                 assert lamp.receive(Publish).payload == b"%d" % number

@@ -47,7 +47,7 @@ class EdgeHealth:
     room_bytes: int | None = None
     """What may be written to the installer's disk before the edge stops accepting events, if they share a disk."""
     is_busy: bool = False
-    """Whether a desired configuration is on trial, or kept events are being deleted for a downgrade."""
+    """Whether a desired configuration is on trial."""
 
     @property
     def serves_devices(self) -> bool:
