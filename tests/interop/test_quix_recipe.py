@@ -1,9 +1,6 @@
 """Runs the recipe for Quix Streams as printed, with two real sites of which one delivers late."""
 
 import json
-import os
-import subprocess
-import sys
 import zlib
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -11,7 +8,7 @@ from pathlib import Path
 import pytest
 from paho.mqtt.publish import multiple
 
-from tests.interop.site_programs import installed
+from tests.interop.site_programs import installed, pip_install
 from tests.support.gateway import Gateway
 from tests.support.markdown import manual, programs_of
 from tests.support.processes import Process
@@ -25,14 +22,10 @@ START = datetime(2026, 3, 2, 8, tzinfo=UTC)
 
 
 @pytest.fixture
-def python():
-    def install(home):
-        uv = [sys.executable, "-m", "uv"]
-        env = {name: value for name, value in os.environ.items() if name != "UV_CONSTRAINT"}  # it pins our own versions
-        subprocess.check_call([*uv, "venv", "--allow-existing", "--python", sys.executable, home])
-        subprocess.check_call([*uv, "pip", "install", "--python", home, "--requirement", REQUIREMENTS], env=env)
-
-    return str(installed(f"quixstreams-{zlib.crc32(REQUIREMENTS.read_bytes()):08x}", install) / "bin/python")
+def python(monkeypatch):
+    monkeypatch.delenv("UV_CONSTRAINT", raising=False)  # it pins our own versions
+    name = f"quixstreams-{zlib.crc32(REQUIREMENTS.read_bytes()):08x}"
+    return str(installed(name, lambda home: pip_install(home, "--requirement", REQUIREMENTS)) / "bin/python")
 
 
 def reading(time, celsius):
