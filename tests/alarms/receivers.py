@@ -9,12 +9,12 @@ from contextlib import contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from types import SimpleNamespace
 from urllib.parse import parse_qsl
-from urllib.request import ProxyHandler, build_opener
 
 from aiosmtpd.controller import Controller
 from aiosmtpd.smtp import AuthResult
 
 from tests.support.certificates import LOOPBACK, Authority
+from tests.support.pages import get
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
 from tests.support.processes import Process
@@ -29,11 +29,6 @@ def raised(name="1", at_ms=1000, **fields):
 
 def cleared(alarm, at_ms=2000):
     return alarm.model_copy(update={"state": "cleared", "ended_ms": at_ms})
-
-
-def get(url):
-    with build_opener(ProxyHandler({})).open(url, timeout=30) as response:
-        return response.read().decode()
 
 
 @contextmanager

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.alarms.receivers import cleared, get, peer_server, raised, webhook
+from tests.alarms.receivers import cleared, peer_server, raised, webhook
+from tests.support.pages import get
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 from tidegate_alarms.cluster import wall_ms

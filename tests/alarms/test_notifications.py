@@ -16,7 +16,8 @@ from apprise import NotifyBase
 from apprise.plugins import pagerduty
 from pydantic import ValidationError
 
-from tests.alarms.receivers import cleared, get, mail_server, peer_server, raised, webhook
+from tests.alarms.receivers import cleared, mail_server, peer_server, raised, webhook
+from tests.support.pages import get
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
 from tests.support.waiting import until

@@ -9,7 +9,6 @@ import time
 from pathlib import Path
 from urllib.error import URLError
 from urllib.parse import urlencode
-from urllib.request import ProxyHandler, build_opener
 
 import pytest
 
@@ -19,6 +18,7 @@ from tests.support.apache_kafka import BRIEF
 from tests.support.commits import RELEASES, checkout_path, parts_of
 from tests.support.gateway import Gateway
 from tests.support.markdown import programs_of
+from tests.support.pages import get
 from tests.support.peers import require_peer
 from tests.support.ports import free_port, free_ports
 from tests.support.processes import Process, accepts_connections
@@ -55,8 +55,7 @@ def through_telegraf(core, tmp_path):
     def points():
         question = urlencode({"db": "sensors", "epoch": "ms", "q": "SELECT edge, topic, celsius FROM readings"})
         try:
-            with build_opener(ProxyHandler({})).open(f"http://127.0.0.1:{port}/query?{question}") as answer:
-                return json.load(answer)["results"][0]["series"][0]["values"]
+            return json.loads(get(f"http://127.0.0.1:{port}/query?{question}"))["results"][0]["series"][0]["values"]
         except URLError, KeyError:
             return []
 

@@ -12,13 +12,14 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from urllib.error import URLError
 from urllib.parse import urlencode
-from urllib.request import ProxyHandler, Request, build_opener
+from urllib.request import Request
 
 import pytest
 import yaml
 
 from tests.support.gateway import lone_site
 from tests.support.netns import Network
+from tests.support.pages import get
 from tests.support.peers import require_peer
 from tests.support.processes import Process
 from tests.support.site import DEADLINE_S
@@ -153,9 +154,7 @@ class HomeAssistant:
         assert answer["type"] == "create_entry", answer
 
     def _ask(self, path, body=None):
-        request = Request(self.URL + path, body, self._headers)
-        with build_opener(ProxyHandler({})).open(request, timeout=START_S) as answer:
-            return json.load(answer)
+        return json.loads(get(Request(self.URL + path, body, self._headers), START_S))
 
     def get(self, path):
         assert self.process.running()

@@ -35,7 +35,7 @@ from tidegate_wire.mqtt.packets import (
     Subscribe,
 )
 from tidegate_wire.records import check_batch, read_records
-from tidegate_wire.uplink.messages import Ack, AckError, Batch, Hello, StreamInfo, Welcome
+from tidegate_wire.uplink.messages import REQUIRED_OF_BRIDGE, Ack, AckError, Batch, Hello, StreamInfo, Welcome
 from tidegate_wire.uplink.topics import UplinkKind, parse_topic, topic
 
 PARTITIONS = 3
@@ -177,6 +177,7 @@ class Cloud:
             streams=tuple(StreamInfo(name=name, partitions=PARTITIONS) for name in hello.streams),
             batch_bytes_max=1_000_000,
             window_batches_max=16,
+            features=tuple(sorted(REQUIRED_OF_BRIDGE)),
             time_ms=self._true_time_ms(),
         )
 

@@ -3,8 +3,6 @@
 import re
 import subprocess
 from contextlib import contextmanager, suppress
-from urllib.error import URLError
-from urllib.request import ProxyHandler, build_opener
 
 import pyarrow.fs
 from confluent_kafka import KafkaException
@@ -14,6 +12,7 @@ from confluent_kafka.cimpl import NewTopic
 from tests.sdk.streams import Core
 from tests.support.forking.client import COMMAND
 from tests.support.markdown import manual
+from tests.support.pages import get
 from tests.support.peers import require_peer
 from tests.support.processes import Process, TidegatePart
 from tests.support.waiting import wait_until
@@ -121,10 +120,10 @@ def minio(directory, port, console_port):
 
     def is_ready():
         try:
-            with build_opener(ProxyHandler({})).open(f"http://127.0.0.1:{port}/minio/health/cluster", timeout=5):
-                return True
-        except URLError, OSError:
+            get(f"http://127.0.0.1:{port}/minio/health/cluster", timeout_s=5)
+        except OSError:
             return False
+        return True
 
     with Process([*command, str(directory / "minio")], directory / "minio.log", environment):
         wait_until(is_ready, DEADLINE_S, "MinIO is ready")
