@@ -21,9 +21,9 @@ async def test_the_checksum_of_a_series_covers_each_column_that_the_catalog_read
     changes += [f"{flag} = NOT {flag}" for flag in flags]
     async with opened(dsn) as target:
         await target.write(batch_of([message(0, {"c": 1})]))
-    checksums = query(dsn, f"SELECT {series._CHECKSUM[4]} FROM readings_series")
+    checksums = query(dsn, f"SELECT {series._CHECKSUM} FROM readings_series")
     for change in changes:
-        checksums += query(dsn, f"UPDATE readings_series SET {change} RETURNING {series._CHECKSUM[4]}")
+        checksums += query(dsn, f"UPDATE readings_series SET {change} RETURNING {series._CHECKSUM}")
     assert len(set(checksums)) == 1 + len(changes)
 
 
