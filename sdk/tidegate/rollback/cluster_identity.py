@@ -1,5 +1,7 @@
 """Asks for the ids of a cluster and of its streams, which say whether stored offsets are still valid."""
 
+import ctypes
+import sys
 from collections.abc import Sequence
 from concurrent.futures import Future
 from typing import Any
@@ -9,6 +11,22 @@ from confluent_kafka.admin import AdminClient
 
 from tidegate import kafka_errors
 from tidegate.kafka_settings import LibrdkafkaLog, ReaderOptions, configuration, login_of
+
+
+class _AdminClient(AdminClient):
+    """An admin client that is never freed while Python shuts down.
+
+    Freeing it waits for librdkafka's thread that delivers the answers. If an answer arrives during the shutdown, Python
+    suspends that thread for ever, and the program would never exit. So the client then gets one more reference.
+    """
+
+    # The module's names may be gone by then.
+    _is_finalizing = staticmethod(sys.is_finalizing)
+    _add_reference = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("Py_IncRef", ctypes.pythonapi))
+
+    def __del__(self) -> None:
+        if self._is_finalizing():
+            self._add_reference(self)
 
 
 class ClusterIdentity:
@@ -48,7 +66,7 @@ class ClusterIdentity:
     def _client(self) -> AdminClient:
         if self._admin is None:
             settings: dict[str, Any] = configuration(self._options) | {"logger": LibrdkafkaLog()}
-            self._admin = AdminClient(settings)
+            self._admin = _AdminClient(settings)
         self._admin.poll(0)  # empties its queue of log lines
         return self._admin
 
