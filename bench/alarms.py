@@ -19,7 +19,7 @@ from tests.support.processes import TidegatePart
 from bench.parts import bench_gateway
 from bench.report import Measurement, ratio
 from tidegate import Consumer
-from tidegate.values import values_of
+from tidegate_values.payloads import values_of
 from tidegate_wire.uplink.event import EDGES_STREAM
 from tidegate_wire.uplink.status_report import StatusReport
 

@@ -19,7 +19,7 @@ from bench.parts import bench_gateway
 from bench.report import Measurement, medians
 from bench.sdk import START_S, fill
 from tidegate import BlockingConsumer
-from tidegate.values import values_of
+from tidegate_values.payloads import values_of
 from tidegate_wire.uplink.status_report import StatusReport
 
 SECONDS = 170

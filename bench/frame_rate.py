@@ -15,7 +15,7 @@ from tests.support.commits import CHECKOUT, V0_5_0
 
 from bench.report import Measurement, Skipped, ratio
 from tidegate import Event, frames
-from tidegate.mappings import TopicMappings
+from tidegate_values.mappings import TopicMappings
 
 RUNS = 3
 EVENTS_BY_SENSORS = {100: 30_000, 30_000: 150_000}

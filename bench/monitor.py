@@ -31,7 +31,6 @@ from tests.tui.tail.scripted import STREAM, ScriptedFeed, event, readings
 
 from bench.parts import cpu_seconds, resident_mib
 from bench.report import Measurement, print_table
-from tidegate.event import Event
 from tidegate_admin.observe.state.feed import TailFrom
 from tidegate_admin.observe.state.integrity import AuditResult
 from tidegate_admin.observe.state.kafka_feed import KafkaFeed
@@ -41,6 +40,7 @@ from tidegate_admin.observe.state.readers import TAIL_LIMITS
 from tidegate_tui.app import MonitorApp
 from tidegate_tui.gc_schedule import SEARCH_MS_MAX
 from tidegate_tui.symbols import UNICODE
+from tidegate_values.event import Event
 
 SECONDS = 30.0
 WARM_UP_S = 10.0 + SEARCH_MS_MAX / 1_000

@@ -13,7 +13,7 @@ from collections.abc import Callable
 import confluent_kafka
 
 from tidegate import BlockingConsumer, Consumer
-from tidegate.values import values_of
+from tidegate_values.payloads import values_of
 
 EVENTS = 60_000
 TOTAL = EVENTS * (EVENTS + 1) // 2

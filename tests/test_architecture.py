@@ -15,6 +15,7 @@ from tests.mutants.modules import read_modules
 ROOT = Path(__file__).parent.parent
 PACKAGES = (
     "wire/tidegate_wire",
+    "values/tidegate_values",
     "runtime/tidegate_runtime",
     "broker/tidegate_broker",
     "core/tidegate_core",
@@ -104,7 +105,7 @@ SANS_IO = (
     "firmware-sim/tidegate_sim/device.py",
     "sdk/tidegate/kafka_admin/requests.py",
     "sdk/tidegate/kafka_admin/values.py",
-    "sdk/tidegate/sensors/*.py",
+    "values/tidegate_values/**/*.py",
     "tui/tidegate_tui/events/*.py",
     "admin/tidegate_admin/observe/state/alerts.py",
     "admin/tidegate_admin/observe/state/edges.py",
@@ -301,7 +302,7 @@ def test_every_file_that_a_page_names_is_there() -> None:
     text = "".join(page.read_text(encoding="utf-8") for page in (ROOT / "ARCHITECTURE.md", *ROOT.glob("docs/**/*.md")))
     named = set(
         re.findall(
-            r"`((?:wire|runtime|broker|sinks|alarms|core|edge|bridge|sdk|admin|cli|devtools|tui|firmware-sim|tests|docs|bench)/[\w./-]*[./]\w*)`",
+            r"`((?:wire|values|runtime|broker|sinks|alarms|core|edge|bridge|sdk|admin|cli|devtools|tui|firmware-sim|tests|docs|bench)/[\w./-]*[./]\w*)`",
             text,
         )
     )

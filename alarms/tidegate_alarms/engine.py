@@ -5,12 +5,6 @@ from itertools import chain
 from math import inf
 
 from tidegate import Event
-from tidegate.event import has_optional_headers, origin_and_position
-from tidegate.mapping_fields import ALWAYS_MS
-from tidegate.mappings import TopicMappings
-from tidegate.sensors import Doubt
-from tidegate.sensors.sender import runs_of
-from tidegate.values import Value, read_values
 from tidegate_admin.fleet.sites.labels import Labels
 from tidegate_alarms.clocks import by_bridge_clock
 from tidegate_alarms.mutes import Retirement
@@ -20,6 +14,12 @@ from tidegate_alarms.rules import Rule
 from tidegate_alarms.series import Series
 from tidegate_alarms.site_series import data_topic
 from tidegate_alarms.site_watch import Shared, SiteState, SiteWatch
+from tidegate_values.event import has_optional_headers, origin_and_position
+from tidegate_values.mapping_fields import ALWAYS_MS
+from tidegate_values.mappings import TopicMappings
+from tidegate_values.payloads import Value, read_values
+from tidegate_values.sensors import Doubt
+from tidegate_values.sensors.sender import runs_of
 
 
 class Engine(Shared):

@@ -13,7 +13,6 @@ from tidegate.alarms import NOT_WATCHED_NOTICE, STATUS_RULE
 from tidegate.errors import TidegateError
 from tidegate.kafka_admin.jumps import read_bounds
 from tidegate.mapping_store import read_mappings
-from tidegate.sensors import Doubt
 from tidegate.sink_report import SinkNotice
 from tidegate.watermarks.report_feed import ReportFeed
 from tidegate_admin.cluster.stream_selection import StreamSelection
@@ -33,6 +32,7 @@ from tidegate_alarms.settings import AlarmSettings
 from tidegate_alarms.snapshot import Snapshot, decode_snapshot
 from tidegate_alarms.stored_state import SNAPSHOT_KEY, whole_in
 from tidegate_alarms.table_requests import answer
+from tidegate_values.sensors import Doubt
 
 TICK_S: Final = 1.0
 SNAPSHOT_S_MIN: Final = 10.0

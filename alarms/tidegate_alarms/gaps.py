@@ -8,9 +8,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from tidegate.values import WHOLE_PAYLOAD, Value
 from tidegate_alarms.episodes import Episode
 from tidegate_alarms.plan import Plan, storable
+from tidegate_values.payloads import WHOLE_PAYLOAD, Value
 
 MISSING: Final = "the device's messages lack it"
 SILENT: Final = "the sensor has stopped sending"

@@ -6,13 +6,13 @@ Such a rule has no series. So the series of the sensor's whole messages, whose n
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from tidegate.values import Value
 from tidegate_alarms.gaps import has_only_changes
 from tidegate_alarms.memory import RuleMemory
 from tidegate_alarms.plan import TEXT_CHARS_MAX
 from tidegate_alarms.rule_set import RuleSet
 from tidegate_alarms.rules import Rule
 from tidegate_alarms.series import Series
+from tidegate_values.payloads import Value
 
 _NAMES_MAX: Final = 8
 

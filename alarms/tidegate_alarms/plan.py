@@ -6,10 +6,10 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final, NamedTuple
 
-from tidegate.values import WHOLE_PAYLOAD, PayloadValues, Value
-from tidegate.values.meanings import with_device
 from tidegate_alarms.rules import GuardRule, Rule
 from tidegate_alarms.states import Raw, is_placeholder
+from tidegate_values.payloads import WHOLE_PAYLOAD, PayloadValues, Value
+from tidegate_values.payloads.meanings import with_device
 
 TEXT_CHARS_MAX: Final = 256
 NULL: Final = "it is null"

@@ -7,8 +7,8 @@ a meter reports after an outage therefore counts only with its share.
 from dataclasses import dataclass, field
 from typing import Final
 
-from tidegate.counters import increases
-from tidegate.mapping_fields import Meaning
+from tidegate_values.counters import increases
+from tidegate_values.mapping_fields import Meaning
 
 _POINTS_MAX: Final = 128
 """The totals of one period are thinned out to about so many."""

@@ -3,13 +3,13 @@
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from tidegate.sensors import Sensor
-from tidegate.sensors.sender import prefixes_in
-from tidegate.values import Value
 from tidegate_admin.fleet.sites.labels import Labels
 from tidegate_alarms.plan import Plan
 from tidegate_alarms.rules import GuardRule, Rule
 from tidegate_alarms.topic_index import TopicIndex
+from tidegate_values.payloads import Value
+from tidegate_values.sensors import Sensor
+from tidegate_values.sensors.sender import prefixes_in
 
 _CACHED_MAX: Final = 100_000
 

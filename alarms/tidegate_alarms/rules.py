@@ -9,13 +9,13 @@ from typing import Any, Self
 from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
 
 from tidegate.alarms import STATUS_RULE
-from tidegate.values import WHOLE_PAYLOAD
-from tidegate.values.scalars import number_of
 from tidegate_admin.fleet.sites.labels import Labels
 from tidegate_admin.settings.reader_settings import checked_topic_filter
 from tidegate_alarms.setting_types import Duration, LabelTable, Texts, duration_ms, sites_with
 from tidegate_alarms.states import Raw, is_placeholder, keys_of, kinds_of, listed, problem_of_states, state_key
 from tidegate_runtime.desired.scope import Match
+from tidegate_values.payloads import WHOLE_PAYLOAD
+from tidegate_values.payloads.scalars import number_of
 
 
 class Guard(BaseModel):

@@ -6,10 +6,10 @@ from typing import Annotated, Any, Final
 from pydantic import Field
 
 from tidegate.alarms import Alarm
-from tidegate.mapping_fields import ALWAYS_MS
-from tidegate.sensors.sender import Sender, Sensor, path_of
 from tidegate_alarms.episodes import Episode, alarm_id
 from tidegate_alarms.plan import TEXT_CHARS_MAX
+from tidegate_values.mapping_fields import ALWAYS_MS
+from tidegate_values.sensors.sender import Sender, Sensor, path_of
 
 CLIENT_SEPARATOR: Final = "\0"
 """With `per_client` in a rule, it joins a declared device and its client id."""

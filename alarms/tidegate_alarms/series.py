@@ -13,9 +13,6 @@ from typing import Annotated, Final
 from pydantic import Field
 
 from tidegate.alarms import STATUS_RULE, Alarm
-from tidegate.mapping_fields import Meaning
-from tidegate.values import Value
-from tidegate.values.meanings import reading_of
 from tidegate_alarms.clocks import BACKFILL_MS, TOLERANCE_MS, Arrival, DeviceClock, Placed, Position
 from tidegate_alarms.episodes import Change, Episode, Step, alarm_id, follow
 from tidegate_alarms.gaps import FORGOTTEN, HABIT_MAX, MISSING, REGULAR, SILENT, SILENT_MS_MIN, Gap, habit_after
@@ -26,6 +23,9 @@ from tidegate_alarms.rules import GuardRule, Rule
 from tidegate_alarms.sensor_field import SensorField
 from tidegate_alarms.states import Raw
 from tidegate_alarms.uptime import Uptime
+from tidegate_values.mapping_fields import Meaning
+from tidegate_values.payloads import Value
+from tidegate_values.payloads.meanings import reading_of
 
 _PASSING_MS_MAX: Final = 60_000
 _PASSING_PARTS: Final = 30

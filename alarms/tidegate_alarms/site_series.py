@@ -11,12 +11,12 @@ from itertools import chain, islice
 from typing import Final
 
 from tidegate import Event
-from tidegate.mappings import NO_PLACE
-from tidegate.sensors import Sensor, Sensors
-from tidegate.sensors.sender import Sender
-from tidegate.values import read_values
 from tidegate_alarms.sensor_field import CLIENT_SEPARATOR
 from tidegate_alarms.series import Series
+from tidegate_values.mappings import NO_PLACE
+from tidegate_values.payloads import read_values
+from tidegate_values.sensors import Sensor, Sensors
+from tidegate_values.sensors.sender import Sender
 
 Key = tuple[str, str, str]
 """The topic and the label of a sensor, and the name of a field."""

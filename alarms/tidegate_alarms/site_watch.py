@@ -7,13 +7,6 @@ from math import inf
 from typing import Any, Final
 
 from tidegate import Event
-from tidegate.mapping_fields import ALWAYS_MS
-from tidegate.mappings import TopicMappings
-from tidegate.sensors import Sensor
-from tidegate.sensors.sender import Sender, path_of
-from tidegate.sensors.tracker import Memory
-from tidegate.values import PayloadValues, Value
-from tidegate.values.collector import new
 from tidegate_alarms import never_sent
 from tidegate_alarms.clocks import Arrival
 from tidegate_alarms.deferred import Deferred
@@ -27,6 +20,13 @@ from tidegate_alarms.series import Series
 from tidegate_alarms.site_series import SiteSeries, data_topic
 from tidegate_alarms.uptime import Uptime
 from tidegate_alarms.words_seen import WordsSeen
+from tidegate_values.mapping_fields import ALWAYS_MS
+from tidegate_values.mappings import TopicMappings
+from tidegate_values.payloads import PayloadValues, Value
+from tidegate_values.payloads.collector import new
+from tidegate_values.sensors import Sensor
+from tidegate_values.sensors.sender import Sender, path_of
+from tidegate_values.sensors.tracker import Memory
 
 _NAMES_CHARS_MAX: Final = 2048
 _SPARE_NAMES: Final = 256

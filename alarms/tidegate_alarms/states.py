@@ -2,7 +2,7 @@
 
 from typing import Any, Final
 
-from tidegate.values.scalars import number_of
+from tidegate_values.payloads.scalars import number_of
 
 Raw = bool | int | float | str | None
 _PLACEHOLDERS: Final = frozenset({"unavailable", "unknown", "undefined", "null", "n/a", "nan", "-nan", "not a number"})

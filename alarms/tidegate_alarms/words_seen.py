@@ -5,11 +5,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import product
 from typing import Final
 
-from tidegate.values import Value
 from tidegate_alarms.memory import key_of
 from tidegate_alarms.plan import quoted, storable
 from tidegate_alarms.rules import Rule
 from tidegate_alarms.series import Series
+from tidegate_values.payloads import Value
 
 _WORDS_MAX: Final = 30
 """The most different values with one verdict."""

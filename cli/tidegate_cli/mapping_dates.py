@@ -9,10 +9,10 @@ from tidegate_admin.notices import Notice
 from tidegate_admin.units import number_of, parse_time
 from tidegate_cli.mapping_options import ALWAYS, entry_option, flag_of, name_option, options_of
 from tidegate_wire.errors import ConfigError
-lazy from tidegate.mapping_fields import FieldMeaning, since_of
-lazy from tidegate.mappings import NamedSensor
 lazy from tidegate_admin.mappings.entries import entries_of
 lazy from tidegate_admin.mappings.history import Alternative, Regrouped, Rewrite
+lazy from tidegate_values.mapping_fields import FieldMeaning, since_of
+lazy from tidegate_values.mappings import NamedSensor
 
 _COMMANDS_CHARS_MAX: Final = 20_000
 _TOPICS_MAX: Final = 5

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator
 from typing import Any, Final
 
 from tidegate_wire.errors import ConfigError
-lazy from tidegate.mappings import NamedSensor, TopicMapping
+lazy from tidegate_values.mappings import NamedSensor, TopicMapping
 
 ENTRY_HELP: Final = {
     "fields": "What a field means, such as 'temp* error_codes=-1270,ERR scale=0.1 unit=°C min=-40 max=85'. "

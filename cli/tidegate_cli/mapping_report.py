@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from tidegate_cli.commands.terminal import iso_time, printable, table
-lazy from tidegate.values import Value
 lazy from tidegate_admin.mappings.preview import Preview
+lazy from tidegate_values.payloads import Value
 
 _ROWS_MAX: Final = 200
 _REASONS_MAX: Final = 40

@@ -7,9 +7,9 @@ The interface is at the top, and `gateway.py` sends the commands. The rest is gr
     reading/       the inside of a consumer
     rollback/      what a consumer does when the core has lost events
     watermarks/    up to which time a site's events are complete
-    values/        the one function that turns an event into values
-    sensors/       which sensor a value belongs to
     kafka_admin/   the Kafka admin client
+
+`Event`, `tidegate.values` and `tidegate.sensors` come from the package `tidegate_values`.
 """
 
 from importlib import import_module as _import_module
@@ -22,13 +22,13 @@ if TYPE_CHECKING:
     from tidegate.checkpoint import Rewind
     from tidegate.completeness import CompletenessTracker
     from tidegate.consumer import Consumer
-    from tidegate.event import DeviceId, Event, StreamPartition
     from tidegate.gateway import Gateway
     from tidegate.kafka_settings import ConsumerLimits
     from tidegate.site_state import SiteState, SiteStatus
     from tidegate.table import Table
     from tidegate_runtime.kafka_client.login import Login
     from tidegate_runtime.tls.identity import TlsIdentity
+    from tidegate_values.event import DeviceId, Event, StreamPartition
     from tidegate_wire.uplink.commands import Outcome
 
 __all__ = [
@@ -54,15 +54,15 @@ _MODULES = {
     "CompletenessTracker": "tidegate.completeness",
     "Consumer": "tidegate.consumer",
     "ConsumerLimits": "tidegate.kafka_settings",
-    "DeviceId": "tidegate.event",
-    "Event": "tidegate.event",
+    "DeviceId": "tidegate_values.event",
+    "Event": "tidegate_values.event",
     "Gateway": "tidegate.gateway",
     "Login": "tidegate_runtime.kafka_client.login",
     "Outcome": "tidegate_wire.uplink.commands",
     "Rewind": "tidegate.checkpoint",
     "SiteState": "tidegate.site_state",
     "SiteStatus": "tidegate.site_state",
-    "StreamPartition": "tidegate.event",
+    "StreamPartition": "tidegate_values.event",
     "Table": "tidegate.table",
     "TlsIdentity": "tidegate_runtime.tls.identity",
 }

@@ -7,10 +7,10 @@ from datetime import datetime
 from typing import Self, Unpack
 
 from tidegate.consumer import Consumer
-from tidegate.event import Event, StreamPartition
 from tidegate.kafka_settings import Position
 from tidegate.options import BatchOptions, ConsumerOptions
-lazy from tidegate.mappings import TopicMappings
+from tidegate_values.event import Event, StreamPartition
+lazy from tidegate_values.mappings import TopicMappings
 
 
 class BlockingConsumer:

@@ -11,7 +11,7 @@ from itertools import zip_longest
 from typing import Final, NamedTuple, Self
 
 from tidegate.errors import ConfigError
-from tidegate.event import Event, StreamPartition
+from tidegate_values.event import Event, StreamPartition
 
 FINGERPRINTS_MAX: Final = 32
 """They take about 500 characters, and reach back at least 65,000 offsets."""

@@ -9,13 +9,13 @@ from functools import partial
 from typing import Self
 
 from tidegate.errors import ConfigError
-from tidegate.event import StreamPartition
 from tidegate.kafka_settings import ConsumerLimits, ReaderOptions
 from tidegate.watermarks.complete_times import CompleteTimes
 from tidegate.watermarks.lost_periods import LostPeriod, UnknownPeriod
 from tidegate.watermarks.report_follower import ReportFollower, as_datetimes
 from tidegate.watermarks.report_requests import PeriodRequests
 from tidegate_runtime.kafka_client.login import Login
+from tidegate_values.event import StreamPartition
 
 _log = logging.getLogger("tidegate.completeness")
 

@@ -18,7 +18,6 @@ from typing import Final, Literal, Self, get_args
 
 from tidegate import kafka_settings
 from tidegate.errors import CommitRefusedError, ConfigError, TidegateError, UnreachableError
-from tidegate.event import Event, StreamPartition, metadata_bytes, require_protobuf
 from tidegate.gap import Gap
 from tidegate.hooks import AssignHook, Hooks, RevokeHook, RewindHook
 from tidegate.kafka_settings import ConsumerLimits, Position, ReaderOptions, Start
@@ -37,8 +36,9 @@ from tidegate_runtime.daemon_threads import on_daemon_thread
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.kafka_client.topic_settings import has_device_events
 from tidegate_runtime.tls.identity import TlsIdentity
-lazy from tidegate.mappings import TopicMappings
+from tidegate_values.event import Event, StreamPartition, metadata_bytes, require_protobuf
 lazy from tidegate.watermarks.completeness_thread import CompletenessThread
+lazy from tidegate_values.mappings import TopicMappings
 
 _log = logging.getLogger("tidegate.consumer")
 

@@ -1,6 +1,6 @@
 """Defines the SDK's exceptions. Each error says what happened and why; `hint` says what to do next.
 
-TidegateError                 from tidegate_wire.errors, as are the four below it
+TidegateError                 from tidegate_wire.errors, as are the five below it
 +-- ConfigError               a setting is wrong
 +-- UnreachableError          the core does not answer
 +-- RefusedError              the core refused the request
@@ -11,7 +11,14 @@ TidegateError                 from tidegate_wire.errors, as are the four below i
 +-- PayloadError              an event's payload does not have the expected format (also a ValueError)
 """
 
-from tidegate_wire.errors import ConfigError, IntegrityError, RefusedError, TidegateError, UnreachableError
+from tidegate_wire.errors import (
+    ConfigError,
+    IntegrityError,
+    PayloadError,
+    RefusedError,
+    TidegateError,
+    UnreachableError,
+)
 
 
 class UnknownStreamError(RefusedError):
@@ -24,10 +31,6 @@ class CommitRefusedError(RefusedError):
 
 class StreamTruncatedError(IntegrityError):
     """A partition ends before a bare offset that the program gave, and nothing shows where to go back to."""
-
-
-class PayloadError(TidegateError, ValueError):
-    """An event's payload does not have the expected format. The message names its stream, partition and offset."""
 
 
 __all__ = [

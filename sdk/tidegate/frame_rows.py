@@ -9,16 +9,16 @@ from functools import lru_cache, partial
 from itertools import compress
 from typing import Final
 
-from tidegate.counters import increases
 from tidegate.errors import ConfigError
-from tidegate.event import Event, event_id, origin_and_position
-from tidegate.mapping_fields import ALWAYS_MS, Meaning
-from tidegate.mappings import TopicMappings
-from tidegate.sensors import Sensor, Sensors
-from tidegate.sensors.sender import Sender, field_prefixes, node_topic, prefixes_in
-from tidegate.sensors.tracker import position_of
-from tidegate.values import PayloadValues, Value, read_values
-from tidegate.values.flat import FlatValues
+from tidegate_values.counters import increases
+from tidegate_values.event import Event, event_id, origin_and_position
+from tidegate_values.mapping_fields import ALWAYS_MS, Meaning
+from tidegate_values.mappings import TopicMappings
+from tidegate_values.payloads import PayloadValues, Value, read_values
+from tidegate_values.payloads.flat import FlatValues
+from tidegate_values.sensors import Sensor, Sensors
+from tidegate_values.sensors.sender import Sender, field_prefixes, node_topic, prefixes_in
+from tidegate_values.sensors.tracker import position_of
 from tidegate_wire.mqtt.errors import MalformedPacketError
 from tidegate_wire.mqtt.topics import check_topic_filter, filter_matches
 

@@ -10,8 +10,8 @@ from typing import Any, Final, Literal, TypedDict, Unpack
 
 from tidegate.blocking import BlockingConsumer
 from tidegate.errors import ConfigError
-from tidegate.event import Event
 from tidegate.frame_rows import RUN_CELLS, EventRows, Selection, ValueChunk, ValueRows
+from tidegate_values.event import Event
 from tidegate_wire.extras import install_command
 
 _CHUNK_ROWS: Final = 4096

@@ -2,7 +2,7 @@
 
 from typing import Literal, NamedTuple
 
-from tidegate.event import StreamPartition
+from tidegate_values.event import StreamPartition
 
 
 class Gap(NamedTuple):

@@ -17,7 +17,6 @@ from confluent_kafka import KafkaError, KafkaException, Producer
 
 from tidegate.consumer import Consumer, batches_in_time
 from tidegate.errors import ConfigError, UnknownStreamError, UnreachableError
-from tidegate.event import Event
 from tidegate.kafka_errors import NOT_AUTHORIZED, Client, MissingRightError, translated
 from tidegate.kafka_settings import LibrdkafkaLog, login_settings
 from tidegate.options import CommandOptions
@@ -27,6 +26,7 @@ from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.kafka_client.rights import Right, grant_hint, principal
 from tidegate_runtime.tls.identity import TlsIdentity
 from tidegate_runtime.writes import Write, note_write
+from tidegate_values.event import Event
 from tidegate_wire.errors import RefusedError
 from tidegate_wire.uplink.commands import (
     ALL,

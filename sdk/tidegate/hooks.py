@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from tidegate.checkpoint import Rewind
-from tidegate.event import StreamPartition
 from tidegate.kafka_settings import Position, check_position
+from tidegate_values.event import StreamPartition
 
 Starts = Mapping[StreamPartition, Position] | None
 AssignHook = Callable[[list[StreamPartition]], Awaitable[Starts] | Starts]

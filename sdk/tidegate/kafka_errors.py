@@ -16,11 +16,11 @@ from tidegate.errors import (
     UnknownStreamError,
     UnreachableError,
 )
-from tidegate.event import StreamPartition
 from tidegate_runtime.address import Address, AddressError
 from tidegate_runtime.kafka_client.diagnosis import diagnose
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.kafka_client.rights import DESCRIBE_CLUSTER, Right, grant_hint, principal
+from tidegate_values.event import StreamPartition
 
 _RETRY_S: Final = 0.05
 

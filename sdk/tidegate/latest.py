@@ -3,7 +3,7 @@
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from tidegate.event import Event
+from tidegate_values.event import Event
 from tidegate_wire.uplink.latest import LATEST_PREFIX, device_of
 
 _NO_POSITION: Final = -1

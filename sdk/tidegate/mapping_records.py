@@ -10,9 +10,9 @@ from functools import cached_property
 from typing import Any, Final
 
 from tidegate.errors import ConfigError, RefusedError
-from tidegate.event import Event
-from tidegate.mappings import TopicMapping, TopicMappings
 from tidegate_runtime.mapping_copy import MappingCopy
+from tidegate_values.event import Event
+from tidegate_values.mappings import TopicMapping, TopicMappings
 from tidegate_wire.mappings import MAPPINGS_STREAM
 from tidegate_wire.uplink.json_fields import UnreadableJsonError, from_json, to_json
 

@@ -7,8 +7,8 @@ from tidegate.consumer import Consumer
 from tidegate.errors import UnknownStreamError, UnreachableError
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate.mapping_records import CopiedRecords, MappingRecords
-from tidegate.mappings import TopicMappings
 from tidegate_runtime.kafka_client.login import Login
+from tidegate_values.mappings import TopicMappings
 from tidegate_wire.mappings import MAPPINGS_STREAM, source_among
 
 _TIMEOUT_S: Final = 30.0

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from tidegate_wire.uplink.bridge_report import INTERVAL_MS, MISSED_REPORTS, BridgeProcess, BridgeReport
 from tidegate_wire.uplink.status_report import StatusReport, UplinkMessageError
-lazy from tidegate.event import Event
+lazy from tidegate_values.event import Event
 
 SILENT_AFTER_MS: Final = 9_000
 """After this long without a report, an edge that reports every 5 seconds is silent. It scales with longer intervals."""

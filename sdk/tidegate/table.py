@@ -13,10 +13,10 @@ from weakref import WeakKeyDictionary, ref
 
 from tidegate.consumer import Consumer, batches_in_time
 from tidegate.errors import ConfigError, IntegrityError, RefusedError, UnknownStreamError, UnreachableError
-from tidegate.event import Event, has_site_key
 from tidegate.latest import Arrival, is_copy, original_of, replaces
 from tidegate.options import TableOptions
 from tidegate_runtime.tasks import cancel_and_wait
+from tidegate_values.event import Event, has_site_key
 from tidegate_wire.uplink.event import HEADER_EDGE
 from tidegate_wire.uplink.latest import STREAM_LENGTH_MAX, latest_stream
 

@@ -2,9 +2,9 @@
 
 import time
 
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin import KafkaAdmin, RequestRefused
 from tidegate.kafka_admin.client import leader_of
+from tidegate_values.event import StreamPartition
 from tidegate_wire.records import RecordBatchBuilder
 from tidegate_wire.uplink.status_report import WATCHES_STREAM, Watch
 

@@ -1,4 +1,4 @@
-"""The columns that the sinks derive from an event. Its named values come from `tidegate.values`."""
+"""The columns that the sinks derive from an event. Its named values come from `tidegate_values.payloads`."""
 
 import json
 import re

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tidegate.mappings import NamedSensor, TopicMapping
 from tidegate_admin.mappings.plan import Plan
+from tidegate_values.mappings import NamedSensor, TopicMapping
 from tidegate_wire.errors import RefusedError
 
 NAME = {"name": "freezer", "site": "s", "topic": "a/b"}

@@ -7,7 +7,7 @@ import pytest
 from pydantic import ValidationError
 
 from tests.alarms.rig import Rig, at
-from tests.sdk.sensor_events import mappings_of
+from tests.values.sensor_events import mappings_of
 from tidegate_alarms.mutes import Retirement
 from tidegate_alarms.rules import Rule
 from tidegate_alarms.wording import describe

@@ -12,8 +12,8 @@ import pytest
 
 from tests.alarms.oracle import excursions, silences
 from tests.alarms.rig import DOOR, SILENT, WARM, Rig, at
-from tests.sdk.sensor_events import mappings_of
 from tests.support.commits import V0_4_0, V0_5_0, V0_6_0
+from tests.values.sensor_events import mappings_of
 from tidegate_alarms.topic_index import TopicIndex
 from tidegate_alarms.wording import describe
 from tidegate_wire.mqtt.topics import filter_matches

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from tests.alarms.rig import DOOR, SILENT, WARM, Rig
-from tests.sdk.sensor_events import mappings_of
+from tests.values.sensor_events import mappings_of
 
 RANGE = mappings_of(fields=[{"name": "celsius", "min": -60, "max": 60}])
 FAILURES = [

@@ -10,9 +10,9 @@ from tests.cli.commands.stream_checks import Operator
 from tests.core.server.harness import RawClient
 from tests.support.device import Device
 from tests.support.gateway import Gateway
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate.kafka_admin.streams import alter_settings
+from tidegate_values.event import StreamPartition
 from tidegate_wire.records import Compression, check_batch
 
 READINGS = [b'{"celsius": %d}' % number for number in range(50)]

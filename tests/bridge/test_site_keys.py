@@ -12,10 +12,10 @@ from tests.support.commits import V0_3_0, parts_of
 from tests.support.device import Device
 from tests.support.gateway import Gateway
 from tests.support.waiting import wait_until
-from tidegate.event import has_site_key
 from tidegate_bridge.settings import BridgeSettings
 from tidegate_bridge.uplink.record_checks import HEADERS_MAX, check_records
 from tidegate_bridge.uplink.site_keys import SiteKeys
+from tidegate_values.event import has_site_key
 from tidegate_wire.records import check_batch, read_records
 
 MARK = (b"key-format", b"edge/device")

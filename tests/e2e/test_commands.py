@@ -12,10 +12,10 @@ from tests.support.device import Device
 from tests.support.gateway import Gateway
 from tests.support.processes import TidegatePart
 from tests.support.waiting import until
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate.kafka_admin.client import leader_of
 from tidegate_devtools.local import topology
+from tidegate_values.event import StreamPartition
 from tidegate_wire.uplink.commands import COMMANDS_STREAM
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]

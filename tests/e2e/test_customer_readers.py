@@ -17,10 +17,10 @@ from tidegate.errors import RefusedError
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate.kafka_admin.stream_tail import StreamTail
 from tidegate.mapping_store import read_mappings
-from tidegate.values import values_of
 from tidegate_admin.cluster.stream_selection import StreamSelection
 from tidegate_admin.fleet.desired.label_reader import LabelReader
 from tidegate_admin.settings.reader_settings import ReaderSettings
+from tidegate_values.payloads import values_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 

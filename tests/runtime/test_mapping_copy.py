@@ -8,10 +8,10 @@ import pytest
 from tests.support.seeds import seeded
 from tidegate import Event
 from tidegate.mapping_records import CopiedRecords, encode_mapping
-from tidegate.mappings import TopicMapping, TopicMappings
-from tidegate.values import values_of
 from tidegate_runtime import mapping_copy
 from tidegate_runtime.mapping_copy import GatewayMappings, MappingCopy, is_read_by
+from tidegate_values.mappings import TopicMapping, TopicMappings
+from tidegate_values.payloads import values_of
 from tidegate_wire.records import RecordBatchBuilder, read_records
 
 OWN_SITES, OTHER_SITE = ("acme-1", "acme-2"), "globex"

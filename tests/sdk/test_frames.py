@@ -6,12 +6,12 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from tests.sdk import flat_payloads
 from tests.support.gateway import Gateway
+from tests.values import flat_payloads
 from tidegate import BlockingConsumer, Event, frames
 from tidegate.errors import ConfigError
 from tidegate.frames import to_arrow, to_pandas
-from tidegate.mappings import TopicMapping, TopicMappings
+from tidegate_values.mappings import TopicMapping, TopicMappings
 
 pytestmark = pytest.mark.slow
 
@@ -146,7 +146,7 @@ def test_flat_payloads_give_the_same_frame_and_warnings_as_by_the_general_rules(
     events = list(flat_payloads.events(seed=1, count=3000))
     table, warnings = to_arrow(events, rows="values", **options), caplog.messages
     caplog.clear()
-    monkeypatch.setattr("tidegate.values._FLAT_STARTS", frozenset())
+    monkeypatch.setattr("tidegate_values.payloads._FLAT_STARTS", frozenset())
     assert table.num_rows > 100
     assert table.equals(to_arrow(events, rows="values", **options))
     assert warnings == caplog.messages

@@ -13,7 +13,6 @@ from tests.support.cluster import Cluster
 from tests.support.ports import free_port
 from tests.support.waiting import until
 from tidegate.errors import RefusedError, UnknownStreamError
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin import (
     EARLIEST,
     LATEST,
@@ -26,6 +25,7 @@ from tidegate.kafka_admin import (
 )
 from tidegate.kafka_admin.errors import CoreUnreachable
 from tidegate.kafka_admin.requests import decode_assignment
+from tidegate_values.event import StreamPartition
 
 STREAM = "telemetry"
 PARTITIONS = 4

@@ -4,12 +4,12 @@ from dataclasses import replace
 
 import pytest
 
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin.controller import Reassignment
 from tidegate.kafka_admin.health import KafkaObservation, judge_kafka
 from tidegate.kafka_admin.voters import MetadataQuorum, MetadataReplica
 from tidegate_runtime.address import Address
 from tidegate_runtime.kafka_client.metadata import ClusterInfo, PartitionInfo, TopicInfo
+from tidegate_values.event import StreamPartition
 
 ALL = (1, 2, 3)
 NO_WRITES = "1 partitions have fewer in-sync replicas than min.insync.replicas, and accept no events"

@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin.nodes import plan_add, plan_drain, plan_growth
+from tidegate_values.event import StreamPartition
 from tidegate_wire.errors import RefusedError
 
 placements = st.dictionaries(

@@ -3,8 +3,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from tidegate.errors import CommitRefusedError
-from tidegate.event import Event, StreamPartition
 from tidegate.reading.progress import ConsumerPositions
+from tidegate_values.event import Event, StreamPartition
 
 P0, P1 = StreamPartition("telemetry", 0), StreamPartition("telemetry", 1)
 

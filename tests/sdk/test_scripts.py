@@ -9,7 +9,7 @@ import pytest
 from tests.sdk.streams import Core, numbers
 from tidegate import BlockingConsumer, Event, Table
 from tidegate.frames import to_arrow, to_pandas
-from tidegate.mappings import TopicMapping, TopicMappings
+from tidegate_values.mappings import TopicMapping, TopicMappings
 
 
 def reading(edge=b"north", sequence=b"1", received=b"5", **fields):

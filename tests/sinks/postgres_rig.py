@@ -19,7 +19,6 @@ from tests.machines.roots import run, unpacked_root
 from tests.sinks.rig import DEADLINE_S, PARTITION, SOURCES, batch_of, event, tidegate
 from tests.support.postgres import Postgres, query, row_count
 from tests.support.waiting import wait_until
-from tidegate.mappings import TopicMapping, TopicMappings
 from tidegate_sinks.postgres import upkeep
 from tidegate_sinks.postgres.database import Database, transaction
 from tidegate_sinks.postgres.repair import rewind
@@ -30,6 +29,7 @@ from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.values import problems
 from tidegate_sinks.postgres.writing.target import PostgresTarget
+from tidegate_values.mappings import TopicMapping, TopicMappings
 
 HOUR_MS, DAY_MS = 3_600_000, 86_400_000
 

@@ -20,7 +20,6 @@ from tests.sinks.rig import DEADLINE_S, batch_of, copy_to_end, event, sink, tide
 from tests.support.markdown import manual, programs_of
 from tests.support.postgres import PASSWORD, query, row_count
 from tests.support.waiting import wait_until
-from tidegate.mappings import TopicMapping, TopicMappings
 from tidegate_runtime.disks.usage import Disk
 from tidegate_sinks.disk_watch import DiskWatch
 from tidegate_sinks.postgres.remapping.remap import replace_values
@@ -31,6 +30,7 @@ from tidegate_sinks.postgres.tables.definitions import VIEWS
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.upkeep import Upkeep
 from tidegate_sinks.postgres.values.packing import Packing
+from tidegate_values.mappings import TopicMapping, TopicMappings
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres")]
 

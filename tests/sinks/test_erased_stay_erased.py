@@ -24,13 +24,13 @@ from tests.sinks.rig import (
 from tests.support.postgres import PASSWORD, query, row_count
 from tests.support.waiting import wait_until
 from tidegate.checkpoint import Fingerprint
-from tidegate.mappings import TopicMapping
 from tidegate_sinks.postgres.erasing import erase as erasing
 from tidegate_sinks.postgres.erasing.scope import Scope
 from tidegate_sinks.postgres.remapping.remap import replace_values
 from tidegate_sinks.postgres.remapping.remap_scans import Selection
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_values.mappings import TopicMapping
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres")]
 

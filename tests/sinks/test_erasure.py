@@ -7,10 +7,10 @@ from dataclasses import replace
 import pytest
 
 from tests.sinks.rig import event
-from tidegate.sensors.sender import Sender
-from tidegate.values import read_values
 from tidegate_sinks.postgres.erasing.erasure import Erasure, Erasures, Mark, digest_of, fewest_marks
 from tidegate_sinks.values import TIME_MS_MIN
+from tidegate_values.payloads import read_values
+from tidegate_values.sensors.sender import Sender
 
 NOW_MS, HOUR_MS, DAY_MS = 1_800_000_000_000, 3_600_000, 86_400_000
 SITE = Erasure(digest_of("plant-7"), None, None, None, NOW_MS, (Mark("events", 500, 1000, NOW_MS),), frozenset())

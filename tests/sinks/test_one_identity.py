@@ -9,13 +9,11 @@ from itertools import chain, pairwise
 import pyarrow.parquet as pq
 import pytest
 
-from tests.sdk.sensor_events import START_MS, EventFactory
 from tests.sinks.postgres_rig import opened
 from tests.sinks.rig import batch_of
 from tests.support.postgres import query
+from tests.values.sensor_events import START_MS, EventFactory
 from tidegate.frames import to_arrow
-from tidegate.mappings import TopicMapping, TopicMappings
-from tidegate.sensors.sender import path_of
 from tidegate_admin.mappings.preview import preview
 from tidegate_alarms.engine import Engine
 from tidegate_alarms.rules import Rule
@@ -26,6 +24,8 @@ from tidegate_sinks.postgres.remapping.remap import replace_values
 from tidegate_sinks.postgres.remapping.remap_scans import Selection
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_tui.events.sensors import SensorIndex
+from tidegate_values.mappings import TopicMapping, TopicMappings
+from tidegate_values.sensors.sender import path_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres")]
 

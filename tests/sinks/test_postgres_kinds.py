@@ -17,12 +17,12 @@ from tests.sinks.rig import batch_of
 from tests.support.commits import V0_3_0, V0_4_0, V0_5_0
 from tests.support.counters import BITS_16, CASES, RATE, M, meaning_of
 from tests.support.postgres import PASSWORD, query, row_count
-from tidegate.counters import NEAR_HOURS, increases
-from tidegate.mappings import TopicMapping, TopicMappings
 from tidegate_sinks.postgres.remapping.remap import replace_values
 from tidegate_sinks.postgres.remapping.remap_scans import Selection
 from tidegate_sinks.postgres.settings import TABLE_NAME_BYTES_MAX, PostgresSettings
 from tidegate_sinks.postgres.tables.kind_definitions import KIND_VIEWS
+from tidegate_values.counters import NEAR_HOURS, increases
+from tidegate_values.mappings import TopicMapping, TopicMappings
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres")]
 

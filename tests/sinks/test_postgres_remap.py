@@ -17,7 +17,6 @@ from tests.support.commits import V0_3_0
 from tests.support.postgres import query, row_count
 from tidegate.errors import RefusedError
 from tidegate.mapping_records import CopiedMappings, encode_mapping
-from tidegate.mappings import TopicMapping, TopicMappings
 from tidegate_runtime.mapping_copy import MappingCopy
 from tidegate_sinks.postgres.lease import Lease
 from tidegate_sinks.postgres.remapping import remap as remapping
@@ -25,6 +24,7 @@ from tidegate_sinks.postgres.remapping.remap import RemapCounts, replace_values
 from tidegate_sinks.postgres.remapping.remap_scans import Selection
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.target import Source
+from tidegate_values.mappings import TopicMapping, TopicMappings
 from tidegate_wire.mappings import MAPPINGS_STREAM
 from tidegate_wire.sparkplug.message import Metric
 

@@ -15,11 +15,11 @@ from tests.sinks.postgres_rig import DAY_MS, add_trigger, connected, keep_up, op
 from tests.sinks.rig import DEADLINE_S, batch_of, create_stream, sink
 from tests.support.postgres import PASSWORD, query, row_count
 from tests.support.waiting import wait_until
-from tidegate.mappings import TopicMappings
 from tidegate_sinks.postgres.retention import expired
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.upkeep import Upkeep
+from tidegate_values.mappings import TopicMappings
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres")]
 

@@ -4,15 +4,15 @@ from dataclasses import replace
 
 import pytest
 
-from tests.sdk.sensor_events import EventFactory, mappings_of
 from tests.sinks.postgres_rig import keep_up, notices, opened, replay, write_as_released, write_each
 from tests.sinks.rig import batch_of
 from tests.support.commits import V0_3_0, V0_4_0, V0_5_0
 from tests.support.postgres import query
-from tidegate.mappings import TopicMappings
+from tests.values.sensor_events import EventFactory, mappings_of
 from tidegate_sinks.postgres.remapping.remap import replace_values
 from tidegate_sinks.postgres.remapping.remap_scans import Selection
 from tidegate_sinks.postgres.settings import PostgresSettings
+from tidegate_values.mappings import TopicMappings
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres"), pytest.mark.peer("git")]
 

@@ -21,7 +21,6 @@ from tests.sinks.rig import SOURCES, batch_of
 from tests.sinks.sparkplug_events import data
 from tests.support.postgres import query, row_count
 from tidegate import StreamPartition
-from tidegate.mappings import TopicMapping
 from tidegate_sinks.postgres.database import transaction
 from tidegate_sinks.postgres.erasing.ledger import Ledger
 from tidegate_sinks.postgres.settings import PostgresSettings
@@ -30,6 +29,7 @@ from tidegate_sinks.postgres.value_rows import digest
 from tidegate_sinks.postgres.values import problems
 from tidegate_sinks.postgres.values.value_writer import ValueWriter
 from tidegate_sinks.target import Batch
+from tidegate_values.mappings import TopicMapping
 from tidegate_wire.sparkplug.message import Context, Metric
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres")]

@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from tidegate.mapping_fields import FieldMeaning, Meaning
+from tidegate_values.mapping_fields import FieldMeaning, Meaning
 
 M = 5_000_000
 RATE = {"max_rate": "1000/h"}

@@ -6,9 +6,9 @@ It shows the snapshots that it is given, and records the changes that it is aske
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 
-from tidegate.event import Event
 from tidegate_admin.observe.state.feed import TailFrom, Trace
 from tidegate_admin.observe.state.model import Snapshot
+from tidegate_values.event import Event
 from tidegate_wire.errors import TidegateError
 
 

@@ -10,14 +10,14 @@ from tests.tui import pictures
 from tests.tui.driving import SMALL, feed_of, monitor, screen_text
 from tests.tui.pictures import NOW_MS
 from tests.tui.tail.scripted import event
-from tidegate.counters import increases
-from tidegate.mappings import TopicMapping, TopicMappings
-from tidegate.values import values_of
 from tidegate_tui.events.counter_steps import CONTEXT_READINGS
 from tidegate_tui.events.plot import plot_lines, summary
 from tidegate_tui.events.sensors import SensorIndex
 from tidegate_tui.events.series import HOLD_MS_MAX, Period, RangeSeries, Track
 from tidegate_tui.text import plain
+from tidegate_values.counters import increases
+from tidegate_values.mappings import TopicMapping, TopicMappings
+from tidegate_values.payloads import values_of
 
 HOUR_MS = 3_600_000
 WEEK_MS = 7 * 24 * HOUR_MS

@@ -13,8 +13,6 @@ from tests.tui import pictures
 from tests.tui.driving import SMALL, feed_of, monitor, screen_text
 from tests.tui.pictures import NOW_MS
 from tests.tui.tail.scripted import HOSTILE, event
-from tidegate.event import StreamPartition
-from tidegate.mappings import TopicMapping, TopicMappings
 from tidegate_admin.observe.state.cluster import StreamTracker
 from tidegate_admin.observe.state.readers import RECENT_EVENTS, recent_offsets
 from tidegate_tui.events.event_text import columns_for, row_line
@@ -24,6 +22,8 @@ from tidegate_tui.events.sensors import HISTORY_VALUES, SensorIndex, SensorKey
 from tidegate_tui.events.series import Point, RangeSeries, Track
 from tidegate_tui.symbols import UNICODE
 from tidegate_tui.text import plain
+from tidegate_values.event import StreamPartition
+from tidegate_values.mappings import TopicMapping, TopicMappings
 
 SIMULATED = {"device": "boiler", "boot": 1, "sequence": 7, "time_ms": 1, "value": 71.3, "quantity": "t", "unit": "Cel"}
 

@@ -7,9 +7,9 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path, PurePath
 
-from tidegate.event import Event
 from tidegate_admin.observe.state.feed import TailFrom
 from tidegate_runtime.csv_tables import csv_text
+from tidegate_values.event import Event
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.uplink.event import EDGES_STREAM, LOSS_STREAM
 

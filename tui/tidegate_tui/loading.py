@@ -3,10 +3,10 @@
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from tidegate.event import Event
 from tidegate_admin.observe.state.causes import NEEDED
 from tidegate_admin.observe.state.model import Freshness, LinkState, Snapshot, Source, StreamView
 from tidegate_tui.text import safe_text
+from tidegate_values.event import Event
 
 NO_ANSWER: Final = "the core does not answer"
 QUIET_TICKS_MAX: Final = 5

@@ -5,6 +5,7 @@ TidegateError            what failed, why, and (in the hint) what to do next
 +-- UnreachableError     exit code 3: a required service does not answer
 +-- RefusedError         exit code 4: the service refused the request
 +-- IntegrityError       exit code 5: data is lost, duplicated, out of order or damaged
++-- PayloadError         an event's payload does not have the expected format
 """
 
 from typing import ClassVar
@@ -47,3 +48,7 @@ class IntegrityError(TidegateError):
     """Data is lost, duplicated, out of order or damaged."""
 
     exit_code = 5
+
+
+class PayloadError(TidegateError, ValueError):
+    """An event's payload does not have the expected format. The message names its stream, partition and offset."""

@@ -8,7 +8,6 @@ from datetime import datetime
 from typing import Final, Literal, NamedTuple
 
 from tidegate.alarms import ALARMS_GROUP
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin import KafkaAdmin, groups, retention
 from tidegate.kafka_admin.groups import GroupReport
 from tidegate.kafka_admin.jumps import read_spans
@@ -17,6 +16,7 @@ from tidegate_admin.cluster import sink_groups
 from tidegate_admin.units import number_of, parse_time
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.writes import Write, note_write
+from tidegate_values.event import StreamPartition
 from tidegate_wire.errors import ConfigError, UnreachableError
 from tidegate_wire.kafka.offset_jumps import OffsetJump, count_offsets
 lazy from tidegate.reading.offset_lookup import offsets_at_time

@@ -8,7 +8,6 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any, Final
 
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin import KafkaAdmin, retention
 from tidegate.kafka_admin.client import try_again
 from tidegate.kafka_admin.groups import commit_offsets, describe_group
@@ -18,6 +17,7 @@ from tidegate.rollback.commit_record import CommitRecord
 from tidegate.sink_report import SinkReport
 from tidegate_runtime.kafka_client.groups import commits_in
 from tidegate_runtime.sink_holds import Commit, Hold, hold_of
+from tidegate_values.event import StreamPartition
 from tidegate_wire.kafka.acls import Operation
 
 _NO_OFFSET: Final = -1

@@ -5,10 +5,10 @@ from collections.abc import Collection
 from functools import partial
 from typing import Final
 
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin import KafkaAdmin, RequestRefused
 from tidegate.kafka_admin.client import try_again
 from tidegate.kafka_admin.errors import CoreUnreachable
+from tidegate_values.event import StreamPartition
 from tidegate_wire.records import RecordBatchBuilder
 
 _BATCH_BYTES: Final = 128 * 1024

@@ -4,7 +4,6 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin import KafkaAdmin, streams
 from tidegate.kafka_admin.client import try_again
 from tidegate.kafka_admin.errors import CoreUnreachable, RequestRefused
@@ -14,6 +13,7 @@ from tidegate_admin.observe.state.finding import Finding
 from tidegate_admin.observe.state.model import Alert
 from tidegate_admin.units import age, number_of
 from tidegate_runtime.causes import STREAM_RETURNED
+from tidegate_values.event import StreamPartition
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.kafka.stream_records import (
     STREAMS_STREAM,

@@ -6,7 +6,6 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin import KafkaAdmin, nodes, streams
 from tidegate.kafka_admin.errors import CoreUnreachable, RequestRefused
 from tidegate.kafka_admin.groups import describe_all_groups
@@ -20,6 +19,7 @@ from tidegate_admin.fleet.sites.sync import some_names
 from tidegate_admin.units import number_of
 from tidegate_runtime.kafka_client.configs import documentation_request
 from tidegate_runtime.kafka_client.topic_settings import NO_EFFECT, default_retention_ms
+from tidegate_values.event import StreamPartition
 from tidegate_wire.errors import ConfigError, RefusedError, TidegateError
 from tidegate_wire.records import Record
 from tidegate_wire.uplink.event import EDGES_STREAM

@@ -5,7 +5,6 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Final
 
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate.kafka_admin.groups import UNKNOWN, GroupReport, describe_all_groups
 from tidegate.kafka_admin.requests import committed_request
@@ -18,6 +17,7 @@ from tidegate_admin.cluster.streams import describe
 from tidegate_admin.units import UNLIMITED, count, number_of
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.kafka_client.topic_settings import default_retention_ms
+from tidegate_values.event import StreamPartition
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.kafka.acls import Operation
 from tidegate_wire.kafka.offset_jumps import count_offsets, offset_before

@@ -5,19 +5,19 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin import KafkaAdmin, RequestRefused
 from tidegate.kafka_admin.client import try_again
 from tidegate.kafka_admin.errors import CoreUnreachable
 from tidegate.kafka_admin.streams import create_internal
 from tidegate.mapping_records import MAPPINGS_MAX, SIZE_HINT, MappingRecords, encode_mapping
 from tidegate.mapping_store import read_mapping_records
-from tidegate.mappings import TopicMapping
 from tidegate_admin.mappings.plan import Change, Plan
 from tidegate_admin.notices import Notice
 from tidegate_admin.trust.readers.grants import share_mappings
 from tidegate_admin.trust.readers.mapping_copies import update_copies
 from tidegate_runtime.kafka_client.login import Login
+from tidegate_values.event import StreamPartition
+from tidegate_values.mappings import TopicMapping
 from tidegate_wire.errors import RefusedError
 from tidegate_wire.mappings import MAPPINGS_STREAM
 from tidegate_wire.records import Compression, RecordBatchBuilder

@@ -4,8 +4,8 @@ import shlex
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from tidegate.mapping_fields import FieldMeaning, Meanings, Place, start_ms
-from tidegate.mappings import NamedSensor, TopicMapping
+from tidegate_values.mapping_fields import FieldMeaning, Meanings, Place, start_ms
+from tidegate_values.mappings import NamedSensor, TopicMapping
 from tidegate_wire.errors import RefusedError
 
 Entry = Mapping[str, Any]

@@ -7,14 +7,14 @@ from dataclasses import dataclass, replace
 from itertools import islice, product
 from typing import Any, Final, NamedTuple
 
-from tidegate.event import Event
-from tidegate.mapping_fields import FieldMeaning, Meaning, Meanings, Place, start_ms
-from tidegate.mappings import WHOLE_GATEWAY, NamedSensor, TopicMapping, TopicMappings, precedence
-from tidegate.values import read_values
 from tidegate_admin.mappings.entries import entries_of, settings_of
 from tidegate_admin.mappings.name_check import count_devices
 from tidegate_admin.mappings.plan import Change, Plan, applying_to
 from tidegate_admin.mappings.preview import Recent
+from tidegate_values.event import Event
+from tidegate_values.mapping_fields import FieldMeaning, Meaning, Meanings, Place, start_ms
+from tidegate_values.mappings import WHOLE_GATEWAY, NamedSensor, TopicMapping, TopicMappings, precedence
+from tidegate_values.payloads import read_values
 from tidegate_wire.mqtt.topics import filter_matches
 
 _NEUTRAL: Final = {"scale": 1, "offset": 0, "kind": "measurement"}

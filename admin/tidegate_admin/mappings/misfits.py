@@ -6,12 +6,12 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
-from tidegate.event import Event
-from tidegate.mapping_fields import FieldMeaning, Meanings, Place, start_ms
-from tidegate.mappings import LATEST_MS, NamedSensor, TopicMapping, TopicMappings, name_pattern
-from tidegate.values import read_values
-from tidegate.values.model import Source, Value
 from tidegate_admin.mappings.entries import field_label, settings_of
+from tidegate_values.event import Event
+from tidegate_values.mapping_fields import FieldMeaning, Meanings, Place, start_ms
+from tidegate_values.mappings import LATEST_MS, NamedSensor, TopicMapping, TopicMappings, name_pattern
+from tidegate_values.payloads import read_values
+from tidegate_values.payloads.model import Source, Value
 
 _WARNINGS_MAX: Final = 10
 _FAR_DAYS: Final = 31

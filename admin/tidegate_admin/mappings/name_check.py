@@ -5,11 +5,11 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Final
 
-from tidegate.event import Event
-from tidegate.mappings import NamedSensor, TopicMappings
-from tidegate.sensors.sender import device_of
-from tidegate.values import read_values
 from tidegate_admin.mappings.preview import Recent
+from tidegate_values.event import Event
+from tidegate_values.mappings import NamedSensor, TopicMappings
+from tidegate_values.payloads import read_values
+from tidegate_values.sensors.sender import device_of
 
 _SHOWN_MAX: Final = 8
 

@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from itertools import zip_longest
 from typing import Any, Final
 
-from tidegate.mappings import WHOLE_GATEWAY, NamedSensor, Selector, TopicMapping, TopicMappings, precedence
 from tidegate_admin.mappings.entries import Entry, merged_fields, merged_sensors
 from tidegate_admin.notices import Notice
+from tidegate_values.mappings import WHOLE_GATEWAY, NamedSensor, Selector, TopicMapping, TopicMappings, precedence
 from tidegate_wire.errors import RefusedError
 
 _SHOWN_FILTERS_MAX: Final = 5

@@ -9,20 +9,20 @@ from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
 from tidegate.consumer import Consumer
-from tidegate.counters import increases
-from tidegate.event import Event, StreamPartition, has_protobuf
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate.kafka_admin.jumps import read_spans
 from tidegate.kafka_admin.stream_safety import gateway_streams
 from tidegate.kafka_admin.streams import find_stream
 from tidegate.latest import Arrival
-from tidegate.mapping_fields import Meaning
-from tidegate.mappings import TopicMapping, TopicMappings
-from tidegate.sensors import Sensors
-from tidegate.sensors.sender import field_prefixes
-from tidegate.values import Problem, Unread, Value, read_values, unread_numbers
-from tidegate.values.meanings import InvalidValue, with_device
 from tidegate_runtime.kafka_client.login import Login
+from tidegate_values.counters import increases
+from tidegate_values.event import Event, StreamPartition, has_protobuf
+from tidegate_values.mapping_fields import Meaning
+from tidegate_values.mappings import TopicMapping, TopicMappings
+from tidegate_values.payloads import Problem, Unread, Value, read_values, unread_numbers
+from tidegate_values.payloads.meanings import InvalidValue, with_device
+from tidegate_values.sensors import Sensors
+from tidegate_values.sensors.sender import field_prefixes
 from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
 from tidegate_wire.kafka.offset_jumps import OffsetJump, count_offsets, offset_before
 from tidegate_wire.mqtt.errors import MalformedPacketError

@@ -5,8 +5,6 @@ from functools import lru_cache
 from typing import Final
 
 from tidegate.gateway import Gateway
-from tidegate.mapping_fields import start_ms
-from tidegate.mappings import NamedSensor, TopicMappings
 from tidegate_admin.mappings.changes import MappingRegistry
 from tidegate_admin.mappings.history import Rewrite, rewrite_of
 from tidegate_admin.mappings.misfits import Evidence, misfits, shortened
@@ -14,6 +12,8 @@ from tidegate_admin.mappings.name_check import name_misfit
 from tidegate_admin.mappings.plan import Plan, applying_to
 from tidegate_admin.mappings.preview import Recent, recent_events
 from tidegate_admin.notices import Notice
+from tidegate_values.mapping_fields import start_ms
+from tidegate_values.mappings import NamedSensor, TopicMappings
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.uplink.event import EDGES_STREAM
 

@@ -7,7 +7,7 @@ from typing import Final
 
 import tomlkit
 
-from tidegate.mappings import TopicMapping
+from tidegate_values.mappings import TopicMapping
 from tidegate_wire.errors import ConfigError
 
 _FILE_BYTES_MAX: Final = 16 * 1024 * 1024

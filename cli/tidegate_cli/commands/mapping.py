@@ -30,11 +30,7 @@ from tidegate_cli.mapping_options import (
 )
 from tidegate_runtime.hints import as_root, settings_folder
 from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
-lazy from tidegate.event import Event
 lazy from tidegate.kafka_admin import KafkaAdmin
-lazy from tidegate.mapping_fields import start_ms
-lazy from tidegate.mappings import NamedSensor, TopicMapping, TopicMappings
-lazy from tidegate.values import PAYLOAD_BYTES_MAX
 lazy from tidegate_admin.mappings.changes import MappingRegistry
 lazy from tidegate_admin.mappings.history import Rewrite
 lazy from tidegate_admin.mappings.misfits import Evidence, misfits, shortened
@@ -43,6 +39,10 @@ lazy from tidegate_admin.mappings.preview import event_of, increases_of, latest_
 lazy from tidegate_admin.mappings.review import known_sites, review
 lazy from tidegate_admin.mappings.toml_file import read_toml, to_toml
 lazy from tidegate_cli.mapping_report import json_report, text_report
+lazy from tidegate_values.event import Event
+lazy from tidegate_values.mapping_fields import start_ms
+lazy from tidegate_values.mappings import NamedSensor, TopicMapping, TopicMappings
+lazy from tidegate_values.payloads import PAYLOAD_BYTES_MAX
 
 HELP = """\b
 Examples:

@@ -25,9 +25,9 @@ from tidegate_cli.commands.tls_options import with_login
 from tidegate_runtime.signals import run_until_stopped
 from tidegate_wire.errors import ConfigError, TidegateError
 lazy from tidegate import Consumer, ConsumerLimits
-lazy from tidegate.event import Event, has_protobuf
 lazy from tidegate.kafka_settings import Start
 lazy from tidegate_runtime.kafka_client.login import Login
+lazy from tidegate_values.event import Event, has_protobuf
 
 HELP = """\b
 Examples:

@@ -37,8 +37,8 @@ from tidegate_devtools.local.processes import die_with, end_all, own_age_s, own_
 from tidegate_devtools.local.topology import STREAM
 from tidegate_runtime.tasks import first_of
 from tidegate_wire.errors import ConfigError
-lazy from tidegate.mappings import TopicMapping
 lazy from tidegate_admin.mappings.toml_file import read_toml
+lazy from tidegate_values.mappings import TopicMapping
 
 RATE_WINDOW_S: Final = 5.0
 """The period over which rates are averaged."""

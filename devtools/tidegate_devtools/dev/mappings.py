@@ -6,11 +6,11 @@ from collections.abc import Sequence
 from typing import Final
 
 from tidegate.kafka_admin import KafkaAdmin
-from tidegate.mappings import TopicMapping
 from tidegate_admin.mappings.changes import MappingRegistry
 from tidegate_devtools.dev.process_supervisor import Tell
 from tidegate_devtools.local.core_access import CoreAccess
 from tidegate_devtools.local.processes import READY_TIMEOUT_S
+from tidegate_values.mappings import TopicMapping
 from tidegate_wire.errors import UnreachableError
 
 _RETRY_S: Final = 0.2

@@ -9,7 +9,7 @@ from tidegate_devtools.dev.placement import Placement
 from tidegate_devtools.dev.postgres import Postgres
 from tidegate_devtools.dev.sites import Site
 from tidegate_devtools.dev.state import Ports
-lazy from tidegate.mappings import TopicMapping
+lazy from tidegate_values.mappings import TopicMapping
 
 type _TopicMapping = TopicMapping  # without this alias, a field of that type would load the lazy import
 

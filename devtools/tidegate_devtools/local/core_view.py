@@ -6,10 +6,10 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin import LATEST, KafkaAdmin, PartitionInfo, TopicInfo
 from tidegate.kafka_admin.jumps import read_jumps_below
 from tidegate_devtools.local.core_access import CoreAccess
+from tidegate_values.event import StreamPartition
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.kafka.offset_jumps import count_offsets
 

@@ -5,13 +5,13 @@ from collections.abc import Mapping
 from typing import Final
 
 from tidegate.errors import RefusedError, UnknownStreamError
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin import requests
 from tidegate.kafka_admin.client import KafkaAdmin, leader_of, try_again
 from tidegate.kafka_admin.errors import CoreUnreachable
 from tidegate.kafka_admin.groups import commit_offsets, describe_group, require_no_members
 from tidegate_runtime.kafka_client.metadata import ClusterInfo, PartitionInfo
 from tidegate_runtime.kafka_client.offsets import LATEST
+from tidegate_values.event import StreamPartition
 from tidegate_wire.kafka.messages import ErrorCode
 
 MOVE_TIMEOUT_S: Final = 10.0

@@ -6,7 +6,6 @@ from types import TracebackType
 from typing import Any, Final, Self
 
 from tidegate.errors import TidegateError
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin import consumer_protocol, requests
 from tidegate.kafka_admin.errors import ApiMissing, CoreUnreachable, RequestRefused
 from tidegate.kafka_admin.values import Allowed, DiskUsage, GroupInfo, GroupListing, OffsetFound, QuorumInfo
@@ -23,6 +22,7 @@ from tidegate_runtime.kafka_client.retries import retrying
 from tidegate_runtime.kafka_client.rights import Right, grant_hint
 from tidegate_runtime.tls.identity import TlsIdentity
 from tidegate_runtime.writes import Write, note_write
+from tidegate_values.event import StreamPartition
 from tidegate_wire.internal_streams import find_internal
 from tidegate_wire.kafka.messages import ErrorCode
 

@@ -9,8 +9,8 @@ from kio.schema.consumer_group_describe.v0.request import ConsumerGroupDescribeR
 from kio.schema.consumer_group_describe.v0.response import ConsumerGroupDescribeResponse, Member
 from kio.schema.types import GroupId
 
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin.values import GroupInfo, MemberInfo
+from tidegate_values.event import StreamPartition
 from tidegate_wire.kafka.messages import ErrorCode
 
 

@@ -5,11 +5,11 @@ from typing import Any, Final, NamedTuple
 
 from kio.schema.list_partition_reassignments.v0.request import ListPartitionReassignmentsRequest
 
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin import requests
 from tidegate.kafka_admin.client import KafkaAdmin
 from tidegate_runtime.kafka_client.retries import retrying
 from tidegate_runtime.kafka_client.rights import ALTER_CLUSTER, DESCRIBE_CLUSTER
+from tidegate_values.event import StreamPartition
 from tidegate_wire.kafka.messages import ErrorCode, milliseconds
 
 POLL_S: Final = 0.25

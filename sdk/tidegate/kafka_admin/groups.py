@@ -13,7 +13,6 @@ from kio.schema.delete_groups.v1.request import DeleteGroupsRequest
 from kio.schema.leave_group.v1.request import LeaveGroupRequest
 from kio.schema.types import GroupId
 
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin.client import KafkaAdmin, try_again
 from tidegate.kafka_admin.errors import RequestRefused
 from tidegate.kafka_admin.jumps import read_spans
@@ -22,6 +21,7 @@ from tidegate.kafka_admin.streams import total
 from tidegate.kafka_admin.values import GroupInfo, MemberInfo
 from tidegate_runtime.kafka_client.retries import retrying
 from tidegate_runtime.kafka_client.rights import Right
+from tidegate_values.event import StreamPartition
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.kafka.offset_jumps import OffsetJump, count_offsets
 

@@ -12,7 +12,6 @@ from kio.schema.describe_quorum.v2 import request as describe_quorum
 from kio.schema.types import TopicName
 from kio.static.primitive import i32
 
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin import requests
 from tidegate.kafka_admin.client import KafkaAdmin
 from tidegate.kafka_admin.controller import ELECTING, POLL_S, Reassignment, patiently, read_reassignments
@@ -20,6 +19,7 @@ from tidegate.kafka_admin.errors import ApiMissing, CoreUnreachable, RequestRefu
 from tidegate.kafka_admin.streams import read_in_sync_min
 from tidegate.kafka_admin.voters import PROBE_S, MetadataQuorum, answering_nodes, describe_voters, probe_replicas
 from tidegate_runtime.kafka_client.metadata import ClusterInfo
+from tidegate_values.event import StreamPartition
 
 BEHIND_MS: Final = 2_000
 """A replica that has not caught up for this long is lagging. The ISR in Metadata takes ten seconds to show that."""

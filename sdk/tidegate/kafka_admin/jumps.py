@@ -4,11 +4,11 @@ import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin.client import KafkaAdmin, leader_of
 from tidegate.kafka_admin.errors import ApiMissing, CoreUnreachable, RequestRefused
 from tidegate_runtime.kafka_client.configs import ConfigResource, describe_configs_request
 from tidegate_runtime.kafka_client.offsets import EARLIEST, LATEST
+from tidegate_values.event import StreamPartition
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.kafka.offset_jumps import JUMPED_MIN, JUMPS_SETTING, OffsetJump, decode_jumps
 

@@ -8,7 +8,6 @@ from typing import Final
 from kio.schema.types import BrokerId
 from kio.schema.unregister_broker.v0.request import UnregisterBrokerRequest
 
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin import requests
 from tidegate.kafka_admin.client import KafkaAdmin
 from tidegate.kafka_admin.controller import POLL_S, ask_controller, patiently, read_reassignments
@@ -16,6 +15,7 @@ from tidegate.kafka_admin.errors import RequestRefused
 from tidegate.kafka_admin.health import check_health
 from tidegate.kafka_admin.voters import add_voter, remove_voter
 from tidegate_runtime.kafka_client.metadata import metadata_request, read_metadata
+from tidegate_values.event import StreamPartition
 from tidegate_wire.errors import RefusedError
 from tidegate_wire.kafka.messages import ErrorCode
 

@@ -7,12 +7,12 @@ import time
 from collections.abc import Collection
 from typing import Final
 
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin.client import KafkaAdmin
 from tidegate.kafka_admin.requests import check
 from tidegate.kafka_admin.stream_tail import StreamTail
 from tidegate.kafka_admin.topic_records import write_about
 from tidegate_runtime.kafka_client.rights import Right
+from tidegate_values.event import StreamPartition
 from tidegate_wire.errors import RefusedError
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.kafka.stream_owners import OwnerRecord, Owners, Ownership, adopt_command, owner_key

@@ -37,7 +37,6 @@ from kio.schema.offset_fetch.v6.response import OffsetFetchResponse
 from kio.schema.types import BrokerId, GroupId, TopicName
 from kio.static.primitive import i8, i32, i64
 
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin.errors import RequestRefused
 from tidegate.kafka_admin.values import Allowed, DiskUsage, GroupInfo, GroupListing, MemberInfo, OffsetFound, QuorumInfo
 from tidegate_runtime.kafka_client.groups import committed_request as committed_request  # noqa: PLC0414 # exported
@@ -45,6 +44,7 @@ from tidegate_runtime.kafka_client.groups import coordinator_request as coordina
 from tidegate_runtime.kafka_client.groups import groups_request as groups_request  # noqa: PLC0414 # exported
 from tidegate_runtime.kafka_client.metadata import node_or_none
 from tidegate_runtime.kafka_client.rights import ALTER_CLUSTER, DESCRIBE_CLUSTER, Right
+from tidegate_values.event import StreamPartition
 from tidegate_wire.kafka.messages import ErrorCode, MessageError, decode_message, milliseconds
 
 _VERSION: Final = struct.Struct(">h")

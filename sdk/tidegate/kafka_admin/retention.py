@@ -3,7 +3,6 @@
 from contextlib import suppress
 from typing import Final
 
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin.client import KafkaAdmin
 from tidegate.kafka_admin.errors import ApiMissing, RequestRefused
 from tidegate.kafka_admin.requests import check
@@ -12,6 +11,7 @@ from tidegate.kafka_admin.topic_records import write_about
 from tidegate_runtime.kafka_client.metadata import read_metadata, topic_ids_request
 from tidegate_runtime.kafka_client.retention import RetentionRecords
 from tidegate_runtime.kafka_client.rights import Right
+from tidegate_values.event import StreamPartition
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.kafka.retention_records import (
     ARRIVALS_STREAM,

@@ -4,7 +4,6 @@ from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin import nodes, streams
 from tidegate.kafka_admin.client import KafkaAdmin
 from tidegate.kafka_admin.errors import RequestRefused
@@ -18,6 +17,7 @@ from tidegate_runtime.kafka_client.topic_settings import (
     default_retention_ms,
     has_event_times,
 )
+from tidegate_values.event import StreamPartition
 
 
 async def gateway_streams(admin: KafkaAdmin) -> list[TopicInfo]:

@@ -4,13 +4,13 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin.client import KafkaAdmin
 from tidegate.kafka_admin.errors import CoreUnreachable
 from tidegate.kafka_admin.jumps import read_bounds, read_spans
 from tidegate_runtime.kafka_client.fetch import Fetched
 from tidegate_runtime.kafka_client.follower import StreamFollower
 from tidegate_runtime.kafka_client.metadata import TopicInfo
+from tidegate_values.event import StreamPartition
 from tidegate_wire.identifiers import Offset
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.kafka.offset_jumps import offset_before

@@ -17,7 +17,6 @@ from kio.schema.create_partitions.v1 import request as create_partitions
 from kio.schema.delete_topics.v3 import request as delete_topics
 
 from tidegate.errors import UnknownStreamError
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin import ownership, retention
 from tidegate.kafka_admin.client import KafkaAdmin, try_again
 from tidegate.kafka_admin.errors import ApiMissing, CoreUnreachable, RequestRefused
@@ -48,6 +47,7 @@ from tidegate_runtime.kafka_client.topic_settings import (
     StreamOptions,
 )
 from tidegate_runtime.sink_holds import WAITS_SETTING
+from tidegate_values.event import StreamPartition
 from tidegate_wire.internal_streams import OWN_PREFIXES
 from tidegate_wire.kafka.acls import Operation
 from tidegate_wire.kafka.messages import ErrorCode, milliseconds

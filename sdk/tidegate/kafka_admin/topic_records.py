@@ -3,9 +3,9 @@
 import time
 from collections.abc import Callable
 
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin.client import KafkaAdmin, try_again
 from tidegate.kafka_admin.errors import CoreUnreachable, RequestRefused
+from tidegate_values.event import StreamPartition
 from tidegate_wire.records import RecordBatchBuilder
 
 

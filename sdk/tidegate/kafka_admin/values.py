@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from tidegate.event import StreamPartition
+from tidegate_values.event import StreamPartition
 from tidegate_wire.kafka.messages import ErrorCode
 
 Place = StreamPartition

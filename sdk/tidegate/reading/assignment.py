@@ -7,10 +7,10 @@ from typing import Final
 from confluent_kafka import OFFSET_STORED, Message, TopicPartition
 
 from tidegate import kafka_settings
-from tidegate.event import StreamPartition
 from tidegate.reading.group_offsets import topic_partitions
 from tidegate.reading.reader_connection import ReaderConnection
 from tidegate.rollback.rollback_guard import RollbackGuard
+from tidegate_values.event import StreamPartition
 
 _NEVER: Final = 2**63
 """Greater than any possible offset."""

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Self
 
 from tidegate.errors import ConfigError
-from tidegate.event import Event, metadata_bytes
+from tidegate_values.event import Event, metadata_bytes
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,11 +3,11 @@
 from collections.abc import Mapping
 
 from tidegate.checkpoint import Checkpoint, checkpoints_at
-from tidegate.event import Event, StreamPartition
 from tidegate.reading.kafka_reader import Reading
 from tidegate.reading.next_offsets import NextOffsets
 from tidegate.reading.progress import ConsumerPositions
 from tidegate.rollback.delivery_notes import DeliveryNotes
+from tidegate_values.event import Event, StreamPartition
 
 
 class EventBuffer:

@@ -9,11 +9,11 @@ from confluent_kafka import Consumer as KafkaConsumer
 
 from tidegate import kafka_errors
 from tidegate.checkpoint import Checkpoint
-from tidegate.event import StreamPartition
 from tidegate.kafka_settings import ReaderOptions
 from tidegate.reading.commit_watch import CommitWatch
 from tidegate.reading.offset_lookup import OffsetLookup
 from tidegate.rollback.commit_record import CommitRecord
+from tidegate_values.event import StreamPartition
 
 _CHECK_TIMEOUT_S: Final = 2.0
 """A check is repeated until the core answers, and the consumer can't be closed during one attempt."""

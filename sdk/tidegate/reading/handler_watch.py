@@ -6,10 +6,10 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from tidegate.event import Event
 from tidegate.kafka_settings import ReaderOptions
 from tidegate.reading.call_queue import CallQueue
 from tidegate.reading.kafka_reader import KafkaReader
+from tidegate_values.event import Event
 
 _MAX_POLL_INTERVAL_MS: Final = 300_000
 """librdkafka's default: a member that does not poll for this long is removed from its group."""

@@ -21,7 +21,6 @@ from confluent_kafka import OFFSET_BEGINNING, OFFSET_STORED, KafkaError, KafkaEx
 from tidegate import kafka_errors, kafka_settings
 from tidegate.checkpoint import Checkpoint, Rewind
 from tidegate.errors import TidegateError, UnreachableError
-from tidegate.event import Event, StreamPartition, to_event
 from tidegate.kafka_settings import Position, ReaderOptions
 from tidegate.reading.assignment import Assignment
 from tidegate.reading.commit_watch import StuckCommitError
@@ -31,7 +30,8 @@ from tidegate.reading.skips import Skips
 from tidegate.reading.stream_discovery import CHECK_TIMEOUT_S
 from tidegate.rollback.rollback_guard import RollbackGuard
 from tidegate.rollback.rollback_rule import Claim
-lazy from tidegate.mappings import TopicMappings
+from tidegate_values.event import Event, StreamPartition, to_event
+lazy from tidegate_values.mappings import TopicMappings
 
 _log = logging.getLogger("tidegate.consumer")
 

@@ -17,10 +17,10 @@ from tidegate.kafka_settings import ReaderOptions, for_own_stream, login_of
 from tidegate.reading.kafka_reader import KafkaReader
 from tidegate_runtime.failures import detached
 from tidegate_wire.mappings import COPY_PREFIX, MAPPINGS_STREAM, source_among
-lazy from tidegate.event import Event
 lazy from tidegate.mapping_records import CopiedRecords, MappingRecords
-lazy from tidegate.mappings import TopicMappings
 lazy from tidegate_runtime.mapping_copy import MappingCopy
+lazy from tidegate_values.event import Event
+lazy from tidegate_values.mappings import TopicMappings
 
 MappingUse = Literal["optional", "required", "ignored"]
 

@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from typing import Final
 
-from tidegate.event import StreamPartition
+from tidegate_values.event import StreamPartition
 
 NOT_OURS: Final = 2**63
 """Stands for the offset of another member's partition. It is past any end."""

@@ -11,10 +11,10 @@ from confluent_kafka import OFFSET_BEGINNING, KafkaError, KafkaException, TopicP
 from confluent_kafka import Consumer as KafkaConsumer
 
 from tidegate import kafka_errors
-from tidegate.event import StreamPartition
 from tidegate.kafka_settings import ConsumerLimits, LibrdkafkaLog, ReaderOptions, checkpoint_of, configuration
 from tidegate.reading import time_search
 from tidegate_runtime.kafka_client.login import Login
+from tidegate_values.event import StreamPartition
 
 _ONE_LEADER_S: Final = 2.0
 """How long to wait for one leader's offsets.

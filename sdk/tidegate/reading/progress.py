@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
 
 from tidegate.errors import CommitRefusedError
-from tidegate.event import Event, StreamPartition
+from tidegate_values.event import Event, StreamPartition
 
 
 class ConsumerPositions:

@@ -14,7 +14,6 @@ from confluent_kafka import KafkaError, KafkaException, TopicPartition
 
 from tidegate import kafka_errors, kafka_settings
 from tidegate.errors import TidegateError
-from tidegate.event import StreamPartition
 from tidegate.kafka_settings import ReaderOptions
 from tidegate.reading.commit_watch import CommitWatch, StuckCommitError, in_background
 from tidegate.reading.group_offsets import GroupOffsets
@@ -23,6 +22,7 @@ from tidegate.reading.stream_discovery import StreamDiscovery
 from tidegate.rollback.commit_record import CommitRecord
 from tidegate.rollback.jump_lookup import JumpLookup
 from tidegate_runtime.backoff import Backoff
+from tidegate_values.event import StreamPartition
 lazy from tidegate.kafka_admin import KafkaAdmin, groups
 
 _ANSWER_S: Final = Backoff(first=0.5, longest=float("inf"))

@@ -8,12 +8,12 @@ from functools import partial
 from typing import Any
 
 from tidegate.errors import UnreachableError
-from tidegate.event import Event, StreamPartition
 from tidegate.kafka_settings import ReaderOptions
 from tidegate.reading.call_queue import CallQueue
 from tidegate.reading.deadline import GRACE_S, Deadline
 from tidegate.reading.kafka_reader import KafkaReader, Reading
 from tidegate.reading.mapping_follower import MappingFollower, MappingUse
+from tidegate_values.event import Event, StreamPartition
 from tidegate_wire.kafka.offset_jumps import JUMPED_MIN, count_offsets
 lazy from tidegate.reading.sparkplug_reader import SparkplugReader
 

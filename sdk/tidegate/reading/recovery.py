@@ -10,13 +10,13 @@ from confluent_kafka import OFFSET_BEGINNING, OFFSET_STORED, KafkaError, KafkaEx
 from tidegate import kafka_errors, kafka_settings
 from tidegate.checkpoint import Checkpoint, Rewind
 from tidegate.errors import StreamTruncatedError
-from tidegate.event import Event, StreamPartition
 from tidegate.reading.assignment import Assignment
 from tidegate.reading.reader_connection import ReaderConnection
 from tidegate.reading.skips import Skips
 from tidegate.rollback.record_probe import leader_epoch_of
 from tidegate.rollback.rollback_guard import Outcome, RollbackGuard
 from tidegate.rollback.rollback_rule import Claim, Divergence
+from tidegate_values.event import Event, StreamPartition
 
 _UNWATCHED_S: Final = 2.0
 """Only a poll reports a lost connection. After this long without one, a position is checked before it is committed."""

@@ -5,12 +5,12 @@ from collections import deque
 from typing import Final
 
 from tidegate.errors import TidegateError
-from tidegate.event import Event, StreamPartition
 from tidegate.gap import Gap
 from tidegate.reading.assignment import Assignment
 from tidegate.reading.reader_connection import ReaderConnection
 from tidegate.reading.unreadable import OWN_RECORD_BYTES_MAX, OWN_STREAMS, BatchInspector, Unreadable
 from tidegate.rollback.jump_lookup import used_ranges
+from tidegate_values.event import Event, StreamPartition
 
 _GAPS_MAX: Final = 10_000
 

@@ -13,9 +13,9 @@ from typing import Final
 
 from tidegate.checkpoint import checkpoints_at
 from tidegate.errors import TidegateError, UnknownStreamError, UnreachableError
-from tidegate.event import Event
 from tidegate.kafka_settings import ReaderOptions, for_own_stream
 from tidegate.reading.kafka_reader import KafkaReader
+from tidegate_values.event import Event
 from tidegate_wire.sparkplug.births import BIRTHS_STREAM, HEADER_STREAM, BirthArchive, Published
 from tidegate_wire.sparkplug.sessions import Sessions, Source
 from tidegate_wire.sparkplug.topics import parse_topic

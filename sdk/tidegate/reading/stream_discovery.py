@@ -9,9 +9,9 @@ from confluent_kafka import KafkaException
 
 from tidegate import kafka_errors
 from tidegate.errors import UnknownStreamError
-from tidegate.event import StreamPartition
 from tidegate.kafka_settings import ReaderOptions
 from tidegate.stream_hint import streams_hint
+from tidegate_values.event import StreamPartition
 from tidegate_wire.uplink.latest import LATEST_PREFIX
 
 _PARTITIONS_CHECK_INTERVAL_S: Final = 30.0

@@ -14,7 +14,7 @@ from confluent_kafka import Consumer as KafkaConsumer
 from confluent_kafka import KafkaError, KafkaException, TopicPartition
 
 from tidegate import kafka_errors
-from tidegate.event import Event, StreamPartition, to_event
+from tidegate_values.event import Event, StreamPartition, to_event
 
 CLOCKS_DIFFER_MS_MAX: Final = 300_000
 """A time further ahead of this machine's clock than this counts as being in the future."""

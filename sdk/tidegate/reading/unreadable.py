@@ -12,8 +12,8 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from tidegate.errors import IntegrityError, TidegateError
-from tidegate.event import StreamPartition
 from tidegate.kafka_settings import ReaderOptions, login_of
+from tidegate_values.event import StreamPartition
 from tidegate_wire.records.errors import BatchError, MalformedRecords, RecordsTooLarge
 from tidegate_wire.records.header import check_batch, iter_batches
 from tidegate_wire.records.reader import read_records

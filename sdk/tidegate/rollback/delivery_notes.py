@@ -6,7 +6,7 @@
 from collections.abc import Container, Iterable, Mapping
 
 from tidegate.checkpoint import Rewind
-from tidegate.event import StreamPartition
+from tidegate_values.event import StreamPartition
 
 
 class DeliveryNotes:

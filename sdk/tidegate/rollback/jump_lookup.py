@@ -6,8 +6,8 @@ from contextlib import suppress
 from typing import Final
 
 from tidegate.errors import TidegateError
-from tidegate.event import StreamPartition
 from tidegate.kafka_settings import ReaderOptions, login_of
+from tidegate_values.event import StreamPartition
 from tidegate_wire.kafka.offset_jumps import OffsetJump, count_offsets
 lazy from tidegate.kafka_admin import KafkaAdmin
 lazy from tidegate.kafka_admin.jumps import read_jumps

@@ -14,9 +14,9 @@ from confluent_kafka import KafkaError, KafkaException, Message, TopicPartition
 
 from tidegate import kafka_errors
 from tidegate.checkpoint import Fingerprint
-from tidegate.event import StreamPartition, to_event
 from tidegate.kafka_settings import LibrdkafkaLog, ReaderOptions, configuration
 from tidegate.rollback.rollback_rule import Found
+from tidegate_values.event import StreamPartition, to_event
 from tidegate_wire.kafka.offset_jumps import JUMPED_MIN
 
 _SETTINGS: Final = {

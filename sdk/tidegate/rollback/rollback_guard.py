@@ -13,13 +13,13 @@ from typing import Any, NamedTuple
 from confluent_kafka import KafkaException
 
 from tidegate.checkpoint import Checkpoint, Fingerprint, checkpoints_at
-from tidegate.event import Event, StreamPartition
 from tidegate.kafka_settings import ReaderOptions
 from tidegate.rollback.cluster_identity import ClusterIdentity, stream_id_in
 from tidegate.rollback.commit_record import CommitRecord
 from tidegate.rollback.jump_lookup import JumpLookup
 from tidegate.rollback.record_probe import RecordProbe
 from tidegate.rollback.rollback_rule import Claim, Divergence, find_divergence
+from tidegate_values.event import Event, StreamPartition
 
 
 class Outcome(NamedTuple):

@@ -12,7 +12,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
 
-from tidegate.event import StreamPartition
 from tidegate.reading.next_offsets import NOT_OURS
 from tidegate.watermarks.lost_periods import (
     NEVER,
@@ -24,6 +23,7 @@ from tidegate.watermarks.lost_periods import (
     reported_ms,
 )
 from tidegate.watermarks.unread_times import UnreadTimes
+from tidegate_values.event import StreamPartition
 from tidegate_wire.fleet_size import SITES_MAX
 from tidegate_wire.kafka.offset_jumps import OffsetJump
 from tidegate_wire.uplink.event import LOSS_STREAM

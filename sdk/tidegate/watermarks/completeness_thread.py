@@ -18,7 +18,6 @@ from datetime import datetime
 from typing import Any, Final
 
 from tidegate.errors import RefusedError, TidegateError
-from tidegate.event import StreamPartition
 from tidegate.kafka_settings import ReaderOptions
 from tidegate.reading.event_buffer import EventBuffer
 from tidegate.reading.next_offsets import NextOffsets
@@ -29,6 +28,7 @@ from tidegate.watermarks.report_follower import ReportFollower, as_datetimes
 from tidegate.watermarks.report_requests import FreshRequests, PeriodRequests
 from tidegate.watermarks.unread_times import UnreadTimes
 from tidegate_runtime.daemon_threads import DaemonLookupLoop
+from tidegate_values.event import StreamPartition
 
 _ROUND_S_MIN: Final = 0.5
 _ROUND_S_MAX: Final = 2.0

@@ -3,9 +3,9 @@
 from collections.abc import Collection, Mapping
 from typing import Final, NamedTuple
 
-from tidegate.event import Event, StreamPartition
 from tidegate.kafka_admin import EARLIEST, LATEST, KafkaAdmin
 from tidegate.kafka_admin.jumps import read_jumps
+from tidegate_values.event import Event, StreamPartition
 from tidegate_wire.kafka.offset_jumps import OffsetJump, is_in_jump
 from tidegate_wire.uplink.event import EDGES_STREAM
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple, Protocol
 
 from tidegate.errors import UnreachableError
-from tidegate.event import Event
+from tidegate_values.event import Event
 from tidegate_wire.uplink.event import EDGES_STREAM
 lazy from tidegate_wire.uplink.status_report import StatusReport
 

@@ -12,7 +12,6 @@ from functools import partial
 from typing import Final
 
 from tidegate.errors import StreamTruncatedError, TidegateError, UnreachableError
-from tidegate.event import Event, StreamPartition
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate.kafka_settings import ReaderOptions, for_own_stream, login_of, prepare_login
 from tidegate.reading.deadline import Deadline
@@ -24,6 +23,7 @@ from tidegate.watermarks.lost_periods import Doubt, LostPeriod
 from tidegate.watermarks.partition_ends import RESTORES_PARTITION, PartitionEnds, measure_ends, report_offset
 from tidegate.watermarks.report_feed import ReportFeed, ReportRecord
 from tidegate.watermarks.report_requests import FreshRequests, PeriodRequests
+from tidegate_values.event import Event, StreamPartition
 from tidegate_wire.uplink.event import EDGES_STREAM
 from tidegate_wire.uplink.status_report import StatusReport, UplinkMessageError
 

@@ -10,7 +10,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Mapping
 from typing import Final
 
-from tidegate.event import StreamPartition
+from tidegate_values.event import StreamPartition
 from tidegate_wire.records import (
     HEADER_BYTES,
     RECORDS_BYTES_MAX,

@@ -7,9 +7,9 @@ from typing import Final
 import pyarrow as pa
 
 from tidegate import Event
-from tidegate.sensors import Sensors
 from tidegate.sink_report import SinkNotice
-from tidegate.values import read_values
+from tidegate_values.payloads import read_values
+from tidegate_values.sensors import Sensors
 
 _VALUE: Final = pa.struct(
     [

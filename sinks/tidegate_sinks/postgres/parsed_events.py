@@ -4,9 +4,9 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from tidegate import Event
-from tidegate.event import origin_and_position
-from tidegate.values import PayloadValues, read_values
-from tidegate.values.flat import FlatValues
+from tidegate_values.event import origin_and_position
+from tidegate_values.payloads import PayloadValues, read_values
+from tidegate_values.payloads.flat import FlatValues
 
 Headers = tuple[tuple[object, ...], tuple[int, int] | None]
 """The result of `origin_and_position`."""

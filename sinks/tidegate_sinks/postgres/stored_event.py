@@ -8,8 +8,8 @@ from typing import Any, Final
 
 from tidegate import Event
 from tidegate.mapping_records import CopiedMappings
-from tidegate.mappings import TopicMappings
 from tidegate_sinks.values import TIME_MS_MAX, TIME_MS_MIN
+from tidegate_values.mappings import TopicMappings
 from tidegate_wire.sparkplug.message import Context, Declared, Definitions
 from tidegate_wire.sparkplug.topics import parse_topic
 from tidegate_wire.uplink.event import HEADER_EDGE, HEADER_RECEIVED, HEADER_SEQUENCE, HEADER_TOPIC

@@ -13,7 +13,6 @@ import structlog
 
 from tidegate.errors import RefusedError, TidegateError
 from tidegate.mapping_store import read_mappings
-from tidegate.mappings import TopicMappings
 from tidegate_sinks.disk_watch import DiskWatch
 from tidegate_sinks.postgres.database import Connection, Database, fetch, transaction
 from tidegate_sinks.postgres.erasing.ledger import Ledger
@@ -39,6 +38,7 @@ from tidegate_sinks.postgres.values.packing import Packing
 from tidegate_sinks.postgres.values.problems import expire_problems
 from tidegate_sinks.postgres.values.spans import DESCRIBE_GAPS, close_hours, copy_gaps
 from tidegate_sinks.postgres.values.value_writer import ValueWriter
+from tidegate_values.mappings import TopicMappings
 
 INTERVAL_S: Final = 2.0
 SLOW_INTERVAL_S: Final = 60.0

@@ -12,19 +12,19 @@ from operator import itemgetter
 from typing import Final, NamedTuple
 
 from tidegate import Event
-from tidegate.mapping_fields import ALWAYS_MS, Meaning
-from tidegate.mappings import TopicMappings
-from tidegate.sensors import Doubt
-from tidegate.sensors.advisor import Advisor
-from tidegate.sensors.sender import Sender, Sensor, runs_of
-from tidegate.values import PayloadValues, Problem, Value
-from tidegate.values.clocks import Clocks
-from tidegate.values.model import Elements, Source
 from tidegate_sinks.postgres.erasing.erasure import Erasures
 from tidegate_sinks.postgres.parsed_events import ParsedEvents
 from tidegate_sinks.postgres.rows import NULL, POSTGRES_EPOCH_US, encoded, text_field, time_field
 from tidegate_sinks.postgres.stored_event import StoredEvent
 from tidegate_sinks.values import SEQUENCE_MAX, TIME_MS_MAX, TIME_MS_MIN
+from tidegate_values.mapping_fields import ALWAYS_MS, Meaning
+from tidegate_values.mappings import TopicMappings
+from tidegate_values.payloads import PayloadValues, Problem, Value
+from tidegate_values.payloads.clocks import Clocks
+from tidegate_values.payloads.model import Elements, Source
+from tidegate_values.sensors import Doubt
+from tidegate_values.sensors.advisor import Advisor
+from tidegate_values.sensors.sender import Sender, Sensor, runs_of
 from tidegate_wire.fleet_size import SITES_MAX
 
 VALUE_COLUMNS: Final = {

@@ -4,10 +4,10 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin import ClusterInfo, DiskUsage, GroupInfo, GroupListing, MemberInfo, PartitionInfo, TopicInfo
 from tidegate_admin.observe.state.tracker import FeedState
 from tidegate_runtime.address import Address
+from tidegate_values.event import StreamPartition
 from tidegate_wire.uplink.event import EDGES_STREAM
 
 NOW_MS = 1_777_886_280_000

@@ -8,7 +8,6 @@ import pytest
 
 from tests.admin.observe.states import NOW_MS, NOW_S, STREAM, cluster, last_will, report, status_report, topic
 from tidegate.damage import Damage
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin import DiskUsage, GroupInfo, GroupListing, MemberInfo
 from tidegate.sink_report import SinkNotice, SinkReport
 from tidegate_admin.observe.state.alerts import ALERTS_MAX
@@ -16,6 +15,7 @@ from tidegate_admin.observe.state.integrity import AuditResult
 from tidegate_admin.observe.state.model import Alert, Health, LinkState, Source
 from tidegate_admin.observe.state.tracker import FeedState
 from tidegate_cli.status_report import to_text
+from tidegate_values.event import StreamPartition
 from tidegate_wire.uplink.bridge_report import BridgeLoad, BridgeReport
 from tidegate_wire.uplink.certificate_expiry import CertificateExpiry
 from tidegate_wire.uplink.event import BRIDGES_STREAM, EDGES_STREAM, LOSS_STREAM

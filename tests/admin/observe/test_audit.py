@@ -16,12 +16,12 @@ from tests.admin.observe.looking import see, watching
 from tests.support.device import Device
 from tests.support.gateway import DEFAULT_STREAM, Gateway
 from tests.support.relay import Relay
-from tidegate.event import StreamPartition
 from tidegate_admin.observe.state.auditor import Auditor
 from tidegate_admin.observe.state.feed import TailFrom
 from tidegate_admin.observe.state.integrity import AuditResult
 from tidegate_admin.observe.state.kafka_feed import KafkaFeed
 from tidegate_admin.observe.state.model import Health, IntegrityRow, Snapshot
+from tidegate_values.event import StreamPartition
 
 SETTLED_S = 60.0
 """Twice what a gap takes to settle."""

@@ -25,7 +25,6 @@ from tests.admin.observe.states import (
     topic,
 )
 from tidegate import Event
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin import DiskUsage, GroupInfo, GroupListing, MemberInfo
 from tidegate_admin.observe.state.auditor import AUDIT_BACK, GONE_AFTER_S, AuditScope
 from tidegate_admin.observe.state.cluster import NodeTracker, StreamTracker
@@ -35,6 +34,7 @@ from tidegate_admin.observe.state.model import Health
 from tidegate_admin.observe.state.readers import KEPT_OF_A_KEY, KEYS_MAX, CatchUp
 from tidegate_admin.observe.state.tracing import decode_batch_trace, trace_of
 from tidegate_admin.observe.state.tracker import FeedState
+from tidegate_values.event import StreamPartition
 
 PICTURE_INSTRUCTIONS_MAX = 1_500_000
 """What the event loop may be held up for: some 20 ms on a PC that has nothing else to do."""

@@ -16,7 +16,6 @@ from tests.support.machine_disk import is_machine_disk_nearly_full
 from tests.support.tmpfs import small_disk
 from tests.support.waiting import wait_until
 from tests.tui.driving import ROOMY, monitor, screen_text
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin import GroupListing
 from tidegate_admin.observe.state import edges, groups, readers
 from tidegate_admin.observe.state.integrity import AuditResult
@@ -24,6 +23,7 @@ from tidegate_admin.observe.state.model import Health, Source
 from tidegate_admin.observe.state.tracker import FeedState
 from tidegate_cli.status_report import to_text
 from tidegate_edge.uplink.reports import ReportSchedule
+from tidegate_values.event import StreamPartition
 from tidegate_wire import fleet_size
 from tidegate_wire.uplink.event import BRIDGES_STREAM, EDGES_STREAM
 from tidegate_wire.uplink.status_report import StatusReport

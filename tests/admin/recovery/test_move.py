@@ -13,7 +13,6 @@ from tests.core.server.guarded import acl, grant, tls_settings
 from tests.core.server.harness import RawClient
 from tests.support.certificates import Authority
 from tests.support.waiting import until
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin.groups import commit_offsets, describe_group
 from tidegate.kafka_admin.streams import describe_streams
 from tidegate_admin.recovery.move import checks, procedure, streams
@@ -21,6 +20,7 @@ from tidegate_admin.recovery.move.cluster import Cluster
 from tidegate_admin.recovery.move.comparison import Comparison
 from tidegate_runtime.enrolment.lasting_keys import lasting_key
 from tidegate_runtime.kafka_client.login import Login
+from tidegate_values.event import StreamPartition
 from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
 from tidegate_wire.kafka.acls import Operation, ResourceType
 from tidegate_wire.records import Record

@@ -8,7 +8,7 @@ from operator import itemgetter
 
 from tests.alarms.year.recipient import TABLES
 from tests.alarms.year.world import DAY, MINUTE, START, UNUSABLE, during
-from tests.sdk.sensor_events import mappings_of
+from tests.values.sensor_events import mappings_of
 from tidegate import Event
 from tidegate_alarms.delivery.routing import Routing
 from tidegate_alarms.engine import Engine

@@ -16,8 +16,8 @@ from tests.support.waiting import wait_until
 from tidegate import BlockingConsumer, Table
 from tidegate.errors import RefusedError, UnreachableError
 from tidegate.mapping_store import read_mappings
-from tidegate.mappings import TopicMapping
-from tidegate.values import values_of
+from tidegate_values.mappings import TopicMapping
+from tidegate_values.payloads import values_of
 from tidegate_wire.mappings import MAPPINGS_STREAM
 
 __all__ = ["office", "running"]

@@ -11,9 +11,9 @@ from confluent_kafka.admin import AdminClient, NewTopic
 
 from tests.cli.commands.office import office, running
 from tests.cli.commands.tidegate import in_process
-from tidegate.mappings import TopicMapping, TopicMappings
-from tidegate.values import values_of
 from tidegate_admin.mappings.preview import event_of
+from tidegate_values.mappings import TopicMapping, TopicMappings
+from tidegate_values.payloads import values_of
 from tidegate_wire.uplink.event import EDGES_STREAM
 
 __all__ = ["office", "running"]

@@ -12,7 +12,6 @@ from tests.core.server.harness import RawClient, batch_of, produce_fields, runni
 from tests.support.certificates import Authority
 from tidegate import Consumer
 from tidegate.errors import RefusedError
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin import RequestRefused
 from tidegate.kafka_admin.access import add_acls, list_users, remove_user, set_password
 from tidegate.kafka_settings import login_settings
@@ -26,6 +25,7 @@ from tidegate_core.settings import CoreSettings
 from tidegate_runtime.address import Address
 from tidegate_runtime.kafka_client.conversation import CoreUnreachable, LoginRefused
 from tidegate_runtime.kafka_client.login import Login
+from tidegate_values.event import StreamPartition
 from tidegate_wire.kafka.acls import Acl
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.kafka.scram import Credential, Scram

@@ -8,9 +8,9 @@ from collections.abc import AsyncIterator, Sequence
 from tests.tui.fake_feed import FakeFeed
 from tests.tui.pictures import NOW_MS
 from tidegate.errors import UnknownStreamError
-from tidegate.event import Event
 from tidegate_admin.observe.state.feed import TailFrom, Trace, TraceStep
 from tidegate_admin.observe.state.model import Snapshot
+from tidegate_values.event import Event
 from tidegate_wire.errors import TidegateError
 
 STREAM = "events"

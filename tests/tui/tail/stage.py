@@ -9,10 +9,10 @@ from textual.pilot import Pilot
 from tests.support.waiting import until
 from tests.tui.pictures import CORE, healthy_picture, now_ms
 from tests.tui.tail.scripted import ScriptedFeed
-from tidegate.event import Event
 from tidegate_admin.observe.state.model import Snapshot
 from tidegate_tui.app import MonitorApp
 from tidegate_tui.screens.tail import TailScreen
+from tidegate_values.event import Event
 
 DEADLINE_S = 20.0
 

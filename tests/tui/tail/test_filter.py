@@ -8,7 +8,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.tui.tail.scripted import event
-from tidegate.event import Event
 from tidegate_tui.events.filter import (
     FILTER_CHARS_MAX,
     TERMS_MAX,
@@ -20,6 +19,7 @@ from tidegate_tui.events.filter import (
     quoted,
     topic_matches,
 )
+from tidegate_values.event import Event
 from tidegate_wire.mqtt.topics import TopicTree
 
 WARM = event(

@@ -10,10 +10,10 @@ from textual.pilot import Pilot
 from tests.support.waiting import until
 from tests.tui.pictures import CORE, NOW_MS, healthy_picture, now_ms, outage_picture
 from tests.tui.tail.scripted import HOSTILE, ScriptedFeed, event, readings, trace_of
-from tidegate.event import Event
 from tidegate_admin.observe.state.model import LossView, Snapshot
 from tidegate_tui.app import MonitorApp
 from tidegate_tui.screens.tail import TailScreen
+from tidegate_values.event import Event
 
 Snap = Callable[..., bool]
 

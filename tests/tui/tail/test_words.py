@@ -11,7 +11,6 @@ from rich.cells import cell_len
 from tests.tui.pictures import NOW_MS, healthy_picture, outage_picture, stream
 from tests.tui.tail.scripted import HOSTILE, event, trace_of
 from tidegate.damage import Damage
-from tidegate.event import Event
 from tidegate_admin.observe.state.feed import TailFrom, Trace, TraceStep
 from tidegate_admin.observe.state.model import Freshness, Health, IntegrityRow, LossView, Source
 from tidegate_tui import symbols
@@ -22,6 +21,7 @@ from tidegate_tui.export import event_command, tail_command
 from tidegate_tui.screens.integrity import verdict
 from tidegate_tui.screens.tail import proposed_stream
 from tidegate_tui.text import Line, Piece, TextRole, cut_line, plain
+from tidegate_values.event import Event
 
 EVENT = event({"temperature": 1})
 

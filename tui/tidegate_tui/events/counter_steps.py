@@ -4,7 +4,7 @@ from bisect import insort
 from operator import itemgetter
 from typing import Final
 
-from tidegate.counters import Sample, increases
+from tidegate_values.counters import Sample, increases
 
 CONTEXT_READINGS: Final = 1_000
 """The rule judges a step by the readings around it. A step is settled once so many readings have followed it."""

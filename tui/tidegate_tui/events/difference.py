@@ -6,9 +6,9 @@ from collections import OrderedDict
 from dataclasses import dataclass
 from typing import Any, Final
 
-from tidegate.event import Event
 from tidegate_tui.events.fields import MISSING, number, parsed
 from tidegate_tui.text import Line, Piece, TextRole, safe_text
+from tidegate_values.event import Event
 
 DEVICES_MAX: Final = 10_000
 """The most devices whose last payload is remembered. The one that has been silent longest is forgotten first."""

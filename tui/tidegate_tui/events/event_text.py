@@ -4,13 +4,13 @@ from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
-from tidegate.event import Event
-from tidegate.values import WHOLE_PAYLOAD
 from tidegate_tui.events import sparkplug
 from tidegate_tui.events.fields import is_withheld, labelled, measurements_first, read_payload, shown, value_text
 from tidegate_tui.events.payload import one_line
 from tidegate_tui.events.timeline import time_of_day
 from tidegate_tui.text import Line, Piece, TextRole, cut_line, fitted, safe_text
+from tidegate_values.event import Event
+from tidegate_values.payloads import WHOLE_PAYLOAD
 from tidegate_wire.uplink.event import HEADER_EDGE, HEADER_RECEIVED, HEADER_SEQUENCE, HEADER_TOPIC
 
 # An event as one row of a list: which columns fit, and what they contain.

@@ -4,11 +4,11 @@ import json
 from itertools import islice
 from typing import Any, Final
 
-from tidegate.event import Event
-from tidegate.values import VALUES_MAX, PayloadValues, Value, read_values
-from tidegate.values.meanings import reading_of
 from tidegate_tui.events import sparkplug
 from tidegate_tui.text import safe_text
+from tidegate_values.event import Event
+from tidegate_values.payloads import VALUES_MAX, PayloadValues, Value, read_values
+from tidegate_values.payloads.meanings import reading_of
 
 PARSED_BYTES_MAX: Final = 64 * 1024
 """A larger payload has no fields here: reading it for each event would hold up the screen."""

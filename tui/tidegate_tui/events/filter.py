@@ -24,10 +24,10 @@ from typing import Any, Final
 
 import re2  # type: ignore[import-untyped] # google-re2 ships no types
 
-from tidegate.event import Event
-from tidegate.values import WHOLE_PAYLOAD
 from tidegate_tui.events import sparkplug
 from tidegate_tui.events.fields import MISSING, field, parsed, payload_fields, split_path
+from tidegate_values.event import Event
+from tidegate_values.payloads import WHOLE_PAYLOAD
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.mqtt.errors import MqttError
 from tidegate_wire.mqtt.topics import check_topic_filter

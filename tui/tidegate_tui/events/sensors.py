@@ -1,20 +1,20 @@
 """Keeps the last values of every sensor that appears in the events.
 
-A row is one field, in one unit, of a sensor as `tidegate.sensors` identifies it.
+A row is one field, in one unit, of a sensor as `tidegate_values.sensors` identifies it.
 """
 
 from collections import OrderedDict
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from tidegate import sensors as sdk
-from tidegate.event import Event
 from tidegate.latest import Arrival, original_of
-from tidegate.mapping_fields import Kind
-from tidegate.sensors.sender import ANY_TOPIC, Sender
-from tidegate.values import WHOLE_PAYLOAD, PayloadValues, Value
 from tidegate_tui.events import sparkplug
 from tidegate_tui.events.fields import TEXT_CHARS_MAX, Scalar, is_withheld, labelled, measurements, read_payload, shown
+from tidegate_values import sensors as sdk
+from tidegate_values.event import Event
+from tidegate_values.mapping_fields import Kind
+from tidegate_values.payloads import WHOLE_PAYLOAD, PayloadValues, Value
+from tidegate_values.sensors.sender import ANY_TOPIC, Sender
 from tidegate_wire.uplink.latest import LATEST_PREFIX
 
 SENSORS_MAX: Final = 50_000

@@ -8,15 +8,15 @@ from dataclasses import dataclass, field
 from itertools import zip_longest
 from typing import Final, NamedTuple
 
-from tidegate.event import Event
 from tidegate.latest import Arrival
-from tidegate.mapping_fields import Kind
-from tidegate.sensors.sender import ANY_TOPIC
-from tidegate.values import Value
 from tidegate_tui.events import sparkplug
 from tidegate_tui.events.counter_steps import CounterSteps
 from tidegate_tui.events.fields import read_history
 from tidegate_tui.events.sensors import FUTURE_MS_MAX, SensorKey
+from tidegate_values.event import Event
+from tidegate_values.mapping_fields import Kind
+from tidegate_values.payloads import Value
+from tidegate_values.sensors.sender import ANY_TOPIC
 
 SLOTS_MAX: Final = 600
 """Slots of time that are kept; a wide terminal draws about 400."""

@@ -5,8 +5,8 @@ import re
 from typing import Final
 
 from tidegate.errors import PayloadError
-from tidegate.event import Event
-from tidegate.values import Value
+from tidegate_values.event import Event
+from tidegate_values.payloads import Value
 from tidegate_wire.sparkplug.message import Message, is_bd_seq
 from tidegate_wire.sparkplug.topics import PREFIX, parse_topic
 

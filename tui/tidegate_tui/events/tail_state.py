@@ -4,10 +4,10 @@ import base64
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
-from tidegate.event import Event, metadata_bytes
 from tidegate_tui.events.difference import LastPayloads
 from tidegate_tui.events.filter import EventFilter
 from tidegate_tui.events.series import SensorSeries
+from tidegate_values.event import Event, metadata_bytes
 
 # The last events of a tail, within bounds of number and bytes.
 

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from typing import Final
 
-from tidegate.event import Event
+from tidegate_values.event import Event
 
 EVENTS_A_TURN: Final = 250
 """How many events are processed before the keyboard gets a turn. They take a few milliseconds."""

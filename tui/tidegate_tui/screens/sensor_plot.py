@@ -10,7 +10,6 @@ from textual.content import Content
 from textual.events import Resize
 from textual.widgets import Static
 
-from tidegate.event import Event
 from tidegate_admin import units
 from tidegate_admin.observe.state.model import Snapshot, Source
 from tidegate_tui.context import MonitorContext
@@ -24,6 +23,7 @@ from tidegate_tui.screens.reading import read_in_turns
 from tidegate_tui.symbols import Tone, tone_style
 from tidegate_tui.text import Line, Piece, TextRole, cut_line, safe_text
 from tidegate_tui.widgets.text_view import LinesView
+from tidegate_values.event import Event
 from tidegate_wire.errors import TidegateError
 
 RANGES_S: Final = (60, 300, 900, 3_600, 6 * 3_600, 86_400, 7 * 86_400, 30 * 86_400)

@@ -8,7 +8,6 @@ from textual.binding import Binding, BindingType
 from textual.content import Content
 from textual.timer import Timer
 
-from tidegate.event import Event
 from tidegate_admin import units
 from tidegate_admin.observe.state.model import LinkState, Snapshot, Source, StreamView
 from tidegate_tui.context import MonitorContext
@@ -25,6 +24,7 @@ from tidegate_tui.symbols import Symbols, Tone, tone_style
 from tidegate_tui.text import safe_text
 from tidegate_tui.widgets.rows import Cell, Column, LazyCells, Row
 from tidegate_tui.widgets.table import TablePane
+from tidegate_values.event import Event
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.uplink.latest import latest_stream
 

@@ -10,7 +10,6 @@ from textual.events import Resize
 from textual.widgets import Static
 from textual.worker import Worker
 
-from tidegate.event import Event
 from tidegate_admin.observe.state.feed import Trace
 from tidegate_admin.observe.state.model import Snapshot, Source
 from tidegate_tui.context import MonitorContext
@@ -20,6 +19,7 @@ from tidegate_tui.screens.base import MonitorScreen
 from tidegate_tui.symbols import Tone, tone_style
 from tidegate_tui.text import plain, safe_text
 from tidegate_tui.widgets.text_view import LinesView
+from tidegate_values.event import Event
 from tidegate_wire.errors import TidegateError
 
 REFRESH_S: Final = 2.0

@@ -4,7 +4,6 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final
 
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate.kafka_admin.errors import CoreUnreachable
 from tidegate.kafka_admin.jumps import read_bounds
@@ -16,6 +15,7 @@ from tidegate_runtime.desired.scope import Labels
 from tidegate_runtime.desired.state import LABELS_KEY, DesiredState
 from tidegate_runtime.enrolment import SITES_STREAM
 from tidegate_runtime.enrolment.site_list import SiteList
+from tidegate_values.event import StreamPartition
 from tidegate_wire.errors import RefusedError
 from tidegate_wire.uplink.json_fields import UplinkMessageError
 

@@ -15,7 +15,6 @@ from typing import Any, Final, NamedTuple
 
 from kio.schema.delete_records.v1 import request as deletion
 
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin import EARLIEST, LATEST, KafkaAdmin
 from tidegate.kafka_admin.client import try_again
 from tidegate.kafka_admin.errors import CoreUnreachable
@@ -29,6 +28,7 @@ from tidegate_runtime.kafka_client.configs import (
     describe_configs_request,
 )
 from tidegate_runtime.kafka_client.rights import Right
+from tidegate_values.event import StreamPartition
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.kafka.acls import Operation
 from tidegate_wire.kafka.messages import ErrorCode

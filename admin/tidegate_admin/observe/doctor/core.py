@@ -10,7 +10,6 @@ from functools import partial
 from typing import Final
 
 from tidegate.damage import Damage, read_damage
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin import Allowed, ClusterInfo, KafkaAdmin
 from tidegate.kafka_admin.access import list_acls
 from tidegate.kafka_admin.errors import ApiMissing, CoreUnreachable
@@ -35,6 +34,7 @@ from tidegate_admin.trust.readers.exclusions import REPAIR_HINT, excess_rights
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.kafka_client.rights import DESCRIBE_CLUSTER, Right, grant_hint, principal
 from tidegate_runtime.kafka_client.topic_settings import PRODUCER_EXPIRATION, expiration_problem, number
+from tidegate_values.event import StreamPartition
 from tidegate_wire.errors import IntegrityError, TidegateError
 from tidegate_wire.internal_streams import rights_of, streams_of
 from tidegate_wire.kafka.acls import AclFilter

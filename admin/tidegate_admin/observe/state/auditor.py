@@ -15,13 +15,13 @@ from typing import Any, Final
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
 
-from tidegate.event import StreamPartition
 from tidegate.kafka_settings import ConsumerLimits, login_settings, memory_settings
 from tidegate_admin.observe.state.cluster import StreamTracker
 from tidegate_admin.observe.state.feed import TailFrom
 from tidegate_admin.observe.state.integrity import AuditResult, Integrity
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.kafka_client.oauth import probe_credentials
+from tidegate_values.event import StreamPartition
 from tidegate_wire.uplink.event import HEADER_EDGE, HEADER_RECEIVED, HEADER_SEQUENCE
 from tidegate_wire.uplink.receipts import Resend
 from tidegate_wire.uplink.topics import EDGE_ID_MAX_LENGTH

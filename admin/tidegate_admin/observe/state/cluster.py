@@ -5,12 +5,12 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from tidegate.damage import Damage
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin import ClusterInfo, DiskUsage, PartitionInfo, TopicInfo
 from tidegate_admin.observe.state.model import Election, Health, NodeView, PartitionView, StreamView
 from tidegate_admin.observe.state.rates import CounterRate, RateHistory, WatermarkHistory
 from tidegate_runtime.causes import is_disk_nearly_full
 from tidegate_runtime.disks.usage import NodeUsage
+from tidegate_values.event import StreamPartition
 from tidegate_wire.kafka.disk_state import DiskState
 from tidegate_wire.kafka.offset_jumps import OffsetJump, count_offsets, offset_before
 from tidegate_wire.uplink.certificate_expiry import CertificateExpiry

@@ -5,8 +5,8 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Protocol
 
-from tidegate.event import Event
 from tidegate_admin.observe.state.model import Snapshot
+from tidegate_values.event import Event
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -3,11 +3,11 @@
 from collections.abc import Mapping, Sequence
 
 from tidegate import Consumer
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate.site_state import BridgeRecord, LastReports
 from tidegate_admin.observe.state.poller import wall_ms
 from tidegate_runtime.kafka_client.login import Login
+from tidegate_values.event import StreamPartition
 from tidegate_wire.errors import ConfigError, RefusedError
 from tidegate_wire.records import RecordBatchBuilder
 from tidegate_wire.uplink.event import BRIDGES_STREAM

@@ -5,7 +5,6 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin import GroupInfo, GroupListing, MemberInfo
 from tidegate.sink_report import INTERVAL_MS, SinkReport
 from tidegate_admin.observe.state.cluster import StreamTracker
@@ -14,6 +13,7 @@ from tidegate_admin.observe.state.model.cluster import HeldView
 from tidegate_admin.observe.state.rates import CounterRate, RateHistory
 from tidegate_admin.observe.state.retention import Expiry
 from tidegate_runtime.sink_holds import Commit, Hold, Partition, hold_of
+from tidegate_values.event import StreamPartition
 from tidegate_wire.kafka.offset_jumps import count_offsets
 
 GROUPS_MAX: Final = 1_000

@@ -11,7 +11,6 @@ from typing import Final
 from tidegate import Event, Gateway
 from tidegate.alarms import OPEN_ALARMS_STREAM
 from tidegate.errors import ConfigError, TidegateError
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin import EARLIEST, LATEST, KafkaAdmin, move_leader, reset_offsets
 from tidegate.watermarks.partition_ends import report_offset
 from tidegate_admin.fleet.desired.store import may_read
@@ -29,6 +28,7 @@ from tidegate_admin.units import count
 from tidegate_runtime.address import AddressError
 from tidegate_runtime.desired.public import PUBLIC_COMMANDS_STREAM, Copied
 from tidegate_runtime.kafka_client.login import Login
+from tidegate_values.event import StreamPartition
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.uplink.commands import COMMANDS_STREAM, OUTCOMES_STREAM
 from tidegate_wire.uplink.event import BATCHES_STREAM, BRIDGES_STREAM, EDGES_STREAM, LOSS_STREAM

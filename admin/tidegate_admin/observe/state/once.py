@@ -10,7 +10,6 @@ from typing import Final
 
 from tidegate import Consumer, Event
 from tidegate.errors import TidegateError, UnreachableError
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate.watermarks.partition_ends import report_offset
 from tidegate_admin.observe.state.ca_folder import CaFolderReader
@@ -23,6 +22,7 @@ from tidegate_admin.observe.state.readers import CatchUp
 from tidegate_admin.observe.state.tracker import LOSSES_MAX, FeedState
 from tidegate_runtime.causes import CORE_WAIT_MS, FIRST_BRIDGE_REPORT_MS
 from tidegate_runtime.kafka_client.login import Login
+from tidegate_values.event import StreamPartition
 from tidegate_wire.uplink.event import BRIDGES_STREAM, EDGES_STREAM, LOSS_STREAM
 
 IDLE_S: Final = 10.0

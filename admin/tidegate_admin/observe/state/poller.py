@@ -9,7 +9,6 @@ from typing import Final
 
 from tidegate.damage import read_damage
 from tidegate.errors import TidegateError
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin import EARLIEST, LATEST, ApiMissing, ClusterInfo, DiskUsage, KafkaAdmin, PartitionInfo
 from tidegate.kafka_admin.access import list_acls
 from tidegate.kafka_admin.jumps import read_jumps, read_jumps_below
@@ -31,6 +30,7 @@ from tidegate_runtime.desired.public import PUBLIC_SITES_STREAM
 from tidegate_runtime.desired.records import PROGRESS_STREAM
 from tidegate_runtime.disks.usage import USAGE_SETTING, NodeUsage, usage_in
 from tidegate_runtime.kafka_client.groups import commits_in
+from tidegate_values.event import StreamPartition
 from tidegate_wire.kafka.acls import AclFilter
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.records.errors import BatchError

@@ -7,13 +7,13 @@ from typing import Final
 
 from tidegate import Consumer, Event
 from tidegate.errors import TidegateError, UnknownStreamError
-from tidegate.event import StreamPartition
 from tidegate.kafka_settings import ConsumerLimits, Start
 from tidegate_admin.observe.state.cluster import StreamTracker
 from tidegate_admin.observe.state.edges import EDGES_MAX
 from tidegate_admin.observe.state.model import Source
 from tidegate_admin.observe.state.tracker import FeedState
 from tidegate_runtime.kafka_client.login import Login
+from tidegate_values.event import StreamPartition
 
 # Skipping outdated records while a compacted stream is read from its beginning.
 

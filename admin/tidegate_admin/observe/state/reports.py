@@ -8,11 +8,11 @@ from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import Final, NamedTuple
 
-from tidegate.event import Header
 from tidegate.site_state import BridgeRecord
 from tidegate_admin.observe.state.model import BridgeView, Health, LossView
 from tidegate_admin.observe.state.rates import CounterRate
 from tidegate_runtime.enrolment import closed_code
+from tidegate_values.event import Header
 from tidegate_wire.uplink.bridge_report import HAD_ACCOUNTS, BridgeProcess, BridgeReport
 from tidegate_wire.uplink.json_fields import lenient_fields, number_in, text_in
 from tidegate_wire.uplink.status_report import DeviceStatus, StatusReport, UplinkMessageError

@@ -4,11 +4,11 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Final
 
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate.kafka_admin.streams import StreamReport, describe_streams, waiting_since
 from tidegate_runtime.kafka_client.topic_settings import RETENTION_NEARLY_USED
 from tidegate_runtime.sink_holds import KAFKA_WAIT_MS_MAX
+from tidegate_values.event import StreamPartition
 from tidegate_wire.kafka.offset_jumps import offset_before
 
 _NO_LIMIT: Final = "-1"

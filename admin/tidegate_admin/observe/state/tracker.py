@@ -5,7 +5,6 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
-from tidegate.event import Header
 from tidegate.site_state import BridgeRecord, unreported_sites
 from tidegate_admin.observe.state.alarm_causes import why_alarms_are_unknown
 from tidegate_admin.observe.state.alerts import AlertTracker
@@ -36,6 +35,7 @@ from tidegate_admin.observe.state.open_alarms import AlarmTracker
 from tidegate_admin.observe.state.reports import BridgeTracker, decode_edge, decode_loss
 from tidegate_admin.observe.state.resend_sites import sites_of_restore
 from tidegate_admin.observe.state.resends import net_losses, repair_of
+from tidegate_values.event import Header
 from tidegate_wire.uplink.bridge_report import BridgeReport
 from tidegate_wire.uplink.event import BATCHES_STREAM, BRIDGES_STREAM, EDGES_STREAM, LOSS_STREAM
 

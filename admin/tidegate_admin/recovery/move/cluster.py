@@ -6,7 +6,6 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from typing import Concatenate, Final
 
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin import KafkaAdmin, requests
 from tidegate.kafka_admin.errors import CoreUnreachable, RequestRefused
 from tidegate.kafka_admin.jumps import read_bounds
@@ -16,6 +15,7 @@ from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.kafka_client.metadata import TopicInfo
 from tidegate_runtime.kafka_client.retries import RETRIABLE, retrying
 from tidegate_runtime.kafka_client.rights import Right, grant_hint
+from tidegate_values.event import StreamPartition
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.identifiers import Offset
 from tidegate_wire.kafka.messages import ErrorCode

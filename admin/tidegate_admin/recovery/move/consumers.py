@@ -3,7 +3,6 @@
 import shlex
 from collections.abc import Container, Iterator, Sequence
 
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin.access import list_acls
 from tidegate.kafka_admin.groups import GroupReport, commit_offsets, describe_all_groups, describe_group
 from tidegate.kafka_admin.jumps import read_bounds
@@ -11,6 +10,7 @@ from tidegate_admin.fleet.sites.sync import some_names
 from tidegate_admin.recovery.move.cluster import Cluster
 from tidegate_admin.trust.readers.rights import ALARMS_READER, options_for, readers_in
 from tidegate_runtime.hints import as_root
+from tidegate_values.event import StreamPartition
 from tidegate_wire.errors import RefusedError
 from tidegate_wire.kafka.acls import Acl, AclFilter
 from tidegate_wire.kafka.offset_jumps import count_offsets

@@ -24,9 +24,9 @@ from functools import cached_property, lru_cache
 from typing import Final, NamedTuple, Self
 
 from tidegate import Event
-from tidegate.sensors.sender import Sender
 from tidegate_sinks.postgres.rows import encoded
 from tidegate_sinks.values import TIME_MS_MAX, TIME_MS_MIN, storable_sequence
+from tidegate_values.sensors.sender import Sender
 
 _VERSION: Final = 1
 _DAY_MS: Final = 86_400_000

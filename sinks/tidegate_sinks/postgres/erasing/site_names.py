@@ -7,13 +7,13 @@ from collections.abc import Iterable
 from typing import Final
 
 from tidegate.checkpoint import Fingerprint
-from tidegate.event import event_id
 from tidegate_sinks.postgres.database import Connection, fetch
 from tidegate_sinks.postgres.erasing.erasure import Erasures
 from tidegate_sinks.postgres.stored_event import in_ms
 from tidegate_sinks.postgres.tables.locks import LOCK_COMPLETE
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.values import TIME_MS_MIN
+from tidegate_values.event import event_id
 
 _READ_SEEN: Final = f"""
     SELECT edge, source, stream, last_offset, sequence, {in_ms("receive_time")} FROM {{seen}}

@@ -12,12 +12,12 @@ from operator import attrgetter
 from typing import Final
 
 from tidegate import Event, StreamPartition
-from tidegate.event import origin_and_position
 from tidegate_sinks.postgres.database import Connection
 from tidegate_sinks.postgres.rows import array_of, bigint_array, text_field
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.target import Batch, Source
 from tidegate_sinks.values import SEQUENCE_MAX, TIME_MS_MAX
+from tidegate_values.event import origin_and_position
 
 _EDGE_CHARS_MAX: Final = 500
 """A longer name might not fit into an index entry."""

@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from tidegate import Event
-from tidegate.values import values_of
+from tidegate_values.payloads import values_of
 from tidegate_wire.uplink.event import HEADER_CONTENT_TYPE
 
 _CBOR: Final = b"application/cbor"

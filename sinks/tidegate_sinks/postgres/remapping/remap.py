@@ -19,9 +19,6 @@ from psycopg import errors
 
 from tidegate import Event
 from tidegate.errors import RefusedError
-from tidegate.mappings import TopicMappings
-from tidegate.sensors.sender import Sender
-from tidegate.values import read_values
 from tidegate_sinks.postgres.database import Connection, Database, fetch, transaction
 from tidegate_sinks.postgres.erasing.ledger import Ledger
 from tidegate_sinks.postgres.lease import NOTE_FINISHED, NOTE_UNFINISHED, Lease
@@ -43,6 +40,9 @@ from tidegate_sinks.postgres.values import summaries
 from tidegate_sinks.postgres.values.changes import open_hours
 from tidegate_sinks.postgres.values.problems import SERIES, clear_problems, mixed_topics
 from tidegate_sinks.postgres.values.value_writer import ValueWriter
+from tidegate_values.mappings import TopicMappings
+from tidegate_values.payloads import read_values
+from tidegate_values.sensors.sender import Sender
 
 PAGE_EVENTS: Final = 2_000
 _PAGE_BYTES: Final = 256 * 1024

@@ -8,7 +8,6 @@ from itertools import islice
 from typing import Any, Final
 
 from tidegate.errors import ConfigError
-from tidegate.mappings import TopicMappings
 from tidegate_sinks.postgres.database import Connection, fetch, transaction
 from tidegate_sinks.postgres.remapping.remap_index import Content, EventEntry, RemapIndex, ValueKey
 from tidegate_sinks.postgres.rows import NULL, EncodedArray, as_arrays, text_field
@@ -17,6 +16,7 @@ from tidegate_sinks.postgres.tables.hourly import summary_of
 from tidegate_sinks.postgres.tables.packs import VALUE_COLUMNS, if_packed, packs_of, unpacked, values_in_hour, values_of
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.value_rows import digest, event_key
+from tidegate_values.mappings import TopicMappings
 from tidegate_wire.mqtt.errors import MalformedPacketError
 from tidegate_wire.mqtt.topics import check_topic_filter, filter_matches
 

@@ -2,7 +2,6 @@
 
 from typing import Final
 
-from tidegate.sensors.sender import WITHOUT_SOURCE
 from tidegate_sinks.postgres.tables.conversion_functions import CONVERSION_FUNCTIONS
 from tidegate_sinks.postgres.tables.hourly import HOUR_FUNCTIONS
 from tidegate_sinks.postgres.tables.kind_definitions import KIND_FUNCTIONS, KIND_TABLES, KIND_VIEWS
@@ -17,6 +16,7 @@ from tidegate_sinks.postgres.tables.summary_definitions import (
     WITH_SENSORS,
     series_and_values,
 )
+from tidegate_values.sensors.sender import WITHOUT_SOURCE
 
 EVENT_COLUMNS: Final = """
     edge text NOT NULL,

@@ -28,7 +28,7 @@ from tidegate_sinks.postgres.tables.marks import (
 from tidegate_sinks.postgres.tables.summary_definitions import HAS_SAME_NAME, IS_UP_TO_DATE, newest_of
 
 KIND_TABLES: Final = {
-    # A row is in force until the next one of its series. The numbers are those of `tidegate.counters.Counter`.
+    # A row is in force until the next one of its series. The numbers are those of `tidegate_values.counters.Counter`.
     "kinds": """
 CREATE TABLE IF NOT EXISTS {kinds} (
     series bigint, since_ms bigint, kind text NOT NULL, zero double precision, one double precision,

@@ -13,22 +13,11 @@ New marks are chosen from an hour's marks and values together. So a late value a
 deleted, and a replay counts nothing twice.
 
 Each function takes SQL expressions, and returns a template for `Schema.statement`. A template may refer to `sensor`,
-which has an edge, a stream and the series' `ids`. `tidegate.counters` has the rule for steps in Python.
+which has an edge, a stream and the series' `ids`. `tidegate_values.counters` has the rule for steps in Python.
 """
 
 from typing import Final
 
-from tidegate.counters import (
-    JUMP_FACTOR,
-    NEAR_FALLS_MAX,
-    NEAR_HOURS,
-    NOISE_SHARE,
-    NUMBER_MIN,
-    PACE_FACTOR,
-    SLACK_MS,
-    TICK_ERROR,
-    TICKS,
-)
 from tidegate_sinks.postgres.tables.holding import (
     HOLD_MS_MAX,
     HOUR_MS,
@@ -41,6 +30,17 @@ from tidegate_sinks.postgres.tables.holding import (
     sibling_ids,
 )
 from tidegate_sinks.postgres.tables.packs import VALUE_COLUMNS, values_of
+from tidegate_values.counters import (
+    JUMP_FACTOR,
+    NEAR_FALLS_MAX,
+    NEAR_HOURS,
+    NOISE_SHARE,
+    NUMBER_MIN,
+    PACE_FACTOR,
+    SLACK_MS,
+    TICK_ERROR,
+    TICKS,
+)
 
 WORD: Final = "coalesce(text, value::text)"
 """A number that was stored before its field was declared a state has no text."""

@@ -17,10 +17,6 @@ from typing import Final
 
 from tidegate import Event
 from tidegate.errors import ConfigError
-from tidegate.mappings import TopicMapping, TopicMappings
-from tidegate.sensors.sender import Sender, runs_of
-from tidegate.values import read_values
-from tidegate.values.scalars import time_ms_of
 from tidegate_sinks.postgres.database import Connection, fetch
 from tidegate_sinks.postgres.rows import as_arrays, as_lists, storable_text, time_field
 from tidegate_sinks.postgres.tables.packs import values_of
@@ -28,6 +24,10 @@ from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.value_rows import REPEATS_END, VALUE_COLUMNS, Origin, event_key
 from tidegate_sinks.postgres.values.problems import mapping_key, mapping_of
 from tidegate_sinks.values import TIME_MS_MAX
+from tidegate_values.mappings import TopicMapping, TopicMappings
+from tidegate_values.payloads import read_values
+from tidegate_values.payloads.scalars import time_ms_of
+from tidegate_values.sensors.sender import Sender, runs_of
 
 MAPPINGS_MAX: Final = 1_000
 _MAPPINGS_PER_TOPIC_MAX: Final = 8

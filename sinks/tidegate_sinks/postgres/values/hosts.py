@@ -11,16 +11,16 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from tidegate.sensors import Doubt, Sensor
-from tidegate.sensors.advisor import Advisor
-from tidegate.sensors.doubts import about_joined_ids, about_joined_words
-from tidegate.sensors.joined import Joined, group_of
-from tidegate.sensors.sender import Sender, node_topic
 from tidegate_sinks.postgres.database import Connection, fetch
 from tidegate_sinks.postgres.rows import as_lists, storable_text
 from tidegate_sinks.postgres.tables.packs import values_of
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.value_rows import Sent, Series, digest
+from tidegate_values.sensors import Doubt, Sensor
+from tidegate_values.sensors.advisor import Advisor
+from tidegate_values.sensors.doubts import about_joined_ids, about_joined_words
+from tidegate_values.sensors.joined import Joined, group_of
+from tidegate_values.sensors.sender import Sender, node_topic
 
 _READ_NAMES: Final = f"""
     SELECT edge, topic, device, source, coalesce(max(source_id), source), bool_or(is_declared) FROM (

@@ -8,14 +8,14 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
-from tidegate.counters import counter_of
-from tidegate.mapping_fields import ALWAYS_MS, Meaning
 from tidegate_sinks.postgres.database import Connection, fetch
 from tidegate_sinks.postgres.tables.holding import sibling_ids
 from tidegate_sinks.postgres.tables.packs import values_of
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.value_rows import Series
 from tidegate_sinks.postgres.values.spans import WHERE_WHOLE
+from tidegate_values.counters import counter_of
+from tidegate_values.mapping_fields import ALWAYS_MS, Meaning
 
 _NUMBERS: Final = "zero, one, low, high, rate_per_ms"
 _HAS_ANY: Final = "SELECT FROM {kinds} LIMIT 1"

@@ -14,9 +14,7 @@ from functools import lru_cache
 from typing import Final
 
 from tidegate import Event
-from tidegate.mappings import TopicMapping
 from tidegate.sink_report import SinkNotice
-from tidegate.values import Problem
 from tidegate_sinks.postgres.database import Connection, fetch
 from tidegate_sinks.postgres.lease import READ_UNFINISHED
 from tidegate_sinks.postgres.partitions.catalog import advice_on_publications
@@ -25,6 +23,8 @@ from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.definitions import NEEDS_ATTENTION
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.value_rows import digest, received_ms
+from tidegate_values.mappings import TopicMapping
+from tidegate_values.payloads import Problem
 
 SERIES: Final = "series"
 SHARED: Final = "shared"

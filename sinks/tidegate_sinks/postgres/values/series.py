@@ -23,11 +23,6 @@ from dataclasses import dataclass
 from operator import attrgetter
 from typing import Any, Final
 
-from tidegate.mappings import NO_PLACE
-from tidegate.sensors import Doubt
-from tidegate.sensors.advisor import Advisor
-from tidegate.sensors.doubts import about_joined_to_id
-from tidegate.sensors.sender import WITHOUT_SOURCE
 from tidegate_sinks.postgres.database import Connection, fetch
 from tidegate_sinks.postgres.rows import as_lists, bigint_array, storable_text
 from tidegate_sinks.postgres.settings import PostgresSettings
@@ -36,6 +31,11 @@ from tidegate_sinks.postgres.value_rows import ANY_UNIT, Known, Origin, Sent, Se
 from tidegate_sinks.postgres.values.hosts import Host, find_hosts
 from tidegate_sinks.postgres.values.problems import MIXED, SHARED, Findings, quoted
 from tidegate_sinks.postgres.values.series_limits import SeriesLimits
+from tidegate_values.mappings import NO_PLACE
+from tidegate_values.sensors import Doubt
+from tidegate_values.sensors.advisor import Advisor
+from tidegate_values.sensors.doubts import about_joined_to_id
+from tidegate_values.sensors.sender import WITHOUT_SOURCE
 
 _REMEMBERED_MAX: Final = 500_000
 _ONLY_WORDS_S: Final = 300.0

@@ -14,8 +14,6 @@ from typing import Final, NamedTuple
 from psycopg.sql import Composed
 
 from tidegate import Event
-from tidegate.sensors.advisor import Advisor
-from tidegate.values.clocks import Clocks
 from tidegate_sinks.postgres.database import Connection, fetch
 from tidegate_sinks.postgres.erasing.ledger import Ledger
 from tidegate_sinks.postgres.overlap import overlap
@@ -38,6 +36,8 @@ from tidegate_sinks.postgres.values.kinds import store_kinds
 from tidegate_sinks.postgres.values.problems import Findings
 from tidegate_sinks.postgres.values.series import SeriesCatalog
 from tidegate_sinks.postgres.values.summaries import mark_parallel
+from tidegate_values.payloads.clocks import Clocks
+from tidegate_values.sensors.advisor import Advisor
 
 _CHUNK_VALUES: Final = 600
 """Rows are sent in chunks, so that the server inserts one chunk while the sink encodes the next."""

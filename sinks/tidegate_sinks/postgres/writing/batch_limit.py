@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from tidegate import Event
-from tidegate.values import VALUES_MAX
+from tidegate_values.payloads import VALUES_MAX
 
 TRANSACTION_VALUES_MAX: Final = 200_000
 HEAVY_VALUES_MIN: Final = 100

@@ -15,7 +15,6 @@ import psycopg
 import structlog
 
 from tidegate import Event
-from tidegate.values import Problem
 from tidegate_sinks.postgres.database import (
     Connection,
     about_a_row,
@@ -36,6 +35,7 @@ from tidegate_sinks.postgres.values.problems import record_problem
 from tidegate_sinks.postgres.values.value_writer import ValueWriter
 from tidegate_sinks.postgres.writing.batch_limit import BatchLimit
 from tidegate_sinks.postgres.writing.last_values import UPDATE_LAST, store_last
+from tidegate_values.payloads import Problem
 
 _CHUNK_BYTES: Final = 128 * 1024
 """Rows are sent in chunks, so that the server inserts one chunk while the sink encodes the next."""

@@ -10,12 +10,12 @@ from typing import Final
 
 from tidegate import StreamPartition
 from tidegate.checkpoint import Checkpoint, Fingerprint
-from tidegate.event import event_id
 from tidegate_sinks.postgres.database import Connection, fetch
 from tidegate_sinks.postgres.losses.holes import FORGET_SEEN, source_key
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.target import Source
 from tidegate_sinks.values import TIME_MS_MAX, TIME_MS_MIN
+from tidegate_values.event import event_id
 
 _ADVANCE: Final = """
     INSERT INTO {offsets} AS old (stream, cluster_id, stream_id, partition, next_offset)

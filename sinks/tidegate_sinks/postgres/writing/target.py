@@ -23,7 +23,6 @@ from psycopg import errors
 from tidegate import Event, StreamPartition
 from tidegate.checkpoint import Checkpoint
 from tidegate.errors import TidegateError
-from tidegate.mappings import TopicMappings
 from tidegate.sink_report import TABLES_WAIT, SinkNotice
 from tidegate_sinks.postgres.database import (
     Connection,
@@ -74,6 +73,7 @@ from tidegate_sinks.target import (
     TargetUnavailableError,
     global_host,
 )
+from tidegate_values.mappings import TopicMappings
 
 IDLE_CHECK_INTERVAL_S: Final = 5.0
 """While no event comes, the sink checks this often that the database still has what it wrote."""

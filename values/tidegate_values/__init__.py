@@ -1,0 +1,8 @@
+"""Says what the values of an event mean. Every reader asks here. It does no I/O, and needs no Kafka library.
+
+event        an event, as every reader gets it
+payloads/    the one function that turns an event into values
+mappings     what the operator declares about topics, and `mapping_fields` about fields
+sensors/     which sensor a value belongs to
+counters     by how much a counter has risen
+"""

@@ -1,0 +1,82 @@
+"""Turns an event into named values, each with its time, unit and quality. The monitor and the sinks get theirs here.
+
+flat                      a shortcut for flat JSON, which gives what the rules give
+reading                   chooses the decoder and the rules
+unread                    the numbers that gave no value
+decoding, line_protocol   bytes become a document
+standards                 SenML and Sparkplug B
+mapped                    the operator's mapping
+documents, tables         the built-in rules for objects and lists
+identity, source          which sensor a record, or a whole payload, is from
+descriptions              an object's time, unit and quality
+clocks                    devices whose time is steadily off
+collector                 limits, and plausible times and numbers
+keys, scalars             the usual spellings of keys, and of single fields
+"""
+
+from typing import Final
+
+from pydantic_core import from_json
+
+from tidegate_values.event import Event
+from tidegate_values.payloads.decoding import NOTHING
+from tidegate_values.payloads.flat import read_flat
+from tidegate_values.payloads.model import (
+    LEVELS_MAX,
+    NAME_CHARS_MAX,
+    PAYLOAD_BYTES_MAX,
+    TEXT_CHARS_MAX,
+    VALUES_MAX,
+    WHOLE_PAYLOAD,
+    PayloadValues,
+    Problem,
+    Value,
+)
+from tidegate_values.payloads.reading import SHORT_BYTES_MAX, read_by_rules
+from tidegate_values.payloads.unread import Unread, unread_numbers
+
+__all__ = [
+    "LEVELS_MAX",
+    "NAME_CHARS_MAX",
+    "PAYLOAD_BYTES_MAX",
+    "TEXT_CHARS_MAX",
+    "VALUES_MAX",
+    "WHOLE_PAYLOAD",
+    "PayloadValues",
+    "Problem",
+    "Unread",
+    "Value",
+    "read_values",
+    "unread_numbers",
+    "values_of",
+]
+
+_FLAT_STARTS: Final = frozenset(b"{-0123456789")
+
+
+def values_of(event: Event, *, values_max: int = VALUES_MAX) -> list[Value]:
+    """Return the values in an event's payload, in their order. No payload makes this function raise.
+
+    It reads JSON, CBOR, SenML in either, Sparkplug B, InfluxDB line protocol, and a bare number or short text, by the
+    rules in `tidegate manual reference/payloads` and by `event.mappings`. A name can occur more than once.
+    `read_values` also tells what was left out, and why.
+    """
+    return read_values(event, values_max=values_max).values
+
+
+def read_values(event: Event, *, values_max: int = VALUES_MAX) -> PayloadValues:
+    """Return the values as `values_of` does, with the payload's problems and the sensor that it names."""
+    mapping = event.mappings.find(event.topic) if event.mappings else None
+    rules = None if mapping is None or mapping.only_names else mapping
+    payload, document = event.payload, NOTHING
+    found: PayloadValues | None = None
+    if rules is None and SHORT_BYTES_MAX < len(payload) <= PAYLOAD_BYTES_MAX and payload[0] in _FLAT_STARTS:
+        try:
+            document = from_json(payload, allow_inf_nan=False)
+        except ValueError:
+            pass
+        else:
+            found = read_flat(event, document, values_max)
+    found = found or read_by_rules(event, rules, values_max, document)
+    found.is_mapped = mapping is not None
+    return found
