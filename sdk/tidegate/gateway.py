@@ -9,7 +9,6 @@ import time
 import weakref
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import AsyncExitStack, contextmanager, suppress
-from dataclasses import replace
 from functools import partial
 from typing import Final, Self, Unpack
 
@@ -43,7 +42,6 @@ from tidegate_wire.uplink.commands import (
 )
 from tidegate_wire.uplink.event import BRIDGES_STREAM, EDGES_STREAM
 from tidegate_wire.uplink.json_fields import UplinkMessageError
-from tidegate_wire.uplink.status_report import StatusReport
 
 LOOK_BACK_AFTER_S: Final = 1.0
 """If a command with a caller-chosen id has no outcome after this long, check whether it had already finished."""
@@ -402,14 +400,6 @@ class Gateway:
         """Return whether the edge is known to be online, or None if it never reported or was removed."""
         site = (await self.sites()).get(edge)
         return None if site is None or site.report is None else site.online
-
-    async def status_reports(self) -> dict[str, StatusReport]:
-        """The last status report of each edge that was not removed, without its devices.
-
-        Its `online` is that of `is_online`. A last will has no time of its own, so it gets the time of its record.
-        """
-        sites = await self.sites()
-        return {name: replace(site.report, online=site.online) for name, site in sites.items() if site.report}
 
     async def history(
         self, edge: str | None = None, *, count: int = HISTORY_COUNT

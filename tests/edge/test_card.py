@@ -5,7 +5,7 @@ import os
 import pytest
 
 from tidegate_edge.disk_recovery import DiskRecovery
-from tidegate_edge.event_log.storage.card import detect_card_bytes
+from tidegate_edge.event_log.storage.disk_kind import detect_disk
 
 
 @pytest.mark.parametrize(("disk", "expected"), [("mmcblk0", 512_000), ("nvme0n1", 0)])
@@ -24,7 +24,7 @@ def test_only_sd_cards_and_emmc_have_a_size(tmp_path, disk, expected, layout):
     if device := {"whole": whole, "partition": partition, "LUKS": mapped}.get(layout):
         number = tmp_path.stat().st_dev
         (tmp_path / f"sys/dev/block/{os.major(number)}:{os.minor(number)}").symlink_to(device)
-    assert detect_card_bytes(tmp_path, root=tmp_path) == expected
+    assert detect_disk(tmp_path, root=tmp_path).card_bytes == expected
 
 
 async def test_a_log_that_keeps_failing_on_a_writable_disk_is_reopened_ever_more_rarely(tmp_path):

@@ -656,11 +656,11 @@ def a_site_gets_an_empty_disk(gateway):
             )
             assert outcome.ok, outcome
             await until(
-                commands.status_reports,
+                commands.sites,
                 "the site has its accounts",
                 300,
                 every_s=0.5,
-                holds=lambda reports: reports["plant"].accounts == "present",
+                holds=lambda sites: sites["plant"].report.accounts == "present",
             )
 
     asyncio.run(send_accounts())

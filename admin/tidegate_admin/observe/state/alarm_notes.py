@@ -22,12 +22,6 @@ async def alarm_notes(admin: KafkaAdmin) -> list[str]:
     return notes + _failed_probes(decoded)
 
 
-async def failed_probe_notes(admin: KafkaAdmin) -> list[str]:
-    """Return only the note on the sensors, as version 0.5.0 did."""
-    _, decoded = await _read(admin)
-    return _failed_probes(decoded)
-
-
 async def _read(admin: KafkaAdmin) -> tuple[int, Iterable[Alarm]]:
     """Return how many alarms of users' rules are open, and the open alarms that were decoded."""
     tracker, is_open_undecoded = AlarmTracker(), dict[str, bool]()

@@ -193,7 +193,7 @@ class CaFolder:
         return self._sites_with("join-in-doubt")
 
     def adopted_sites(self) -> list[str]:
-        """Return the sites for which `is_adopted` holds."""
+        """Return the sites for which `mark_adopted` was called."""
         return self._sites_with("adopted")
 
     def _sites_with(self, file: str) -> list[str]:
@@ -215,10 +215,6 @@ class CaFolder:
     def join_in_doubt(self, site: str) -> Path:
         """Return the file that describes a token whose use a restore may have lost."""
         return self.path / "sites" / site / "join-in-doubt"
-
-    def is_adopted(self, site: str) -> bool:
-        """Whether `mark_adopted` was called for the site."""
-        return (self.path / "sites" / site / "adopted").exists()
 
     def mark_adopted(self, site: str) -> None:
         """Record that a site exists, and has got the labels of its reusable token."""

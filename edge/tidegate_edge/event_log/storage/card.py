@@ -1,4 +1,4 @@
-"""Finds out whether a directory is on an SD card or eMMC, and whether a disk that has failed works again."""
+"""Finds out whether an error is a fault of the disk, and whether a disk that has failed works again."""
 
 import errno
 import os
@@ -7,17 +7,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from tidegate_edge.event_log.storage.disk_kind import detect_disk
 from tidegate_edge.event_log.storage.space import drop_cached, is_out_of_space
 
 _PROBE_NAME: Final = "event-log.probe"
 _PROBE_BYTES: Final = 4_096
 _FAULTS: Final = frozenset({errno.EIO, errno.EROFS, errno.ENXIO, errno.ENODEV, errno.EUCLEAN, errno.EBADMSG})
-
-
-def detect_card_bytes(directory: Path, root: Path = Path("/")) -> int:
-    """Return the size of the SD card or eMMC that holds a directory, or 0 if the kernel shows no such device."""
-    return detect_disk(directory, root).card_bytes
 
 
 def is_disk_fault(error: BaseException | None) -> bool:
