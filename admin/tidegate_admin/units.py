@@ -5,6 +5,7 @@ from datetime import UTC, datetime, timedelta
 from fractions import Fraction
 from typing import Final
 
+from tidegate_values.durations import DAY_MS, INT64_MAX, TERM, exact_duration_ms
 from tidegate_wire.errors import ConfigError
 
 _UNKNOWN: Final = "—"
@@ -14,29 +15,13 @@ _DAY_S: Final = 86_400
 UNLIMITED: Final = -1
 """Kafka's value for a retention without a limit."""
 
-_INT64_MAX: Final = 2**63 - 1
 _NO_LIMIT: Final = frozenset({"forever", "unlimited", "infinite", "-1"})
-_DAY_MS: Final = 1_000 * _DAY_S
-_SHOWN_DURATIONS: Final = {"d": _DAY_MS, "h": 3_600_000, "m": 60_000, "s": 1_000, "ms": 1}
-_DURATIONS: Final = {
-    name: size_ms
-    for names, size_ms in (
-        ("ms", 1),
-        ("s sec secs second seconds", 1_000),
-        ("m min mins minute minutes", 60_000),
-        ("h hr hrs hour hours", 3_600_000),
-        ("d day days", _DAY_MS),
-        ("w week weeks", 7 * _DAY_MS),
-        ("y year years", 365 * _DAY_MS),
-    )
-    for name in names.split()
-}
+_SHOWN_DURATIONS: Final = {"d": DAY_MS, "h": 3_600_000, "m": 60_000, "s": 1_000, "ms": 1}
 _SIZES: Final = {"b": 1} | {
     prefix + suffix: base**power
     for power, prefix in enumerate("kmgtp", 1)
     for suffix, base in (("", 1024), ("i", 1024), ("ib", 1024), ("b", 1000))
 }
-_TERM: Final = r"([0-9]{1,19}(?:\.[0-9]{1,9})?) ?([A-Za-z]+) ?"
 
 
 # --- brief and rounded, for reading
@@ -171,22 +156,13 @@ def _duration_ms(text: str) -> int | None:
     return int(exact_duration_ms(text) or 0) or None
 
 
-def exact_duration_ms(text: str) -> Fraction | None:
-    """Return the length of a duration with units, which may be zero. Return None for any other text."""
-    terms = re.findall(_TERM, text) if re.fullmatch(f"(?:{_TERM})+", text) else []
-    if any(unit == "M" or unit.lower() not in _DURATIONS for _, unit in terms):  # M may have been meant as months
-        return None
-    duration_ms = Fraction(sum(Fraction(number) * _DURATIONS[unit.lower()] for number, unit in terms))
-    return duration_ms if terms and duration_ms <= _INT64_MAX else None
-
-
 def exact_size_bytes(text: str) -> Fraction | None:
     """Likewise for a size. A part of a byte is dropped, unless that would leave zero, which often means no limit."""
-    term = re.fullmatch(_TERM, text)
+    term = re.fullmatch(TERM, text)
     if term is None or term[2].lower() not in _SIZES:
         return None
     size_bytes = Fraction(term[1]) * _SIZES[term[2].lower()]
-    return Fraction(int(size_bytes) or size_bytes) if size_bytes <= _INT64_MAX else None
+    return Fraction(int(size_bytes) or size_bytes) if size_bytes <= INT64_MAX else None
 
 
 def parse_size_bytes(text: str, what: str) -> int:
@@ -221,7 +197,7 @@ def parse_time(text: str, now: datetime) -> datetime | None:
 
 def format_duration(duration_ms: int) -> str:
     """Format a duration exactly, such as `30d` or `1d12h`."""
-    if not 0 <= duration_ms < _INT64_MAX:
+    if not 0 <= duration_ms < INT64_MAX:
         return "forever"
     text = ""
     for unit, size_ms in _SHOWN_DURATIONS.items():

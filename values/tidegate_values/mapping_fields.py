@@ -14,6 +14,8 @@ from typing import Annotated, Any, Final, Literal, NamedTuple, Self
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, field_validator, model_validator
 
+from tidegate_values.durations import exact_duration_ms
+
 _REMEMBERED_FIELDS_MAX: Final = 20_000
 _REMEMBERED_SOURCE_CHARS_MAX: Final = 256
 _TEXT_CHARS_MAX: Final = 80
@@ -68,6 +70,16 @@ def _rate(given: object) -> str:
     if period not in _SECONDS or (number := _number(amount)) <= 0:
         raise ValueError(f"{given!r} is not a rate: write a positive number and /s, /min, /h or /d, such as 50/h")
     return f"{number}/{period}"
+
+
+def _hold_ms(text: str) -> float:
+    return math.inf if text == "forever" else float(int(exact_duration_ms(text) or 0))
+
+
+def _hold(given: object) -> str:
+    if len(text := str(given).strip()) > _TEXT_CHARS_MAX or not _hold_ms(text):
+        raise ValueError(f"{given!r} is not a duration: write a number above 0 and a unit, such as 26h, or forever")
+    return text
 
 
 def since_of(given: object) -> str:
@@ -126,6 +138,8 @@ class FieldMeaning(BaseModel):
     """The number that it sends in place of that. Unset: 0."""
     max_rate: Annotated[str, BeforeValidator(_rate)] | None = None
     """A counter's highest plausible increase in the result's unit, such as `50/h`."""
+    holds_for: Annotated[str, BeforeValidator(_hold)] | None = None
+    """How long a value stands for the sensor if no other follows, such as `26h` or `forever`."""
 
     @property
     def scope(self) -> tuple[str, str | None, str | None, str | None]:
@@ -175,6 +189,7 @@ class Meaning:
         self.wraps_to: float = settings.get("wraps_to", 0)
         amount, _, period = settings.get("max_rate", "").partition("/")
         self.max_rate_per_s = float(amount) / _SECONDS[period] if amount else None
+        self.holds_for_ms = _hold_ms(settings["holds_for"]) if "holds_for" in settings else None
         self.unit: str | None = settings.get("unit")
         self.min: float = settings.get("min", -math.inf)
         self.max: float = settings.get("max", math.inf)

@@ -10,7 +10,8 @@ from fractions import Fraction
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from tidegate_admin.units import exact_duration_ms, exact_size_bytes
+from tidegate_admin.units import exact_size_bytes
+from tidegate_values.durations import exact_duration_ms
 
 Report = Callable[[tuple[str | int, ...], str], None]
 """Receives the path to a value that can't be converted, and the reason."""

@@ -6,8 +6,9 @@ from typing import Any, Final
 
 import typer
 
-from tidegate_admin.units import exact_duration_ms, format_duration
+from tidegate_admin.units import format_duration
 from tidegate_cli.commands.framework import DURATION
+from tidegate_values.durations import exact_duration_ms
 
 HOUR_S: Final = 3_600
 DAY_S: Final = 86_400
