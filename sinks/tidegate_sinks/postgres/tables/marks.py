@@ -19,10 +19,8 @@ which has an edge, a stream and the series' `ids`. `tidegate_values.counters` ha
 from typing import Final
 
 from tidegate_sinks.postgres.tables.holding import (
-    HOLD_MS_MAX,
     HOUR_MS,
     HOUR_VALUES_MAX,
-    held_until,
     is_plausible,
     ms,
     next_break,
@@ -45,10 +43,10 @@ from tidegate_values.counters import (
 WORD: Final = "coalesce(text, value::text)"
 """A number that was stored before its field was declared a state has no text."""
 
-_MARKS: Final = "{marks}"
+MARKS: Final = "{marks}"
 _IS_NUMBER: Final = is_plausible("value")
 _NUMBER: Final = f"CASE WHEN abs(value) >= {NUMBER_MIN} THEN value ELSE 0 END"
-_IN_ORDER: Final = "ORDER BY event_time, received, rank, id, series"
+IN_ORDER: Final = "ORDER BY event_time, received, rank, id, series"
 
 
 def _sorted(direction: str) -> str:
@@ -58,7 +56,7 @@ def _sorted(direction: str) -> str:
 
 def _rows(table: str, condition: str, end: str = "OFFSET 0") -> str:
     """`table` has the marks or the values of the series `wanted`."""
-    more = "follows, false" if table == _MARKS else "NULL::bigint, true"
+    more = "follows, false" if table == MARKS else "NULL::bigint, true"
     return f"""
             SELECT found.* FROM unnest(sensor.ids) AS wanted, LATERAL (
                 SELECT {VALUE_COLUMNS}, {more} FROM {table} AS p WHERE series = wanted AND {condition} {end}
@@ -74,7 +72,7 @@ def neighbours(start: str, end: str, *, of_counter: bool) -> list[str]:
             (f"event_time < {start}", "DESC", count, values_of("wanted", end=start, nearest="DESC")),
             (f"event_time >= {end}", "ASC", 1, values_of("wanted", start=end, nearest="ASC")),
         )
-        for table in (_MARKS, values)
+        for table in (MARKS, values)
     ]
 
 
@@ -91,7 +89,7 @@ def points(start: str, end: str, changed: str, others: list[str]) -> str:
                     SELECT FROM {{hours}} AS h WHERE (h.series, h.hour) = (wanted, due) AND count > {HOUR_VALUES_MAX}
                 )"""
     inside = [
-        _rows(_MARKS, f"event_time >= {start} AND event_time < {end}"),
+        _rows(MARKS, f"event_time >= {start} AND event_time < {end}"),
         f"\n            SELECT v.* FROM unnest({changed}) AS due, LATERAL ({_rows(values, in_hour)}) AS v",
     ]
     return f"""
@@ -140,7 +138,7 @@ _IS_EARLIER_TOTAL: Final = f"""event_time <= step.event_time AND {_IS_NUMBER} AN
                     < (step.event_time, step.received, step.rank, step.id)"""
 _EARLIER_TOTALS: Final = [
     _rows(table, _IS_EARLIER_TOTAL, f"{_sorted('DESC')} LIMIT 1")
-    for table in (_MARKS, values_of("wanted", end="step.event_time", nearest="DESC"))
+    for table in (MARKS, values_of("wanted", end="step.event_time", nearest="DESC"))
 ]
 _IS_TOTAL_BACK: Final = f"""(
             SELECT value > zero AND value <= number FROM ({" UNION ALL ".join(_EARLIER_TOTALS)}
@@ -233,9 +231,9 @@ def steps(all_points: str, start: str, end: str) -> str:
                     CASE WHEN lead(basis) OVER w = basis THEN lead(number) OVER w END AS after,
                     lag(time_ms, 2) OVER w AS before_ms, lead(time_ms) OVER w AS after_ms
                 FROM (SELECT *, {_NUMBER} AS number FROM ({all_points}) AS p WHERE {_IS_NUMBER}) AS readings
-                WINDOW w AS ({_IN_ORDER})
+                WINDOW w AS ({IN_ORDER})
             ) AS step WHERE kind = 'counter' AND event_time >= {near_start} AND event_time < {near_end} OFFSET 0
-        ) AS step WINDOW w AS ({_IN_ORDER})
+        ) AS step WINDOW w AS ({IN_ORDER})
     ), falls AS MATERIALIZED (SELECT {falls} FROM near WHERE {_IS_FALL})
     SELECT unit, outcome, CASE outcome
         WHEN 'rise' THEN {_difference("number", "start")} WHEN 'reset' THEN {_difference("number", "zero")}
@@ -250,43 +248,6 @@ def steps(all_points: str, start: str, end: str) -> str:
     ) AS judged"""
 
 
-# --- states
-
-_FIRST_TIMES: Final = ", ".join(
-    f"(SELECT min(event_time) FROM {table} AS p WHERE series = successor AND event_time >= held.event_time)"
-    for table in (_MARKS, values_of("successor", start="held.event_time", nearest="ASC"))
-)
-_SUCCEEDED_MS: Final = f"(SELECT {ms(f'min(least({_FIRST_TIMES}))')} FROM unnest(sensor.successors) AS successor)"
-
-
-def holds(all_points: str, start: str, end: str) -> str:
-    """A query for the words that hold before the end of a period, from `time_ms` to `until_ms`.
-
-    `sensor.successors` has the series on other topics that may have taken over the sensor's name.
-    """
-    undisturbed_ms = f"(SELECT least({ms('now()')}, {next_break('sensor', f'{ms(start)} - {HOLD_MS_MAX}')}))"
-    return f"""
-    SELECT word, event_time, received, rank, id, series, time_ms, next_ms,
-        CASE WHEN next_ms <= least(time_ms + {HOLD_MS_MAX}, {undisturbed_ms}) THEN next_ms
-        ELSE {held_until("sensor", "time_ms", "next_ms")} END AS until_ms
-    FROM (
-        SELECT *, coalesce(own_next_ms, {_SUCCEEDED_MS}) AS next_ms FROM (
-            SELECT *, {WORD} AS word, lead(time_ms) OVER ({_IN_ORDER}) AS own_next_ms FROM ({all_points}) AS p
-        ) AS held WHERE kind = 'state' AND word IS NOT NULL AND event_time < {end} OFFSET 0
-    ) AS held OFFSET 0"""
-
-
-def periods(all_holds: str) -> str:
-    """A query that merges the holds of one word that follow each other without a pause."""
-    return f"""
-    SELECT word, min(time_ms) AS from_ms, max(until_ms) AS to_ms FROM (
-        SELECT *, count(*) FILTER (WHERE is_first) OVER ({_IN_ORDER}) AS number FROM (
-            SELECT *, lag(word) OVER w <> word OR lag(until_ms) OVER w < time_ms AS is_first
-            FROM ({all_holds}) AS holds WHERE until_ms > time_ms OR next_ms IS NULL WINDOW w AS ({_IN_ORDER})
-        ) AS marked
-    ) AS numbered GROUP BY number, word ORDER BY number"""
-
-
 # --- storing marks
 
 _HOUR_END: Final = "sensor.hour + interval '1 hour'"
@@ -295,7 +256,7 @@ _IS_PLAIN_RISE: Final = f"""start_basis = basis AND number >= start
             AND ({_IS_BRIDGED}
                 OR CASE WHEN rate_per_ms IS NULL THEN NOT {_IS_LARGE_RISE} ELSE {_is_within_rate(_STEP)} END)"""
 _QUARTER_MS: Final = HOUR_MS // 4
-_BY_ROLE: Final = f"PARTITION BY is_reading {_IN_ORDER}"
+_BY_ROLE: Final = f"PARTITION BY is_reading {IN_ORDER}"
 _HAS_BREAK: Final = f"(SELECT {next_break('sensor', ms('sensor.hour'))} < {ms(_HOUR_END)})"
 # A step is judged by the two readings before its end, and by the one after it.
 _CHOSEN: Final = f"""

@@ -28,17 +28,18 @@ from tidegate_sinks.postgres.tables.definitions import (
 from tidegate_sinks.postgres.tables.hourly import ADD_CLOSING_TRIGGERS
 from tidegate_sinks.postgres.tables.kind_definitions import ADD_MARK_TRIGGERS, KIND_VIEWS
 from tidegate_sinks.postgres.tables.layouts import ADD_PACKS, BEGIN_SWITCH, END_SWITCH, IS_PACKED
+from tidegate_sinks.postgres.tables.migration import MIGRATION
 from tidegate_sinks.postgres.tables.packs import for_layout
 from tidegate_sinks.postgres.tables.rights import INHERITANCES, KEEP_RIGHTS, KEEP_RIGHTS_BODY, REMEMBER_RELATIONS
 from tidegate_sinks.postgres.tables.summary_definitions import SUMMARY_UPGRADE, SUMMARY_VIEWS
 
-VERSION: Final = 7
+VERSION: Final = 8
 """The version of the tables that the sink writes. The catalog shows whether tables are earlier ones."""
 
 SET_REPLICA_IDENTITIES: Final = "\nDO {set_replica_identities}"
 _MAKE_HYPERTABLE: Final = "\nDO {make_events_hypertable}"
 _MAKE_VALUES_HYPERTABLE: Final = "\nDO {make_values_hypertable}"
-_UPGRADE: Final = (*SUMMARY_UPGRADE, ADD_SENDERS, *ADD_FUNCTIONS, ADD_MARK_TRIGGERS, ADD_CLOSING_TRIGGERS)
+_UPGRADE: Final = (*SUMMARY_UPGRADE, ADD_SENDERS, *MIGRATION, *ADD_FUNCTIONS, ADD_MARK_TRIGGERS, ADD_CLOSING_TRIGGERS)
 _RELATIONS: Final = EVENT_TABLES | ADDED_TABLES | VIEWS
 _READ_BY_USERS: Final = ("events", "last", "rejected", "complete", "series", "values", *VIEWS)
 
