@@ -140,10 +140,7 @@ class SiteSeries:
         own = self.get((sender.topic, self.sensors.sensor_of(sender).label, name))
         if own is not None and own.is_declared:
             return []
-        mapping, parts = (
-            event.mappings and event.mappings.find(event.topic),
-            set(sensor.sender.source.split(",")) - {""},
-        )
+        mapping, parts = event.mapping, set(sensor.sender.source.split(",")) - {""}
         is_source_whole = mapping and mapping.source and (parts or NO_PLACE in mapping.source)
         may_have_others = sender.topic in self.unclaimed or (not parts and sender.topic in self._with_sources)
         if not is_source_whole or (own is None and not may_have_others):

@@ -304,7 +304,7 @@ class SiteWatch:
         series, rules = held.get(key), self.rules_of(sender.topic)
         if series is None and not (memory or rules.plan(name, sensor).is_used):
             return None
-        mapping = event.mappings.find(event.topic) if event.mappings else None
+        mapping = event.mapping
         is_declared = mapping is not None and bool(mapping.source or mapping.device or not mapping.guess)
         earlier = held.undeclared(event, sensor, name) if is_declared else []
         if series and series.topic != sender.topic and series not in earlier:  # a replacement has taken over the name

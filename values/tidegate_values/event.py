@@ -32,10 +32,11 @@ from tidegate_wire.uplink.event import (
     SITE_KEY_HEADER,
     property_name,
 )
-lazy from tidegate_values.mappings import TopicMappings
+lazy from tidegate_values.mappings import TopicMapping, TopicMappings, mapping_for
 lazy from tidegate_wire.sparkplug.codec import decode
 
-type _TopicMappings = TopicMappings  # without this alias, a field of that type would load the lazy import
+type _TopicMappings = TopicMappings  # without these aliases, an annotation would load the lazy import
+type _TopicMapping = TopicMapping
 
 Header = tuple[str, bytes | None]
 
@@ -256,6 +257,11 @@ class Event(_LazyHeaders):
         """The MQTT topic that the event was published to."""
         value: bytes | None = (self._by_name or self._index_by_name()).get(HEADER_TOPIC)
         return value.decode("utf-8", "backslashreplace") if value else ""
+
+    @property
+    def mapping(self) -> _TopicMapping | None:
+        """The settings with which the payload is read: those of all mappings that match its topic, combined."""
+        return mapping_for(self.topic, self.mappings)
 
     @property
     def client_id(self) -> str:

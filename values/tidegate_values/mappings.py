@@ -241,6 +241,11 @@ class TopicMapping(BaseModel):
         return frozenset(name for name, field in known.items() if getattr(self, name) != field.default) - {"topic"}
 
     @cached_property
+    def settles_clients(self) -> bool:
+        """Whether client ids on its topics need no doubt. `per_client = false` for `#` is only a default."""
+        return bool(self.per_client) or (self.per_client is not None and self.topic != WHOLE_GATEWAY)
+
+    @cached_property
     def meanings(self) -> Meanings:
         """The index of `fields`."""
         return Meanings(self.fields)
@@ -460,8 +465,7 @@ class TopicMappings:
 
     def per_client(self, topic: str) -> bool | None:
         """Return whether each client id on a topic is a sensor, or None if that is not declared."""
-        mapping = self.find(topic)
-        return self._per_client if mapping is None or mapping.per_client is None else mapping.per_client
+        return mapping.per_client if (mapping := self.find(topic)) else None
 
     def find(self, topic: str) -> TopicMapping | None:
         """Return the mapping with the most specific filter that matches a topic."""
@@ -470,6 +474,9 @@ class TopicMappings:
         except KeyError:
             levels = topic.split("/")
         found = next((one for wanted, one in self._by_precedence if filter_matches(wanted, levels)), None)
+        if (not found or found.per_client is None) and self._per_client is not None:
+            found = (found or TopicMapping(topic=WHOLE_GATEWAY)).with_settings(per_client=self._per_client)
+            found.__dict__["settles_clients"] = self._per_client
         if len(self._found) >= _REMEMBERED_TOPICS_MAX:
             self._found.clear()
         if len(topic) <= _REMEMBERED_TOPIC_CHARS_MAX:
@@ -501,6 +508,11 @@ class TopicMappings:
 
     def __repr__(self) -> str:
         return f"TopicMappings({list(self._mappings)!r})"
+
+
+def mapping_for(topic: str, mappings: TopicMappings | None) -> TopicMapping | None:
+    """Return the settings that apply to a topic, also on a gateway without mappings."""
+    return mappings.find(topic) if mappings else None
 
 
 def precedence(mapping: TopicMapping) -> list[int]:

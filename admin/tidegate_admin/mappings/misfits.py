@@ -65,7 +65,7 @@ class _Check:
         """By field: its sensors, each with the latest time."""
         self._beyond_wrap: dict[FieldMeaning, str] = {}
         for event in evidence.events if mapping.fields else ():
-            if mappings.find(event.topic) == mapping:
+            if (found := mappings.find(event.topic)) and found.topic == mapping.topic:
                 found = read_values(replace(event, mappings=mappings))
                 for value in found.values:
                     seen = _Seen(event.edge, event.topic, value.device or event.device, found.source_fields)

@@ -18,7 +18,7 @@ from tidegate_sinks.postgres.rows import NULL, POSTGRES_EPOCH_US, encoded, text_
 from tidegate_sinks.postgres.stored_event import StoredEvent
 from tidegate_sinks.values import SEQUENCE_MAX, TIME_MS_MAX, TIME_MS_MIN
 from tidegate_values.mapping_fields import ALWAYS_MS, Meaning
-from tidegate_values.mappings import TopicMappings
+from tidegate_values.mappings import TopicMappings, mapping_for
 from tidegate_values.payloads import PayloadValues, Problem, Value
 from tidegate_values.payloads.clocks import Clocks
 from tidegate_values.payloads.model import Elements, Source
@@ -103,7 +103,7 @@ class Sent:
         self.origin: Origin = sender.edge, event.stream, sender.device, sensor.sender.topic
         self.is_stored = isinstance(event, StoredEvent)
         """Only its series can then tell whether a stream has declared the device."""
-        mapping = event.mappings.find(self.origin[3]) if event.mappings else None
+        mapping = mapping_for(self.origin[3], event.mappings)
         self.declared_source = mapping.source if mapping else ()
         settings = sender.is_own, self.declared_source, sender.device if self.is_stored else ""
         self.identity = hash((sender.edge, event.stream, self.origin[3], sender.parts, settings))

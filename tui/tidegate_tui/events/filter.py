@@ -297,7 +297,7 @@ class EventFilter:
         if self._field_tests:
             message = sparkplug.message_of(event)  # decoding costs most, so it comes last and happens once
             value = parsed(event.payload) if message is None else message.values
-            is_mapped = event.mappings is not None and event.mappings.find(event.topic) is not None
+            is_mapped = event.mapping is not None
             has_other_names = is_mapped or value is MISSING or isinstance(value, list)  # the last are CBOR and SenML
             named = payload_fields(event) if has_other_names else {}
             if value is MISSING and not named.keys() - {WHOLE_PAYLOAD}:

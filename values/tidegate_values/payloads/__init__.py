@@ -66,7 +66,7 @@ def values_of(event: Event, *, values_max: int = VALUES_MAX) -> list[Value]:
 
 def read_values(event: Event, *, values_max: int = VALUES_MAX) -> PayloadValues:
     """Return the values as `values_of` does, with the payload's problems and the sensor that it names."""
-    mapping = event.mappings.find(event.topic) if event.mappings else None
+    mapping = event.mapping
     rules = None if mapping is None or mapping.only_names else mapping
     payload, document = event.payload, NOTHING
     found: PayloadValues | None = None

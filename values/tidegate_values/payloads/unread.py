@@ -45,7 +45,7 @@ def unread_numbers(event: Event) -> list[Unread]:
 
     A text such as `21.5` counts as a number, and a boolean does not. A payload that can't be decoded has no numbers.
     """
-    found = _Tracer(event, None if event.mappings is None else event.mappings.find(event.topic), VALUES_MAX)
+    found = _Tracer(event, event.mapping, VALUES_MAX)
     document = document_of(found)
     if isinstance(document, Message):
         metrics = tuple(replace(one, value=_distinct(one.value)) for one in document.metrics)

@@ -11,7 +11,7 @@ from functools import lru_cache
 from typing import Final
 
 from tidegate_values.event import Event
-from tidegate_values.mappings import WHOLE_GATEWAY, TopicMapping
+from tidegate_values.mappings import TopicMapping
 from tidegate_values.payloads.keys import LAYOUTS
 from tidegate_values.payloads.meanings import InvalidValue
 from tidegate_values.payloads.model import NO_SOURCE, WHOLE_PAYLOAD, PayloadValues, Source
@@ -185,15 +185,13 @@ class Advisor:
             put(self._only, key, seen, self.size_max)
             return
         self._share(key)
-        mapping = event.mappings.find(event.topic) if event.mappings else None
+        mapping = event.mapping
         clients, sources = _groups_of(sensor)
         places = []
         if sensor.sender.is_own is None:
             places.append((names := self._add(*clients, seen), names.current))
-            per_client = event.mappings.per_client(event.topic) if event.mappings else None
-            is_own_setting = mapping is not None and mapping.per_client is not None and mapping.topic != WHOLE_GATEWAY
             names.is_reported = False
-            if names.previous and not (per_client or is_own_setting):
+            if names.previous and not (mapping and mapping.settles_clients):
                 yield from _about_clients(names, names.previous.sensor, sensor, at)
         if fields and not (sensor.is_named or (mapping and mapping.source)):
             places.append((names := self._add(*sources, seen), names.current))
@@ -233,7 +231,7 @@ class Advisor:
         return names
 
     def _check_payload(self, sensor: Sensor, event: Event, found: PayloadValues, at: Position) -> Iterator[Doubt]:
-        sender, mapping = sensor.sender, event.mappings.find(event.topic) if event.mappings else None
+        sender, mapping = sensor.sender, event.mapping
         if found.guessed_quality and (name := _blanked_field(found)):
             yield doubts.about_quality(sender, found.guessed_quality, name)
         if sensor.is_named:

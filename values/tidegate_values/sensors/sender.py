@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from tidegate_values.event import Event
 from tidegate_values.mapping_fields import ALWAYS_MS
-from tidegate_values.mappings import LATEST_MS, TopicMappings
+from tidegate_values.mappings import LATEST_MS, TopicMappings, mapping_for
 from tidegate_values.payloads import PayloadValues, Value
 from tidegate_values.payloads.model import Source
 
@@ -61,13 +61,11 @@ class Sender(NamedTuple):
 
     def under(self, mappings: TopicMappings | None, time_ms: int = LATEST_MS) -> Sender:
         """Apply the mapping's `sensors` and `per_client`. It needs no event, so it also names a sensor that is dead."""
-        if mappings is None:
+        if (mapping := mapping_for(self.topic, mappings)) is None:
             return self
-        if mapping := mappings.find(self.topic):
-            sources = Source(*self[4:]).spellings
-            if name := mapping.sensor_name(self.edge, self.topic, self.device, sources, time_ms):
-                return Sender(self.edge, ANY_TOPIC, name, is_own=True)
-        return self._replace(is_own=mappings.per_client(self.topic)) if self.is_own is None else self
+        if name := mapping.sensor_name(self.edge, self.topic, self.device, Source(*self[4:]).spellings, time_ms):
+            return Sender(self.edge, ANY_TOPIC, name, is_own=True)
+        return self._replace(is_own=mapping.per_client) if self.is_own is None else self
 
     @property
     def parts(self) -> tuple[str, str]:
@@ -111,7 +109,7 @@ class Sensor(NamedTuple):
     @classmethod
     def of(cls, sender: Sender, mappings: TopicMappings | None, time_ms: int = LATEST_MS) -> Sensor:
         """Return the sensor of a sender's values at a time."""
-        declared, mapping = sender.under(mappings, time_ms), mappings and mappings.find(sender.topic)
+        declared, mapping = sender.under(mappings, time_ms), mapping_for(sender.topic, mappings)
         since_ms = mapping.names_start_ms(sender.edge, time_ms) if mapping else ALWAYS_MS
         aliases = (
             mappings.named_sources.get((declared.edge, declared.device), ()) if mappings and declared.is_named else ()
@@ -152,7 +150,7 @@ def runs_of(event: Event, values: Sequence[Value]) -> list[tuple[str | None, int
 
     A mapping may give the records different devices, and a logger's upload may span the start of a name.
     """
-    mapping = event.mappings.find(event.topic) if event.mappings else None
+    mapping = event.mapping
     if mapping is None or not (mapping.name_starts_ms or mapping.device):
         return [(None, ALWAYS_MS, values)]
     site = event.edge
@@ -186,7 +184,7 @@ def field_prefixes(sensors: Collection[Sensor], mappings: TopicMappings | None) 
     sources = Counter(sender[:3] for sender in {one.sender for one in sensors} if sender.source)
 
     def is_shared(sender: Sender) -> bool:
-        mapping = mappings and mappings.find(sender.topic)
+        mapping = mapping_for(sender.topic, mappings)
         return sources[sender[:3]] > 1 or bool(mapping and mapping.source)
 
     return [f"{one.source}/" if one.source and is_shared(one.sender) else "" for one in sensors]

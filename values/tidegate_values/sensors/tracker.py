@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from tidegate_values.event import Event, origin_and_position
-from tidegate_values.mappings import LATEST_MS, TopicMappings
+from tidegate_values.mappings import LATEST_MS, TopicMappings, mapping_for
 from tidegate_values.payloads import PayloadValues, Value
 from tidegate_values.payloads.clocks import Clocks
 from tidegate_values.sensors.advisor import Advisor, Position, put
@@ -57,7 +57,7 @@ class Sensors:
         """Return the sensor of a value with this `device` and time. The default time is that of the last value."""
         if time_ms is None:
             time_ms = found.values[-1].time_ms if found.values else LATEST_MS
-        mapping = event.mappings.find(event.topic) if event.mappings else None
+        mapping = event.mapping
         return self._identify(event, found, device, mapping.names_start_ms(event.edge, time_ms) if mapping else 0)
 
     def by_sensor(self, event: Event, found: PayloadValues) -> list[tuple[Sensor, Sequence[Value]]]:
@@ -84,7 +84,7 @@ class Sensors:
     def add(self, key: object, sender: Sender, time_ms: int) -> Sensor:
         """Return a sender's sensor, and cache it. A reader may have applied settings of its own to the sender."""
         if not sender.source and (only := self._only_sources.get(sender[:2])) and only.parts[0] == sender.parts[0]:
-            mapping = self._mappings.find(sender.topic) if self._mappings else None
+            mapping = mapping_for(sender.topic, self._mappings)
             if not (mapping and (mapping.source or mapping.has_device_in_payload)):
                 sender = sender._replace(source=only.source_id, source_id=only.source_id, is_address=only.is_address)
         sensor = self.sensor_of(sender, time_ms)
@@ -129,11 +129,10 @@ class Sensors:
         """Take the gateway's mappings without an event. A doubt ends when the mapping of its topic changes."""
         before, self._mappings = self._mappings, mappings
         if before != mappings:
-            old, new = before or TopicMappings(), mappings or TopicMappings()
             self._doubts = {
                 key: one
                 for key, one in self._doubts.items()
-                if (old.find(key[1]), old.per_client(key[1])) == (new.find(key[1]), new.per_client(key[1]))
+                if mapping_for(key[1], before) == mapping_for(key[1], mappings)
             }
             self.revise()
 

@@ -22,7 +22,7 @@ from tidegate_sinks.postgres.rows import as_arrays, as_lists, storable_text, tim
 from tidegate_sinks.postgres.tables.packs import values_of
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.value_rows import REPEATS_END, VALUE_COLUMNS, Origin, event_key
-from tidegate_sinks.postgres.values.problems import mapping_key, mapping_of
+from tidegate_sinks.postgres.values.problems import mapping_key
 from tidegate_sinks.values import TIME_MS_MAX
 from tidegate_values.mappings import TopicMapping, TopicMappings
 from tidegate_values.payloads import read_values
@@ -74,7 +74,7 @@ DELETE_OLD_MAPPINGS: Final = f"""
 
 async def remember_mappings(connection: Connection, schema: Schema, events: Iterable[Event]) -> None:
     """Store the mappings with which the values of events were written."""
-    mappings = set(map(mapping_of, {event.topic: event for event in events}.values()))
+    mappings = {event.mapping for event in {event.topic: event for event in events}.values()}
     by_key = {mapping_key(one): one for one in mappings if one is not None}
     new = await fetch(connection, schema.statement(_FIND_NEW_MAPPINGS), list(by_key)) if by_key else []
     if rows := [(key, json.dumps(by_key[key].to_dict())) for (key,) in new]:
@@ -117,8 +117,8 @@ async def read_otherwise(
 def _places(event: Event, used: Iterable[TopicMappings]) -> set[tuple[str, int]]:
     """The devices and times under which the values of an event may be stored."""
     places = {(event.device, event.event_time_ms)}
-    variants = [event, *(replace(event, mappings=one) for one in used if one.find(event.topic) != mapping_of(event))]
-    variants += [replace(event, mappings=None)] if mapping_of(event) else []
+    variants = [event, *(replace(event, mappings=one) for one in used if one.find(event.topic) != event.mapping)]
+    variants += [replace(event, mappings=None)] if event.mapping else []
     for variant in variants:
         read = read_values(variant)
         named = {
@@ -131,7 +131,7 @@ def _places(event: Event, used: Iterable[TopicMappings]) -> set[tuple[str, int]]
             # The released rules kept any time of SenML and Sparkplug B. Today's keep one that is before the event's.
             values = read_values(replace(variant, event_time_ms=_YEAR_2100_MS - 1)).values
             places |= {(event.device, value.time_ms) for value in values}
-        if (mapping := mapping_of(variant)) and mapping.time_zone:  # 0.4.0 took the first of the two autumn hours
+        if (mapping := variant.mapping) and mapping.time_zone:  # 0.4.0 took the first of the two autumn hours
             places |= {(device, time_ms - _HOUR_MS) for device, time_ms in named}
     # Version 0.4.0 also took times that today's rules leave alone, such as `created_at`.
     written = (value.raw for value in read.values)

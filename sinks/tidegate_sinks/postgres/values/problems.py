@@ -136,13 +136,13 @@ class Findings:
                 texts = _short(one.event.device), storable_text(one.event.topic), kind
                 numbers = len(times_ms), min(times_ms), max(times_ms)
                 detail = storable_text(one.detail[:_DETAIL_CHARS_MAX])
-                rows.append((edge, key, *texts, detail, *numbers, one.needs_attention, _mapping_key_of(one.event)))
+                rows.append((edge, key, *texts, detail, *numbers, one.needs_attention, mapping_key(one.event.mapping)))
         if rows:
             stored = await fetch(connection, schema.statement(_STORE), *as_lists(rows), _limits(settings))
             if new := set(stored) & {(row[0], row[1], row[6]) for row in rows}:  # they have no earlier count
                 await connection.execute(schema.statement(_TRIM), [list({row[0] for row in new}), EDGE_PROBLEMS_MAX])
         if clean := [
-            (_short(edge), storable_text(topic), _mapping_key_of(event), _plausible(received_ms(event)))
+            (_short(edge), storable_text(topic), mapping_key(event.mapping), _plausible(received_ms(event)))
             for (edge, topic), event in self._clean.items()
         ]:
             await connection.execute(schema.statement(_END_BY_MAPPING), as_lists(clean))
@@ -196,21 +196,10 @@ def quoted(name: str) -> str:
     return f'"{name}"' if len(name) <= _QUOTED_CHARS_MAX else f'"{name[: _QUOTED_CHARS_MAX - 3]}..."'
 
 
-def mapping_of(event: Event) -> TopicMapping | None:
-    """The mapping with which an event is read."""
-    return event.mappings.find(event.topic) if event.mappings else None
-
-
 @lru_cache(maxsize=1_000)
 def mapping_key(mapping: TopicMapping | None) -> int:
     """A number that stands for the settings of a mapping."""
     return 0 if mapping is None else digest(json.dumps(mapping.to_dict(), sort_keys=True))
-
-
-def _mapping_key_of(event: Event) -> int:
-    mapping, per_client = mapping_of(event), event.mappings.per_client(event.topic) if event.mappings else None
-    is_inherited = per_client is not None and not (mapping and mapping.per_client is not None)
-    return mapping_key(mapping) ^ (1 + bool(per_client) if is_inherited else 0)
 
 
 def _limits(settings: PostgresSettings) -> str:
