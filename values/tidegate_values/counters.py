@@ -1,68 +1,122 @@
-"""Computes a counter's increase from one reading to the next, through rollovers and resets. It does no I/O.
+"""Counts a counter's increase from its last trusted total. It does no I/O.
 
-The PostgreSQL sink applies the same rule in SQL. The manual explains it in `reference/counters`.
+`count` is a fold. A reading that the rate explains is settled at once. Any other reading waits until later ones show
+whether the counter returns to the trusted total, or counts on from the new one. Each reading gets one step, in order.
+The manual explains the rules in `reference/counters`.
 """
 
 import math
-from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from decimal import Decimal
 from functools import lru_cache
-from itertools import groupby
-from typing import Final, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple, Self
 
 from tidegate_values.mapping_fields import Meaning
 
-SLACK_MS: Final = 1_000
-"""Each step counts as this much longer, because many devices give their times in whole seconds."""
-NOISE_SHARE: Final = 0.1
-"""A fall of at most this share of the reading is no reset, and such a rise is no jump."""
-PACE_FACTOR: Final = 3
-"""Without a declared rate, a rollover or a reset may be this many times as fast as a step next to it."""
-JUMP_FACTOR: Final = 1_000
-"""Without a declared rate, a large rise may be this many times as fast as the rises before and after it."""
-TICKS: Final = (1, 0.1, 0.01, 0.001)
-"""The steps of a counter's last digit, as the device sends it."""
-TICK_ERROR: Final = 1e-6
-"""The share of a tick that floating-point arithmetic may lose."""
-NEAR_HOURS: Final = 3
-"""Without a declared rate, a rise is compared with the falls in its hour of UTC, and in so many before and after it."""
-NEAR_FALLS_MAX: Final = 20
-"""It is compared with at most so many falls on each side, which limits the work for a noisy meter."""
-NUMBER_MIN: Final = 1e-100
-"""A smaller number counts as 0, because an underflow is an error in PostgreSQL."""
-_SETTING_MAX: Final = 1e38
+NOISE_MS: Final = 10_000
+"""What `max_rate` allows in this time is negligible. It covers noise, and times that are slightly off."""
+WAITING_MAX: Final = 48
+"""So many runs can wait. That is two days of one number."""
+_MOVES: Final = 2
+"""A new total is trusted once it has risen so often."""
+_STRANGERS_MAX: Final = 4
+"""A waiting reading is given up after so many numbers that follow neither from it nor from the trusted total."""
+_RESET_SHARE: Final = 1 / 4
+"""A counter that keeps more of its total may have lost only what it had not saved."""
+_ROLLOVER_SHARE: Final = 1 / 20
+"""A rollover that passes more of the range could as well be a reset, unless the counter was that fast before."""
+_DIGITS: Final = 10_000
+"""The finest tick that is recognized, as a fraction of the device's 1."""
+_NUMBER_MAX: Final = 1e38
 _HOUR_MS: Final = 3_600_000
-
-Sample = tuple[int, float, Meaning]
-"""A reading's time in ms, its number, and what was declared for it."""
+_DAY_MS: Final = 24 * _HOUR_MS
 
 
 class Counter(NamedTuple):
     """What is declared about a counter, in the unit of its results. The results rise, also with a negative scale."""
 
-    zero: float
+    zero: float = 0.0
     """The result when the device sends 0."""
-    one: float
+    one: float = 1.0
     """By how much the result changes when the device's number changes by 1."""
-    low: float | None
-    high: float | None
+    low: float | None = None
+    high: float | None = None
     """A rollover leads from `high` to `low`."""
-    rate_per_ms: float | None
+    rate_per_ms: float | None = None
+
+
+Reading = tuple[int, float, Counter | None]
+"""A good value's time in ms, its number, and what is declared for it. None says that the field is no counter then."""
+Outcome = Literal["first", "rise", "rollover", "reset", "left out", "unexplained"]
+
+
+class Step(NamedTuple):
+    """What one reading adds."""
+
+    time_ms: int
+    """The reading's time. Equal readings that waited in one hour of UTC all have the time of the first."""
+    increase: float | None
+    outcome: Outcome
+    span_ms: tuple[int, int] | None = None
+    """Several readings were left out, and nobody knows when between these two times the counter rose."""
+
+
+class Period(NamedTuple):
+    """The figures of an hour, a day or any other time."""
+
+    increase: float | None
+    rollovers: int
+    resets: int
+    left_out: int
+    unexplained: int
+
+
+class Run(NamedTuple):
+    """Equal readings that follow each other in one hour of UTC."""
+
+    first_ms: int
+    last_ms: int
+    number: float
+    readings: int = 1
+
+
+class State(NamedTuple):
+    """What `count` remembers. `json.dumps` can write it, and `from_json` reads that."""
+
+    counter: Counter | None = None
+    time_ms: int = 0
+    total: float = 0.0
+    """The last trusted total, and when it was last read."""
+    length_ms: int = 0
+    increase: float = 0.0
+    """The last step that counted."""
+    tick: int = 0
+    """The greatest common divisor of the trusted totals, in `_DIGITS`."""
+    reset_ms: int | None = None
+    """When the counter was last reset."""
+    is_stuck: bool = False
+    """The total came from nowhere and has not moved, so it may be an error code."""
+    waiting: tuple[Run, ...] = ()
+
+    @classmethod
+    def from_json(cls, stored: Sequence[Any]) -> Self:
+        """Read what `json.loads` returns for a state."""
+        state = cls(*stored)
+        return state._replace(counter=stored[0] and Counter(*stored[0]), waiting=tuple(Run(*run) for run in stored[-1]))
 
 
 @lru_cache(maxsize=1_000)
-def counter_of(meaning: Meaning) -> Counter | None:
+def counter_of(meaning: Meaning | None) -> Counter | None:
     """Return None unless the field is a counter."""
-    if meaning.kind != "counter":
+    if meaning is None or meaning.kind != "counter":
         return None
 
     def converted(number: float) -> float:
-        result = float(min(max(meaning.converted(number), -_SETTING_MAX), _SETTING_MAX))
-        return result if abs(result) >= NUMBER_MIN else 0.0
+        result = float(min(max(meaning.converted(number), -_NUMBER_MAX), _NUMBER_MAX))
+        return result if abs(result) >= 1e-100 else 0.0  # PostgreSQL can't store the smallest numbers.
 
     def positive(number: float) -> float:
-        return min(max(number, 1 / _SETTING_MAX), _SETTING_MAX)
+        return min(max(number, 1 / _NUMBER_MAX), _NUMBER_MAX)
 
     ends = [] if meaning.wraps_at is None else [converted(meaning.wraps_to), converted(meaning.wraps_at)]
     rate = None if meaning.max_rate_per_s is None else positive(meaning.max_rate_per_s / 1000)
@@ -70,149 +124,222 @@ def counter_of(meaning: Meaning) -> Counter | None:
     return Counter(converted(0), one, min(ends, default=None), max(ends, default=None), rate)
 
 
-def increases(samples: Sequence[Sample]) -> list[float | None]:
-    """Return each sample's increase since the previous one. The samples are good readings, sorted by time.
+def count(state: State, readings: Iterable[Reading], *, needs_rate: bool = True) -> tuple[State, list[Step]]:
+    """Return the next state, and the steps that the readings settle. The readings are sorted by time.
 
-    The result is None for the first sample, for a step that is left out, and for one that nothing explains.
+    Without a rate no step has an increase, unless `needs_rate` is false. Then every rise counts but a return.
     """
-    results: list[float | None] = []
-    earlier_total = None
-    for basis, group in groupby(samples, lambda sample: (counter := counter_of(sample[2])) and counter[:2]):
-        readings = [
-            _Reading(time_ms, float(number) if abs(number) >= NUMBER_MIN else 0.0, counter_of(meaning))
-            for time_ms, number, meaning in group
-        ]
-        padded, steps = [None, None, *readings, None], []
-        for before, start, end, after in zip(padded, padded[1:], readings, padded[3:], strict=False):
-            if start is None or end.counter is None:
-                results.append(None)
-            else:
-                steps.append(_step(end.counter, (before, start, end, after), earlier_total))
-            if basis is None or end.number != basis[0]:
-                earlier_total = end.number
-        for _, lap in groupby(steps, lambda step: step.kind == "rollover"):
-            results += _unless_undone(list(lap))
-    return results
+    steps: list[Step] = []
+    for time_ms, given, counter in readings:
+        number, old, waiting = float(given), state.counter, state.waiting
+        is_same = counter and old and counter[:2] == old[:2]
+        if not counter or not is_same or (needs_rate and counter.rate_per_ms is None):
+            steps += [*provisional(state), Step(time_ms, None, "unexplained" if counter and old else "first")]
+            state = State(counter, time_ms, number, tick=_digits(counter or Counter(), number))
+        elif waiting and (last := waiting[-1]).number == number and last.first_ms // _HOUR_MS == time_ms // _HOUR_MS:
+            state = state._replace(waiting=(*waiting[:-1], Run(last.first_ms, time_ms, number, last.readings + 1)))
+        else:
+            state = _settle(state, counter, [*waiting, Run(time_ms, time_ms, number)], steps, WAITING_MAX)
+    return state, steps
 
 
-class _Reading(NamedTuple):
-    time_ms: int
-    number: float
-    counter: Counter | None
+def provisional(state: State) -> list[Step]:
+    """Return the steps of the readings that still wait, as they are if no other follows. Their periods aren't final."""
+    steps: list[Step] = []
+    if state.counter:
+        _settle(state, state.counter, list(state.waiting), steps, 0)
+    return steps
 
 
-_Around = tuple[_Reading | None, _Reading, _Reading, _Reading | None]
-"""A step's start and end, between the readings before and after them."""
+def steps_of(readings: Iterable[Reading]) -> list[Step]:
+    """Return the step of each reading, for a reader that has them all."""
+    state, steps = count(State(), readings)
+    return steps + provisional(state)
 
 
-class _Step(NamedTuple):
-    start: float
-    end: float
-    hour: int
-    increase: float | None
-    kind: Literal["rise", "burst", "fall", "rollover", "other"]
-    """A burst is a large rise that is faster than its neighbours. With a declared rate, each step is `other`."""
+def add_up(steps: Iterable[Step], start_ms: int, end_ms: int) -> Period:
+    """Add up steps that end in the period from `start_ms` until before `end_ms`. An unknown step leaves no number."""
+    outcomes, increases = [], []
+    for _, increase, outcome, span_ms in steps:
+        outcomes.append(outcome if not span_ms or start_ms <= span_ms[0] <= span_ms[1] < end_ms else "unexplained")
+        increases += [] if increase is None else [Decimal(repr(increase))]
+    total = float(sum(increases)) if increases and "unexplained" not in outcomes else None
+    return Period(total, *map(outcomes.count, ("rollover", "reset", "left out", "unexplained")))
 
 
-def _step(counter: Counter, readings: _Around, earlier_total: float | None) -> _Step:
-    before, start, end, after = readings
-    step = _Step(start.number, end.number, end.time_ms // _HOUR_MS, None, "other")
-    if start.number == counter.zero and earlier_total is not None and counter.zero < earlier_total <= end.number:
-        return step
-    if counter.rate_per_ms is not None:
-        return step._replace(increase=_with_rate(counter, start, end, counter.rate_per_ms))
-    step = step._replace(kind="fall" if end.number < start.number else "rise")
-    if _is_misread(before, start, end) or _is_misread(start, end, after):
-        return step
-    return _without_rate(counter, readings, step, is_first=start.number == counter.zero and earlier_total is None)
+def _settle(state: State, counter: Counter, runs: list[Run], steps: list[Step], waiting_max: int) -> State:
+    """Add the steps of the runs that can be judged, and of the oldest ones if too many would wait."""
+    state = state if state.counter == counter else state._replace(counter=counter)
+    while runs:
+        run, taken = runs[0], 1
+        if (rise := _rise(counter, state, run)) is not None:
+            is_known = not (state.is_stuck and not rise) and not _may_have_lapped(counter, state, run, rise)
+            state = _take(counter, state, run, rise if is_known else None, "rise", steps, state.is_stuck and not rise)
+        elif found := _look_ahead(counter, state, runs, steps, is_due=len(runs) > waiting_max):
+            state, taken = found
+        else:
+            break
+        del runs[:taken]
+    return state._replace(waiting=tuple(runs)) if runs or state.waiting else state
 
 
-def _with_rate(counter: Counter, start: _Reading, end: _Reading, rate_per_ms: float) -> float | None:
-    allowed, total = rate_per_ms * _length_ms(start, end), end.number - counter.zero
-
-    def is_plausible(increase: float) -> bool:
-        return 0 <= increase <= allowed or any(
-            abs(increase / tick - 1) < TICK_ERROR and abs(total / tick - math.floor(total / tick + 0.5)) < TICK_ERROR
-            for tick in (counter.one * each for each in TICKS)
-        )
-
-    step = end.number - start.number
-    if (step >= 0 or _is_small_fall(counter, start, end)) and is_plausible(abs(step)):
-        return _difference(end.number, start.number)
-    if step < 0 and (wrapped := _through_wrap(counter, start, end)) is not None and is_plausible(wrapped):
-        return wrapped
-    if (step < 0 or start.number < counter.zero) and is_plausible(total):
-        return _difference(end.number, counter.zero)
-    return None
-
-
-def _without_rate(counter: Counter, readings: _Around, step: _Step, *, is_first: bool) -> _Step:
-    """`is_first` says that the counter has sent nothing but 0 so far."""
-    before, start, end, after = readings
-    change, total = end.number - start.number, end.number - counter.zero
-    paces = [(b.number - a.number) / _length_ms(a, b) for a, b in ((before, start), (end, after)) if a and b]
-    pace, length_ms = max([0, *paces]), _length_ms(start, end)
-    allowed, is_large = PACE_FACTOR * pace * length_ms, change > NOISE_SHARE * abs(start.number - counter.zero)
-    if is_large and change > allowed:
-        step = step._replace(kind="burst")
-    if change >= 0 and not start.number < counter.zero <= end.number:
-        is_between_rises = sum(one > 0 for one in paces) + is_first == 2
-        is_jump = is_large and is_between_rises and change > JUMP_FACTOR * pace * length_ms
-        return step if is_jump else step._replace(increase=_difference(end.number, start.number))
-    near = 0 if counter.high is None or counter.low is None else math.sqrt((counter.high - counter.low) * counter.one)
-    rise = _difference(end.number, start.number) if change > 0 else _through_wrap(counter, start, end)
-    if rise is not None and rise <= max(allowed, near):
-        return step._replace(increase=rise, kind=step.kind if change > 0 else "rollover")
-    is_reset = 0 <= total <= allowed and not _is_small_fall(counter, start, end)
-    return step._replace(increase=_difference(end.number, counter.zero)) if is_reset else step
-
-
-def _unless_undone(lap: Sequence[_Step]) -> Iterator[float | None]:
-    """Yield the increases between two rollovers, without the rises that may be the other edge of a glitch.
-
-    Such a rise gets back to where an unexplained fall began, or passes the reading at which a later one ends.
-    A burst that gets back to the total from before a reset is one too.
-    """
-    falls = [at for at, step in enumerate(lap) if step.kind == "fall"]
-    for at, step in enumerate(lap):
-        if not falls or step.kind not in {"rise", "burst"} or step.start == step.end:
-            yield step.increase
+def _look_ahead(
+    counter: Counter, state: State, runs: list[Run], steps: list[Step], *, is_due: bool
+) -> tuple[State, int] | None:
+    """Judge the first run, which is no rise, by the later ones. Return the state and how many runs are settled."""
+    first, moves, strangers = runs[0], 0, set()
+    increase, outcome = _restart(counter, state, first)
+    level = _take(counter, state, first, increase, outcome, [])
+    is_rateless = counter.rate_per_ms is None
+    for at, run in enumerate(runs[1:], 1):
+        onward, (back, way_back) = _onward(counter, level, run)[0], _onward(counter, state, run)
+        if is_rateless and back is not None and outcome != "rollover" and (onward or 0) >= level.total - first.number:
+            onward = None
+        if onward is None and back is not None:
+            return _bridge(counter, state, runs[: at + 1], back, way_back, steps), at + 1
+        if onward is None:
+            strangers.add(run.number)
+            if len(strangers) >= _STRANGERS_MAX:
+                break
             continue
-        count = bisect_left(falls, at)
-        is_rebound = any(
-            step.start < fall.start <= step.end and (fall.increase is None or step.kind == "burst")
-            for fall in (lap[each] for each in falls[max(0, count - NEAR_FALLS_MAX) : count])
-            if step.hour - fall.hour <= NEAR_HOURS
-        )
-        is_spike = any(
-            step.start <= fall.end < step.end and fall.increase is None
-            for fall in (lap[each] for each in falls[count : count + NEAR_FALLS_MAX])
-            if fall.hour - step.hour <= NEAR_HOURS
-        )
-        yield None if is_rebound or is_spike else step.increase
+        is_expected = outcome == "rollover" or (outcome == "reset" and _is_on_schedule(state, first))
+        if onward and back is not None and run.number >= state.total and not (moves or is_expected or is_rateless):
+            # Both totals lead to this reading, with different increases.
+            for doubted in runs[: at + 1]:
+                state = _take(counter, state, doubted, None, outcome, steps, doubted is not run)
+            return state, at + 1
+        moves += onward > 0
+        level = _take(counter, level, run, onward, "rise", [])
+        if moves >= _MOVES and not is_rateless:
+            break
+    else:
+        if not is_due:
+            return None
+    # A daily counter, or a meter that lost what it had not saved, may well rest after its fall.
+    may_rest = outcome == "rollover" or 0 < state.total - first.number <= _allowed(counter, _DAY_MS)
+    is_trusted = bool(moves) or (may_rest and not strangers)
+    return _take(counter, state, first, increase if is_trusted else None, outcome, steps, not is_trusted), 1
 
 
-def _is_misread(before: _Reading | None, reading: _Reading, after: _Reading | None) -> bool:
-    """Whether a reading is out of order, and the counter would not have fallen without it."""
-    if before is None or after is None:
+def _take(  # noqa: PLR0917
+    counter: Counter,
+    state: State,
+    run: Run,
+    increase: float | None,
+    outcome: Outcome,
+    steps: list[Step],
+    is_stuck: bool = False,
+) -> State:
+    """Add the steps of a run, and count on from its number. Noise does not lower the total."""
+    step = Step(run.first_ms, increase, "unexplained" if increase is None else outcome)
+    steps += [step, *[step if is_stuck else Step(run.first_ms, 0.0, "rise")] * (run.readings - 1)]
+    total = state.total if increase == 0 and outcome == "rise" else run.number
+    length_ms = (
+        run.first_ms - state.time_ms if run.readings == 1 else (run.last_ms - run.first_ms) // (run.readings - 1)
+    )
+    tick = state.tick if is_stuck else math.gcd(state.tick, _digits(counter, run.number))
+    reset_ms = run.first_ms if step.outcome == "reset" else state.reset_ms
+    return State(counter, run.last_ms, total, length_ms, increase or 0.0, tick, reset_ms, is_stuck)
+
+
+def _bridge(  # noqa: PLR0917
+    counter: Counter, state: State, runs: list[Run], increase: float, outcome: Outcome, steps: list[Step]
+) -> State:
+    """Leave out all runs but the last, which has returned to the trusted total."""
+    *false, end = runs
+    is_idle = increase <= _noise(counter, state, end)
+    span_ms = None if is_idle or (len(false), false[0].readings) == (1, 1) else (false[0].first_ms, end.first_ms)
+    is_known = not state.is_stuck and not _may_have_lapped(counter, state, end, increase)
+    for run in false:
+        step = Step(run.first_ms, 0.0 if is_idle else None, "left out", span_ms)
+        steps += [step if is_known else Step(run.first_ms, None, "unexplained")] * run.readings
+    state = _take(counter, state, end, increase if is_known else None, outcome, steps, state.is_stuck and not increase)
+    steps[-end.readings] = steps[-end.readings]._replace(span_ms=span_ms)
+    return state
+
+
+def _onward(counter: Counter, state: State, run: Run) -> tuple[float | None, Outcome]:
+    """Return the increase if the counter can have counted on from its total to this run."""
+    if (rise := _rise(counter, state, run)) is not None:
+        return rise, "rise"
+    increase, outcome = _restart(counter, state, run)
+    return increase if outcome == "rollover" else None, outcome
+
+
+def _rise(counter: Counter, state: State, run: Run) -> float | None:
+    rise, allowed = _difference(run.number, state.total), _allowed(counter, run.first_ms - state.time_ms)
+    if 0 <= rise <= allowed or 0 < rise <= allowed + _tick(counter, state, run):
+        return rise
+    return 0.0 if run.number != counter.zero and 0 < -rise <= _noise(counter, state, run) else None
+
+
+def _restart(counter: Counter, state: State, run: Run) -> tuple[float | None, Outcome]:
+    """Return the increase if a step that is no rise is clearly a rollover or a reset."""
+    length_ms, (zero, _, low, high, rate) = run.first_ms - state.time_ms, counter
+    allowed = _allowed(counter, length_ms) + _tick(counter, state, run)
+    if low is not None and high is not None and low <= run.number < state.total <= high:
+        wrapped = _difference(high, state.total) + _difference(run.number, low)
+        at_pace = 2 * state.increase * length_ms / max(1, state.length_ms)
+        if wrapped <= min(allowed, max(at_pace, _ROLLOVER_SHARE * (high - low))):
+            return (None, "unexplained") if _may_have_lapped(counter, state, run, wrapped) else (wrapped, "rollover")
+        if wrapped <= allowed and rate is not None:
+            return None, "unexplained"
+    total = _difference(run.number, zero)
+    is_small = total <= _RESET_SHARE * abs(state.total - zero) or _is_on_schedule(state, run)
+    if 0 <= total <= allowed and (total <= _noise(counter, state, run) or (is_small and not _is_gap(state, run))):
+        return total, "reset"
+    return None, "unexplained"
+
+
+def _is_on_schedule(state: State, run: Run) -> bool:
+    """Whether the last reset came at this time of an earlier day."""
+    near_ms = min(run.first_ms - state.time_ms, _HOUR_MS)
+    since_ms = 0 if state.reset_ms is None else run.first_ms - state.reset_ms + near_ms
+    return since_ms >= _DAY_MS and since_ms % _DAY_MS <= 2 * near_ms
+
+
+def _is_gap(state: State, run: Run) -> bool:
+    return run.first_ms - state.time_ms > 2 * state.length_ms + NOISE_MS and state.length_ms > 0
+
+
+def _may_have_lapped(counter: Counter, state: State, run: Run, increase: float) -> bool:
+    """Whether a gap was long enough for one more rollover."""
+    if counter.low is None or counter.high is None or counter.rate_per_ms is None or not _is_gap(state, run):
         return False
-    return before.number <= after.number and not before.number <= reading.number <= after.number
+    return increase + counter.high - counter.low <= _allowed(counter, run.first_ms - state.time_ms)
 
 
-def _is_small_fall(counter: Counter, start: _Reading, end: _Reading) -> bool:
-    return 0 < start.number - end.number <= NOISE_SHARE * abs(start.number - counter.zero)
+def _allowed(counter: Counter, length_ms: int) -> float:
+    return math.inf if counter.rate_per_ms is None else counter.rate_per_ms * (length_ms + NOISE_MS)
 
 
-def _through_wrap(counter: Counter, start: _Reading, end: _Reading) -> float | None:
-    if counter.low is None or counter.high is None or start.number > counter.high or end.number < counter.low:
-        return None
-    return _difference(counter.high, start.number) + _difference(end.number, counter.low)
+def _noise(counter: Counter, state: State, run: Run) -> float:
+    return 0 if counter.rate_per_ms is None else max(_allowed(counter, 0), _tick(counter, state, run))
 
 
-def _length_ms(start: _Reading, end: _Reading) -> int:
-    return end.time_ms - start.time_ms + SLACK_MS
+def _tick(counter: Counter, state: State, run: Run) -> float:
+    """Return the step of the last digit, and a little more for the errors of floating-point numbers."""
+    digits = math.gcd(state.tick, _digits(counter, run.number))
+    tick = digits / _DIGITS * counter.one
+    return 1.001 * tick if digits > 1 and tick <= max(counter.one, _allowed(counter, _HOUR_MS)) else 0
+
+
+def _digits(counter: Counter, number: float) -> int:
+    sent = abs(number - counter.zero) / counter.one
+    return round(sent * _DIGITS) if sent < 2**53 / _DIGITS else 1
 
 
 def _difference(one: float, other: float) -> float:
     """Subtract the numbers as they are written, so that 12.4 less 12.3 is 0.1."""
     return one - other if one.is_integer() and other.is_integer() else float(Decimal(repr(one)) - Decimal(repr(other)))
+
+
+# The SQL rules in `marks` still import these.
+SLACK_MS, NOISE_SHARE, PACE_FACTOR, JUMP_FACTOR, TICKS, TICK_ERROR = 1_000, 0.1, 3, 1_000, (1, 0.1, 0.01, 0.001), 1e-6
+NEAR_HOURS, NEAR_FALLS_MAX, NUMBER_MIN = 3, 20, 1e-100
+Sample = tuple[int, float, Meaning]
+
+
+def increases(samples: Sequence[Sample]) -> list[float | None]:
+    """Return each sample's increase."""
+    return [step.increase for step in steps_of((time, number, counter_of(one)) for time, number, one in samples)]
