@@ -1,15 +1,17 @@
 """Finds the rules of a site's topic, and among them those of a field. It does no I/O."""
 
 from collections.abc import Iterator, Sequence
+from functools import reduce
+from operator import or_
 from typing import Final
 
 from tidegate_admin.fleet.sites.labels import Labels
 from tidegate_alarms.plan import Plan
 from tidegate_alarms.rules import GuardRule, Rule
-from tidegate_alarms.topic_index import TopicIndex
 from tidegate_values.payloads import Value
 from tidegate_values.sensors import Sensor
 from tidegate_values.sensors.sender import prefixes_in
+from tidegate_wire.mqtt.topics import TopicTree
 
 _CACHED_MAX: Final = 100_000
 
@@ -73,6 +75,16 @@ def _expects_field(rule: Rule) -> bool:
     return bool(is_for_all) and rule.field_required is not False and not isinstance(rule, GuardRule)
 
 
+class _Filters(TopicTree[int]):
+    """The rules of each topic filter, as bits. The leading slash lets `#` also match a topic such as `$SYS/load`."""
+
+    def add(self, topic_filter: str, number: int) -> None:
+        self.set(f"/{topic_filter}", (self.get(f"/{topic_filter}") or 0) | 1 << number)
+
+    def find(self, topic: str) -> int:
+        return reduce(or_, self.matching(f"/{topic}"), 0)
+
+
 class RuleIndex:
     """All rules, and after them their guards. A choice among them is an integer with a bit for each."""
 
@@ -81,7 +93,7 @@ class RuleIndex:
         self._status_after_ms = status_after_ms
         self.sets: dict[int, RuleSet] = {}
         """Those that some topic has had."""
-        self._included, self._excluded = TopicIndex(), TopicIndex()
+        self._included, self._excluded = _Filters(), _Filters()
         for index, rule in enumerate(rules):
             self._included.add(rule.topic, index)
             for topic_filter in rule.exclude:

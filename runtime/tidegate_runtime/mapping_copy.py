@@ -21,7 +21,7 @@ from fnmatch import fnmatchcase
 from typing import Any, Final
 
 from tidegate_wire.internal_streams import OWN_PREFIXES
-from tidegate_wire.mqtt.topics import filter_matches
+from tidegate_wire.mqtt.topics import TopicTree
 from tidegate_wire.records import Record
 from tidegate_wire.uplink.event import HEADER_EDGE, HEADER_TOPIC
 from tidegate_wire.uplink.json_fields import UnreadableJsonError, from_json
@@ -35,9 +35,8 @@ COPY_BYTES_MAX: Final = 32 * 1024 * 1024
 """Beyond these, a topic is recorded only if it needs a further mapping. A site has room for about 8,000 topics."""
 
 _TOPIC_OVERHEAD_BYTES: Final = 100
-_MATCHES_REMEMBERED_MAX: Final = 100_000
 _TABLES: Final = ("fields", "sensors")
-_VERSIONS: Final = (1, 2, 3)
+_VERSIONS: Final = (1, 2, 3, 4)
 """A later format may name sites in other places, so it is not copied."""
 _EDGE, _TOPIC = HEADER_EDGE.encode(), HEADER_TOPIC.encode()
 _KEY_LENGTHS: Final = {"mapping": 2, "entries": 3, "topic": 3, "more": 2}
@@ -89,17 +88,19 @@ class _Source:
                     self.by_site[None].append((table, entry))
                 elif table == "fields":
                     shared.setdefault(table, []).append(entry)
-        has_entries = any(map(settings.get, _TABLES))
-        self.shared = _encode({"version": record["version"], "mapping": shared, "has_entries": has_entries})
+        copied = {"version": record["version"], "mapping": shared, "has_entries": any(map(settings.get, _TABLES))}
+        self.shared = _encode(copied | ({"inherit": True} if record.get("inherit") else {}))
 
-    def entries(self, site: str, topics: set[str]) -> bytes | None:
-        """Return the record with the entries for a site's topics, or None if there are none."""
-        own = self.by_site.get(site, [])
-        named = ((one, _text(one.get("topic"))) for table, one in own if table == "sensors")
-        sensors = [one for one, topic in named if topic is None or topic in topics]
-        names = {None, *(str(one.get("name")) for one in sensors)}
-        candidates = (one for table, one in (*own, *self.by_site.get(None, ())) if table == "fields")
-        fields = [one for one in candidates if _text(one.get("sensor")) in names]
+    def sensors(self, site: str, topics: set[str]) -> list[dict[str, Any]]:
+        """Return the names of the sensors that may publish to these topics of a site."""
+        named = ((one, _text(one.get("topic"))) for table, one in self.by_site.get(site, ()) if table == "sensors")
+        return [one for one, topic in named if topic is None or topic in topics]
+
+    def entries(self, site: str, topics: set[str], names: set[str]) -> bytes | None:
+        """Return the record with the entries for a site's topics and named sensors, or None if there are none."""
+        candidates = (one for key in (site, None) for table, one in self.by_site.get(key, ()) if table == "fields")
+        fields = [one for one in candidates if one.get("sensor") is None or str(one["sensor"]) in names]
+        sensors = self.sensors(site, topics)
         return _encode({"fields": fields, "sensors": sensors}) if fields or sensors else None
 
     def names_topic(self, site: str, topic: str) -> bool:
@@ -114,37 +115,26 @@ class GatewayMappings:
         self.by_filter: dict[str, _Source] = {}
         self.revision = object()
         """It is replaced at each change."""
-        self._matches: dict[str, list[str]] = {}
-        self._wildcards: list[tuple[str, list[str]]] | None = None
+        self._filters = TopicTree[str]()
 
     def take(self, record: Record) -> None:
         """Apply the next record."""
         topic_filter = (record.key or b"").decode(errors="backslashreplace")
         if record.value is None:
             self.by_filter.pop(topic_filter, None)
+            self._filters.remove(topic_filter)
         else:
             self.by_filter[topic_filter] = _Source(record.value)
-        self._changed()
+            self._filters.set(topic_filter, topic_filter)
+        self.revision = object()
 
     def clear(self) -> None:
         """Forget all records."""
-        self.by_filter.clear()
-        self._changed()
-
-    def _changed(self) -> None:
-        self.revision, self._matches, self._wildcards = object(), {}, None
+        self.by_filter, self._filters, self.revision = {}, TopicTree(), object()
 
     def matching(self, topic: str) -> list[str]:
         """Return the filters that match a topic."""
-        if (found := self._matches.get(topic)) is None:
-            if self._wildcards is None:
-                self._wildcards = [(one, one.split("/")) for one in self.by_filter if "+" in one or "#" in one]
-            levels = topic.split("/")
-            found = [one for one, wanted in self._wildcards if filter_matches(wanted, levels)]
-            found += [topic] if topic in self.by_filter else []
-            if len(self._matches) < _MATCHES_REMEMBERED_MAX and len(topic) < _TOPIC_OVERHEAD_BYTES:
-                self._matches[topic] = found
-        return found
+        return self._filters.matching(topic)
 
 
 class MappingCopy:
@@ -211,7 +201,8 @@ class MappingCopy:
         for site in sorted(unchecked):
             topics = self.topics.get(site, set()) | added.get(site, set())
             matching = {one for topic in topics for one in gateway.matching(topic)}
-            needed |= {("entries", one, site): sources[one].entries(site, topics) for one in sorted(matching)}
+            names = {str(each.get("name")) for one in matching for each in sources[one].sensors(site, topics)}
+            needed |= {("entries", one, site): sources[one].entries(site, topics, names) for one in sorted(matching)}
             filters |= matching
         needed |= {("mapping", one): sources[one].shared for one in sorted(filters)}
         needed |= {key: None for key in self._parts if key[1] not in sources}

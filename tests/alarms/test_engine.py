@@ -14,7 +14,7 @@ from tests.alarms.oracle import excursions, silences
 from tests.alarms.rig import DOOR, SILENT, WARM, Rig, at
 from tests.support.commits import V0_4_0, V0_5_0, V0_6_0
 from tests.values.sensor_events import mappings_of
-from tidegate_alarms.topic_index import TopicIndex
+from tidegate_alarms.rule_set import _Filters
 from tidegate_alarms.wording import describe
 from tidegate_wire.mqtt.topics import filter_matches
 
@@ -70,11 +70,12 @@ def test_a_site_is_awaited_only_when_its_progress_would_decide_an_alarm():
 
 def test_the_index_matches_topics_as_a_broker_does():
     paths = [list(one) for depth in (1, 2, 3) for one in itertools.product(["a", "b", "", "+"], repeat=depth)]
-    filters, index = [["#"], *paths, *([*one, "#"] for one in paths)], TopicIndex()
+    filters, index = [["#"], *paths, *([*one, "#"] for one in paths)], _Filters()
     for number, levels in enumerate(filters):
         index.add("/".join(levels), number)
     for topic in (one for one in paths if "+" not in one):
         assert index.find("/".join(topic)) == sum(filter_matches(one, topic) << n for n, one in enumerate(filters))
+    assert index.find("$SYS/load") == index.find("c/d"), "unlike a subscription, a rule's wildcard matches $SYS"
 
 
 def test_a_band_reports_its_peak_and_clears_only_after_a_calm_time():

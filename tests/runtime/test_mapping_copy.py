@@ -84,7 +84,7 @@ def test_a_topic_is_recorded_after_its_mappings_and_two_bridges_share_no_key_tha
     assert all(first[key] == second[key] for key in first.keys() & second.keys())
 
 
-@pytest.mark.parametrize("value", [b"\xff", b'{"version": 4, "mapping": {"owners": ["globex"]}}', b'{"version": 1}'])
+@pytest.mark.parametrize("value", [b"\xff", b'{"version": 5, "mapping": {"owners": ["globex"]}}', b'{"version": 1}'])
 def test_a_record_of_an_unknown_format_is_not_copied_and_the_reader_reports_it(value):
     gateway, reader = GatewayMappings(), CopiedRecords()
     gateway.take(record("a", value))
