@@ -10,6 +10,7 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from fractions import Fraction
+from functools import lru_cache
 from typing import Annotated, Any, Final, Literal, NamedTuple, Self
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, field_validator, model_validator
@@ -109,6 +110,13 @@ _Number = Annotated[int | float, BeforeValidator(_number)]
 _Unit = Annotated[str, Field(min_length=1, max_length=_TEXT_CHARS_MAX, pattern=r"^[^\x00-\x1f]*$")]
 
 
+def check_without(names: Sequence[str], settings: set[str]) -> None:
+    """Raise `ValueError` unless the setting `without` has only names of these other settings."""
+    known = sorted(settings - {"without"})
+    if unknown := [one for one in names if one not in known]:
+        raise ValueError(f"without can't switch off {unknown[0]!r}: give some of {', '.join(known)}")
+
+
 class FieldMeaning(BaseModel):
     """What the numbers of a field mean. The settings apply in the order in which they are listed here."""
 
@@ -121,6 +129,8 @@ class FieldMeaning(BaseModel):
     site: _Name | None = None
     sensor: _Name | None = None
     """The entry applies only at this site, and only to the sensor that has this name."""
+    without: tuple[str, ...] = Field((), max_length=100)
+    """The settings that it does not take from weaker entries, such as those of a broader mapping."""
     error_codes: tuple[Annotated[int | float | str, BeforeValidator(_error_code)], ...] = Field((), max_length=100)
     """What the device sends in place of a reading."""
     scale: Annotated[int | float | str, BeforeValidator(_scale)] | None = None
@@ -151,7 +161,7 @@ class FieldMeaning(BaseModel):
     def _allow_number(cls, given: object) -> object:
         return str(given) if given.__class__ is int else given
 
-    @field_validator("error_codes", mode="before")
+    @field_validator("error_codes", "without", mode="before")
     @classmethod
     def _allow_one(cls, given: object) -> object:
         return given if isinstance(given, list | tuple) else [given]
@@ -160,6 +170,7 @@ class FieldMeaning(BaseModel):
     def _check_together(self) -> Self:
         if self.model_dump(exclude_defaults=True).keys() <= _SCOPE:
             raise ValueError("the field has no settings: give it one, such as unit or error_codes")
+        check_without(self.without, FieldMeaning.model_fields.keys() - _SCOPE)
         if self.min is not None and self.max is not None and self.min > self.max:
             raise ValueError(f"min is {self.min}, which is more than max")
         if self.from_unit is not None and not {self.from_unit, self.unit} <= _TO_CELSIUS.keys():
@@ -178,7 +189,10 @@ class Meaning:
 
     def __init__(self, declared: Sequence[FieldMeaning]) -> None:
         settings: dict[str, Any] = {}
+        codes: list[float | str] = []
         for one in declared:
+            settings = {name: given for name, given in settings.items() if name not in one.without}
+            codes = [*(() if "error_codes" in one.without else codes), *one.error_codes]
             settings |= one.model_dump(exclude_defaults=True) | ({"from_unit": one.from_unit} if one.unit else {})
             settings |= {} if one.wraps_at is None else {"wraps_to": one.wraps_to or 0}
         self.entries = tuple(declared)
@@ -193,11 +207,10 @@ class Meaning:
         self.unit: str | None = settings.get("unit")
         self.min: float = settings.get("min", -math.inf)
         self.max: float = settings.get("max", math.inf)
-        codes = [code for one in declared for code in one.error_codes]
         self.error_texts = frozenset(code.lower() for code in codes if isinstance(code, str))
         self.error_numbers = frozenset(number for code in codes for number in _numbers_of(code))
         scale, offset = _exact(settings.get("scale", 1)), _exact(settings.get("offset", 0))
-        if from_unit := settings.get("from_unit"):
+        if self.unit and (from_unit := settings.get("from_unit")):
             (from_scale, from_offset), (to_scale, to_offset) = _TO_CELSIUS[from_unit], _TO_CELSIUS[settings["unit"]]
             scale, offset = scale * from_scale / to_scale, (offset * from_scale + from_offset - to_offset) / to_scale
         divisor = scale.denominator * offset.denominator
@@ -231,12 +244,17 @@ class Place(NamedTuple):
     time_ms: int
 
 
-class Meanings:
-    """Finds the meaning of a field among the declarations of one mapping."""
+@lru_cache(maxsize=_REMEMBERED_FIELDS_MAX)
+def _pattern(name: str) -> re.Pattern[str]:
+    return re.compile(fnmatch.translate(re.sub(r"[\[?]", r"[\g<0>]", name)))
 
-    def __init__(self, declared: Sequence[FieldMeaning]) -> None:
-        ordered = sorted(declared, key=lambda one: (len(one.name.replace("*", "")), -len(one.name), one.name))
-        self._patterns = [(re.compile(fnmatch.translate(re.sub(r"[\[?]", r"[\g<0>]", f.name))), f) for f in ordered]
+
+class Meanings:
+    """Finds the meaning of a field among the declarations of some mappings, of which the narrowest comes first."""
+
+    def __init__(self, *layers: Sequence[FieldMeaning]) -> None:
+        self._patterns = [(-depth, _pattern(one.name), one) for depth, layer in enumerate(layers) for one in layer]
+        declared = [one for layer in layers for one in layer]
         self._has_sources = any("/" in one.name for one in declared)
         self._sites = {one.site for one in declared}
         self._starts_ms = sorted({ALWAYS_MS, *(start_ms(one.since) for one in declared)})
@@ -264,14 +282,15 @@ class Meanings:
     def _matching(self, field: str, place: Place) -> list[FieldMeaning]:
         """Return the entries that apply, the weakest first.
 
-        A sensor counts most, and then a site, a source, a later start and a longer name.
+        A narrower mapping counts most, and then a sensor, a site, a source, a later start and a longer name.
         """
         ranked = []
-        for pattern, one in self._patterns:
+        for layer, pattern, one in self._patterns:
             is_here = one.site in (None, place.site) and one.sensor in (None, place.sensor)
             # Without a slash, `temp*` would match the humidity of the source `temp-1`.
             sources = place.sources if "/" in one.name and not pattern.match(field) else None
             is_named = any(pattern.match(f"{each}/{field}") for each in sources if each) if sources else None
             if is_here and start_ms(one.since) <= place.time_ms and (is_named or pattern.match(field)):
-                ranked.append(((bool(one.sensor), bool(one.site), bool(is_named), start_ms(one.since)), one))
+                scope = layer, bool(one.sensor), bool(one.site), bool(is_named), start_ms(one.since)
+                ranked.append(((*scope, len(one.name.replace("*", "")), -len(one.name), one.name), one))
         return [one for _, one in sorted(ranked, key=lambda pair: pair[0])]

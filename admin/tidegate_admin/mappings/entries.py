@@ -33,7 +33,11 @@ def field_label(entry: Entry) -> str:
 
 
 def merged_fields(
-    saved: Sequence[FieldMeaning], given: Sequence[Entry], dropped: Sequence[Entry], *, replace_undated: bool
+    saved: Sequence[FieldMeaning],
+    given: Sequence[Entry],
+    dropped: Sequence[Entry],
+    *inherited: Sequence[FieldMeaning],
+    replace_undated: bool,
 ) -> list[Entry]:
     """Return the saved entries in their order, and then the new ones. An entry keeps the settings that are not given.
 
@@ -53,7 +57,7 @@ def merged_fields(
         earlier.pop(_scope(one), None)
     for one in given if replace_undated else ():
         earlier.pop(_scope({**one, "since": None}), None)
-    meanings = Meanings(list(earlier.values()))
+    meanings = Meanings(list(earlier.values()), *inherited)
     merged = [_completed(_updated(earlier.pop(_scope(one), None), one), meanings) for one in given]
     kept = [one.model_dump(exclude_defaults=True) for one in earlier.values()]
     return sorted([*kept, *merged], key=lambda one: order.get(_scope(one), len(order)))
