@@ -6,6 +6,7 @@ from tidegate_sinks.postgres.tables.conversion_functions import CONVERSION_FUNCT
 from tidegate_sinks.postgres.tables.hourly import HOUR_FUNCTIONS
 from tidegate_sinks.postgres.tables.kind_definitions import KIND_FUNCTIONS, KIND_TABLES, KIND_VIEWS
 from tidegate_sinks.postgres.tables.layouts import LAYOUT_LITERALS
+from tidegate_sinks.postgres.tables.mixes import MIX_TABLES
 from tidegate_sinks.postgres.tables.partition_functions import IS_NOT_DUE, IS_NOT_SUMMARIZED, PARTITION_FUNCTIONS
 from tidegate_sinks.postgres.tables.summary_definitions import (
     HELD_UNTIL,
@@ -76,6 +77,7 @@ CREATE TABLE IF NOT EXISTS {values} (
 )""",
     **SUMMARY_TABLES,
     **KIND_TABLES,
+    **MIX_TABLES,
     # It finds Sparkplug metrics by their own time. `metrics` is null if all metrics of the event have that time.
     "times": """
 CREATE TABLE IF NOT EXISTS {times} (
@@ -163,6 +165,15 @@ ALTER TABLE {{values}} ADD COLUMN IF NOT EXISTS sent_by text, ADD COLUMN IF NOT 
 ADD_HAS_GAPS: Final = "\nALTER TABLE {complete} ADD COLUMN IF NOT EXISTS has_gaps boolean"
 
 NEEDS_ATTENTION: Final = "(is_open AND (kind = 'mixed' OR noticed_time > now() - interval '1 day'))"
+PROBLEMS: Final = f"""
+SELECT edge, device, topic, kind, detail, count, first_time, last_time, {NEEDS_ATTENTION} AS needs_attention
+FROM {{findings}}
+UNION ALL
+SELECT edge, min(device), topic, CASE WHEN verdict = 'apart' THEN 'mixed' ELSE kind END, min(CASE WHEN verdict = 'apart'
+        THEN 'A mapping separates its sensors now. The periods that mix them have no number until they are remapped.'
+        ELSE detail END),
+    max(count), min(first_time), max(last_time), verdict IN ('open', 'apart')
+FROM {{mixes}} JOIN {{series}} ON id = series GROUP BY edge, topic, kind, verdict"""
 
 PRIVILEGES: Final = {
     "events": "SELECT, INSERT",
@@ -206,11 +217,7 @@ CREATE OR REPLACE VIEW {{timeline}} AS
 SELECT hour, {_FIELDS}, CASE WHEN abs(value) < 1e38 THEN {HELD_UNTIL} END AS held_until
 FROM {WITH_SENSORS}
 WHERE {_IS_FIELD}""",
-    "problems": f"""
-CREATE OR REPLACE VIEW {{problems}} AS
-SELECT edge, device, topic, kind, detail, count, first_time, last_time,
-    {NEEDS_ATTENTION} AS needs_attention
-FROM {{findings}}""",
+    "problems": f"\nCREATE OR REPLACE VIEW {{problems}} AS{PROBLEMS}",
     **SUMMARY_VIEWS,
     **KIND_VIEWS,
     # The core lost the events of a hole that the edge did not drop, unless they may be in another partition. Gaps that

@@ -24,6 +24,7 @@ from tidegate_sinks.postgres.tables.marks import (
     steps,
     with_near_hours,
 )
+from tidegate_sinks.postgres.tables.mixes import unless_mixed
 from tidegate_sinks.postgres.tables.states import STATE_VIEWS, points_of
 
 KIND_TABLES: Final = {
@@ -75,7 +76,8 @@ def _counters(view: str, period: Period) -> str:
     is_complete = f"{END} <= complete_up_to AND (settled_ms > {ms('complete_up_to')}) IS NOT TRUE"
     return f"""
 CREATE OR REPLACE VIEW {{{view}}} AS
-SELECT {LABELS[period]}, {NAMES}, increase, total.unit, {", ".join(counts)},
+SELECT {LABELS[period]}, {NAMES}, {unless_mixed("increase", START, END)} AS increase,
+    total.unit, {", ".join(counts)},
     {is_final(is_complete, *near)}, {MORE_NAMES}
 FROM {sensors_of("counter")},
 {periods_of(period, hours_in("{hours}") + f" UNION {CHANGED}")},

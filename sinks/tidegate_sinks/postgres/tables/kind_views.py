@@ -7,6 +7,7 @@ list, and each result, is one row of arrays, because `without_jit` takes only on
 from typing import Final, Literal
 
 from tidegate_sinks.postgres.tables.holding import data_topic, is_plausible_time, is_sparkplug, sibling_ids, without_jit
+from tidegate_sinks.postgres.tables.mixes import join_mixes
 from tidegate_sinks.postgres.tables.summary_definitions import HAS_SAME_NAME, IS_UP_TO_DATE
 
 Period = Literal["hour", "day"]
@@ -47,7 +48,8 @@ def sensors_of(kind: str) -> str:
 LEFT JOIN (SELECT edge, min(complete_up_to) AS complete_up_to FROM {{complete}} GROUP BY 1) AS complete USING (edge)
 LEFT JOIN (
     SELECT edge, array_agg(DISTINCT date_trunc('hour', event_time, 'UTC')) AS hours FROM {{rejected}} GROUP BY 1
-) AS set_aside USING (edge),
+) AS set_aside USING (edge)
+{join_mixes("s")},
 {_one_row("sensor", columns, query)}"""
 
 
