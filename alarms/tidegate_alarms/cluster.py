@@ -17,7 +17,11 @@ class Cluster:
         self.admin = KafkaAdmin(self.core, login=self.login, request_timeout_ms=10_000)
 
     def consumer(self, *streams: str, **options: Any) -> Consumer:
-        """Return a consumer that neither a missing stream nor a damaged batch stops."""
+        """Return a consumer that neither a missing stream nor a damaged batch stops.
+
+        Missing mappings do stop it. The service then reports that it can't work, and judges those events later.
+        """
+        options.setdefault("mappings", "required")
         return Consumer(
             *streams, core=self.core, login=self.login, wait_for_streams=True, skip_unreadable=True, **options
         )

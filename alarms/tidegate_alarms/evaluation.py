@@ -159,8 +159,9 @@ class Evaluation:
                 site,
                 rules=self.engine.rules_of(site, topic),
             )
-        if problem := self._consumer.mappings_problem:
-            yield Problem("alarms: mappings", f"The alarm service does not have all mappings: {problem}")
+        if (mappings := self._consumer.mappings) and mappings.unknown:
+            text = f"No rule judges the topics {', '.join(mappings.unknown)[:TEXT_CHARS_MAX]}"
+            yield Problem("alarms: mappings", f"{text}, because {self._consumer.mappings_problem}.")
         if missed := self._consumer.expired_events + self._consumer.skipped_events:
             text = f"The alarm service has missed {missed:,} expired or damaged events. Restart it to dismiss this."
             yield Problem("alarms: missed events", text, rules=self.engine.rules_at())

@@ -88,9 +88,9 @@ class Consumer:
         skip_unreadable: Skip a record batch that can't be read, log it and count it in `skipped_events`. Tidegate's
             own streams are always read this way.
         sparkplug: Follow the births of Sparkplug B nodes, so that `Event.sparkplug()` resolves aliases.
-        mappings: What to do if the gateway has mappings that can't be read. `"required"`: raise the error.
-            `"optional"`: deliver events without them, log a warning and set `mappings_problem`.
-            `"ignored"`: never read mappings.
+        mappings: What to do if the gateway has mappings that can't be read. `"optional"`: deliver the events, give
+            them no values, log a warning and set `mappings_problem`. `"required"`: raise the error, and deliver no
+            event. `"ignored"`: never read mappings, so that `values_of` uses only the built-in rules.
         wait_for_streams: Treat a stream that does not exist yet as empty, and read it once it is created.
         completeness: Follow the sites' status reports for `complete_up_to`, and ask unmetered sites for fresh ones.
             With `"bridge_clock"`, its times are limits for `receive_time_ms` minus `clock_offset_ms`.
@@ -124,7 +124,7 @@ class Consumer:
         on_rewind: RewindHook | None = None,
         skip_unreadable: bool = False,
         sparkplug: bool = False,
-        mappings: MappingUse = "required",
+        mappings: MappingUse = "optional",
         wait_for_streams: bool = False,
         completeness: bool | Literal["bridge_clock"] | ReportFeed = False,
         handler_timeout_s: float | None = None,
@@ -592,7 +592,7 @@ class Consumer:
 
     @property
     def mappings(self) -> TopicMappings | None:
-        """The gateway's mappings, which the next events get. None if it has none, or they could not be read."""
+        """The gateway's mappings, which the next events get. None if it has none."""
         return self._thread.follower.mappings if self._thread and self._thread.follower else None
 
     @property

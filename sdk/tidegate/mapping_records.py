@@ -5,14 +5,13 @@ Records of the versions 1 and 2 have the same form, with fewer settings.
 """
 
 import shlex
-from collections.abc import Iterable
 from functools import cached_property
 from typing import Any, Final
 
 from tidegate.errors import ConfigError, RefusedError
 from tidegate_runtime.mapping_copy import MappingCopy
 from tidegate_values.event import Event
-from tidegate_values.mappings import TopicMapping, TopicMappings
+from tidegate_values.mappings import WHOLE_GATEWAY, TopicMapping, TopicMappings
 from tidegate_wire.mappings import MAPPINGS_STREAM
 from tidegate_wire.uplink.json_fields import UnreadableJsonError, from_json, to_json
 
@@ -63,8 +62,8 @@ def _decode_mapping(topic: str, record: bytes | dict[str, Any]) -> TopicMapping:
 class CopiedMappings(TopicMappings):
     """The mappings of a reader's copy. It has none for events that had expired before the copy was made."""
 
-    def __init__(self, mappings: Iterable[TopicMapping], copy: MappingCopy) -> None:
-        super().__init__(mappings)
+    def __init__(self, mappings: TopicMappings, copy: MappingCopy) -> None:
+        super().__init__(mappings, mappings.unknown)
         self._copy = copy
 
     def require(self, site: str, topic: str) -> None:
@@ -124,23 +123,18 @@ class MappingRecords:
             self._skipped[topic] = reason
 
     def mappings(self) -> TopicMappings:
-        """The mappings that can be used."""
-        self._parse_all()
-        return TopicMappings(self._by_filter.values())
+        """The mappings that can be used, and the filters of the others. A damaged record may have any filter."""
+        unknown = {topic: _skipped(topic[:_SHOWN_CHARS_MAX], reason) for topic, reason in sorted(self.skipped.items())}
+        if self.damaged:
+            unknown[WHOLE_GATEWAY] = (
+                f"{self.damaged:,} records of {MAPPINGS_STREAM} are damaged; "
+                "to repair that, see `tidegate manual data/mapping-files`"
+            )
+        return TopicMappings(self._by_filter.values(), unknown)
 
     def for_stored_events(self) -> TopicMappings:
         """The mappings for events that may no longer be in a stream."""
         return self.mappings()
-
-    def problems(self) -> list[str]:
-        """Describe each record that was skipped, with the next step."""
-        problems = [_skipped(topic[:_SHOWN_CHARS_MAX], reason) for topic, reason in sorted(self.skipped.items())]
-        if self.damaged:
-            problems.append(
-                f"{self.damaged:,} records of {MAPPINGS_STREAM} are damaged; "
-                "check `tidegate mapping list`, and set again what is missing"
-            )
-        return problems
 
 
 class CopiedRecords(MappingRecords):
@@ -171,4 +165,4 @@ class CopiedRecords(MappingRecords):
 def _skipped(topic: str, reason: str) -> str:
     command = "tidegate mapping remove " + (shlex.quote(topic) if topic.isprintable() else "FILTER")
     shown = reason if reason.isprintable() else repr(reason)
-    return f"the mapping for {topic!r} is skipped ({shown}); set it again, or run `{command}`"
+    return f"the mapping for {topic!r} can't be read ({shown}); set it again with --replace, or run `{command}`"

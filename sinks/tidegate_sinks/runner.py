@@ -6,6 +6,7 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import cache, partial
 from typing import Final, Literal
 
@@ -46,6 +47,7 @@ from tidegate_sinks.target import (
     Target,
     TargetUnavailableError,
 )
+lazy from tidegate_values.payloads import why_withheld
 
 RETRY_DELAY_S: Final = Backoff(first=0.2, longest=5.0)
 STOP_TIMEOUT_S: Final = 10.0
@@ -95,11 +97,15 @@ class Runner:
         *,
         start: Literal["earliest", "latest"] = "earliest",
         reads_values: bool = False,
+        waits_for_mappings: bool = False,
         defaults_to_all: Callable[[], Awaitable[bool]] | None = None,
         disk: DiskWatch | None = None,
         reloaded_offset: ReloadedOffset | None = None,
     ) -> None:
-        """`defaults_to_all` asks the opened destination whether a sink without the setting `stream` copies all."""
+        """`defaults_to_all` asks the opened destination whether a sink without the setting `stream` copies all.
+
+        `waits_for_mappings` is for a destination that can't add an event's values later.
+        """
         self.selection = StreamSelection(settings)
         self.sources: dict[str, Source] = {}
         """The streams that are being read, by name."""
@@ -112,7 +118,8 @@ class Runner:
         self._disk = disk or DiskWatch()
         self._start = start
         self._defaults_to_all = defaults_to_all
-        self._mapping_use: MappingUse = "required" if reads_values else "ignored"
+        self._mapping_use: MappingUse = "optional" if reads_values else "ignored"
+        self._waits_for_mappings = waits_for_mappings
         self._has_other_streams = False
         self._rereads = 0  # since a batch was last written
         self._consumer: Consumer | None = None
@@ -325,6 +332,9 @@ class Runner:
         if events:
             await self._disk.wait_for_room(len(events), gives_up=self._settings.until_end)
         selected, filtered = self._split_by_topic(events)
+        if self._waits_for_mappings and any(map(why_withheld, selected)):
+            self._batch_began_s = time.monotonic()
+            selected = await self._patiently(partial(self._with_mappings, consumer, selected))
         offsets, gaps = consumer.next_offsets, [*self._later_gaps, *consumer.take_gaps()]
         self._later_gaps = [gap for gap in gaps if gap.last_offset >= offsets.get(gap.partition, math.inf)]
         passed = [gap for gap in gaps if gap.last_offset < offsets.get(gap.partition, 0)]
@@ -348,6 +358,16 @@ class Runner:
         if selected:
             self._rereads = 0
             self._write_seconds.observe(time.monotonic() - began_s)
+
+    async def _with_mappings(self, consumer: Consumer, events: Sequence[Event]) -> list[Event]:
+        """Return the events with the consumer's present mappings, if those give all of them their values."""
+        mapped, mappings = [], consumer.mappings
+        for event in events:
+            mapped.append(replace(event, mappings=mappings))
+            if why := why_withheld(mapped[-1]):
+                kind = RefusedError if self._settings.until_end else TargetUnavailableError
+                raise kind(f"the events wait in the core, because {why}")
+        return mapped
 
     def _split_by_topic(self, events: Sequence[Event]) -> tuple[Sequence[Event], Sequence[Event]]:
         """Return the events that match a topic filter, and the others."""

@@ -456,7 +456,9 @@ def _explained(error: ValidationError, settings: Mapping[str, Any]) -> ConfigErr
 class TopicMappings:
     """All mappings of a gateway. Of two mappings with the same filter, the later one counts."""
 
-    def __init__(self, mappings: Iterable[TopicMapping] = ()) -> None:
+    def __init__(self, mappings: Iterable[TopicMapping] = (), unknown: Mapping[str, str] | None = None) -> None:
+        self.unknown = unknown or {}
+        """The filters whose mapping the reader can't get, each with the reason and the next step."""
         by_filter = {mapping.topic: mapping for mapping in mappings}
         self._mappings = tuple(by_filter[topic] for topic in sorted(by_filter))
         self._by_precedence = [(one.topic.split("/"), one) for one in sorted(self._mappings, key=precedence)]
@@ -466,6 +468,11 @@ class TopicMappings:
     def per_client(self, topic: str) -> bool | None:
         """Return whether each client id on a topic is a sensor, or None if that is not declared."""
         return mapping.per_client if (mapping := self.find(topic)) else None
+
+    def why_unknown(self, topic: str) -> str | None:
+        """Return why a topic's events have no values, if a mapping that can't be read may apply to them."""
+        matching = (why for one, why in self.unknown.items() if filter_matches(one.split("/"), topic.split("/")))
+        return self.unknown.get(WHOLE_GATEWAY) or next(matching, None)
 
     def find(self, topic: str) -> TopicMapping | None:
         """Return the mapping with the most specific filter that matches a topic."""
@@ -497,14 +504,17 @@ class TopicMappings:
     def __len__(self) -> int:
         return len(self._mappings)
 
+    def __bool__(self) -> bool:
+        return bool(self._mappings or self.unknown)
+
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, TopicMappings) and self._mappings == other._mappings
+        return isinstance(other, TopicMappings) and (self._mappings, self.unknown) == (other._mappings, other.unknown)
 
     def __hash__(self) -> int:
         return hash(self._mappings)
 
-    def __reduce__(self) -> tuple[type[TopicMappings], tuple[tuple[TopicMapping, ...]]]:
-        return TopicMappings, (self._mappings,)
+    def __reduce__(self) -> tuple[type[TopicMappings], tuple[object, ...]]:
+        return TopicMappings, (self._mappings, self.unknown)
 
     def __repr__(self) -> str:
         return f"TopicMappings({list(self._mappings)!r})"

@@ -10,6 +10,9 @@ COPY_PREFIX: Final = "tidegate.mappings."
 """A login that may read only some streams has a stream of its own, with the mappings that its events need."""
 READERS_STREAM: Final = "tidegate.fleet.readers"
 """Its keys are the names of those copies. A value lists the streams, and the prefixes with *, that the login reads."""
+NOTICED_S: Final = 5.0
+"""A reader delivers no event without having looked for the mappings' stream within this time. So the command that
+creates the stream waits this long, and every later event gets the mapping."""
 
 _PLAIN_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9-]{0,63}")
 

@@ -1,5 +1,6 @@
 """Saves and removes mappings in `tidegate.mappings`."""
 
+import asyncio
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -19,7 +20,7 @@ from tidegate_runtime.kafka_client.login import Login
 from tidegate_values.event import StreamPartition
 from tidegate_values.mappings import TopicMapping
 from tidegate_wire.errors import RefusedError
-from tidegate_wire.mappings import MAPPINGS_STREAM
+from tidegate_wire.mappings import MAPPINGS_STREAM, NOTICED_S
 from tidegate_wire.records import Compression, RecordBatchBuilder
 
 _PLAIN_BYTES_MAX: Final = 64 * 1024
@@ -39,12 +40,12 @@ class MappingRegistry:
 
     async def mappings(self) -> list[TopicMapping]:
         """Return the saved mappings, and warn of the records that are skipped."""
-        records = await self._read()
-        self.notices += [Notice("warning", problem) for problem in records.problems()]
-        return list(records.mappings())
+        mappings = (await self._read()).mappings()
+        self.notices += [Notice("warning", problem) for problem in mappings.unknown.values()]
+        return list(mappings)
 
-    async def change(self, edit: Callable[[Plan], None]) -> Plan:
-        """Save what `edit` does to the mappings, and return that. Let all who read events read them."""
+    async def change(self, edit: Callable[[Plan], None], *, has_readers: bool = True) -> Plan:
+        """Save what `edit` does to the mappings, and return that once running readers apply it. Let them read it."""
         records = await self._read()
         edit(plan := Plan(records.mappings(), records.skipped))
         if len(plan.mappings) > MAPPINGS_MAX:
@@ -59,14 +60,18 @@ class MappingRegistry:
         if len(records.mappings()) + sum(one.before is None for one in changed) > MAPPINGS_MAX:
             changed += [one for one in changed if one.before is None]  # readers skip these until others are removed
         batches = [_batch_of(one) for one in changed]
+        is_first = False
         if any(one.after for one in changes):
             # This comes first, because a reader that sees the stream without having its copy stops.
             self.notices += await share_mappings(self.admin)
-            await self._create_stream()
+            if is_first := MAPPINGS_STREAM not in (await self.admin.describe_cluster()).topics:
+                self.notices += [Notice("warning", one) for one in await create_internal(self.admin, MAPPINGS_STREAM)]
         for batch in batches:
             await self._write(batch)
         if batches:
             await self._update_copies()
+        if is_first and has_readers:
+            await asyncio.sleep(NOTICED_S)
         self.notices += plan.notices
         return plan
 
@@ -78,13 +83,6 @@ class MappingRegistry:
 
     async def _read(self) -> MappingRecords:
         return await read_mapping_records(self.core, self.login)
-
-    async def _create_stream(self) -> None:
-        if MAPPINGS_STREAM in (await self.admin.describe_cluster()).topics:
-            return
-        differences = await create_internal(self.admin, MAPPINGS_STREAM)
-        first = "running programs can take up to 30 s to notice the gateway's first mapping"
-        self.notices += [Notice("note", first)] + [Notice("warning", difference) for difference in differences]
 
     async def _write(self, encoded: bytes) -> None:
         timeout_ms = self.admin.request_timeout_ms * 4 // 5

@@ -27,7 +27,7 @@ async def save_mappings(core: CoreAccess, mappings: Sequence[TopicMapping], tell
         while True:
             registry = MappingRegistry(admin, core.addresses, core.login())
             try:
-                plan = await registry.change(lambda plan: plan.replace(mappings))
+                plan = await registry.change(lambda plan: plan.replace(mappings), has_readers=False)
                 break
             except UnreachableError:
                 if time.monotonic() > deadline_s:

@@ -5,31 +5,29 @@ started or imported. From then on a second client follows the stream, on a threa
 
 A login that may read only some streams follows its own copy instead. That copy grows with the sites and topics in those
 streams, so an event is held back until the copy says that it has the mappings for it.
+
+While the mappings can't be read, events get a `TopicMappings` that says so, and therefore have no values.
 """
 
 import logging
 import threading
 import time
+from collections.abc import Collection
 from typing import Final, Literal
 
 from tidegate.errors import RefusedError, TidegateError, UnknownStreamError, UnreachableError
 from tidegate.kafka_settings import ReaderOptions, for_own_stream, login_of
 from tidegate.reading.kafka_reader import KafkaReader
 from tidegate_runtime.failures import detached
-from tidegate_wire.mappings import COPY_PREFIX, MAPPINGS_STREAM, source_among
+from tidegate_wire.mappings import COPY_PREFIX, MAPPINGS_STREAM, NOTICED_S, source_among
 lazy from tidegate.mapping_records import CopiedRecords, MappingRecords
 lazy from tidegate_runtime.mapping_copy import MappingCopy
 lazy from tidegate_values.event import Event
-lazy from tidegate_values.mappings import TopicMappings
+lazy from tidegate_values.mappings import WHOLE_GATEWAY, TopicMappings
 
 MappingUse = Literal["optional", "required", "ignored"]
 
-_LOOK_INTERVAL_S: Final = 2.0
-"""The shortest time between two looks for the stream. The reader's check of its partitions sets the longest."""
-
-_LOOK_SHARE: Final = 0.01
-"""The share of its time that a consumer may lose by looking."""
-
+_LACKING_MAX: Final = 100_000
 _WAIT_S_MAX: Final = 15.0
 _REPAIR_HINT: Final = "the gateway's operator can run `tidegate reader repair`"
 _RETRY_S: Final = 5.0
@@ -45,48 +43,54 @@ class MappingFollower:
 
     def __init__(self, options: ReaderOptions, reader: KafkaReader, *, is_required: bool) -> None:
         self.mappings: TopicMappings | None = None
-        """None if there are none, or if they could not be read so far. Any thread may read it."""
+        """None if the gateway has none. Any thread may read it."""
         self.problem: str | None = None
         """Why some or all mappings are not applied. Any thread may read it."""
         self._options = options
         self._stream = MAPPINGS_STREAM
-        self._copy: MappingCopy | None = None
-        """What has been read of the login's copy. It is used only with `_reading`, and while `_is_at_end`."""
         self._reading = threading.Condition()
+        """It guards the following state. The follower's thread holds it while it applies records."""
+        self._loaded: TopicMappings | None = None
+        self._copy: MappingCopy | None = None
+        """What has been read of the login's copy. It is used only while `_is_at_end`."""
         self._is_at_end = False
         self._asked = self._answered = 0
         """Count the requests to look up the copy's end, and those after which it was read that far."""
-        self._lack: TidegateError | None = None
-        """Why the last events were held back."""
-        self._is_lacking = False
+        self._lacking: tuple[tuple[str, str], ...] = ()
+        """The sites and topics that the copy has not covered in time, and still does not."""
+        self._failure: TidegateError | None = None
         self._reader = reader
         self._is_required = is_required
         self._looked_s = time.monotonic()
-        self._look_wall_s = self._look_cpu_s = 0.0  # what the last look took
         self._thread: threading.Thread | None = None
         self._has_tried = threading.Event()
-        self._reporting = threading.RLock()  # so that a timeout can't overwrite a success that came just in time
-        self._failure: TidegateError | None = None
+        reader.admit = self._admit
 
     def refresh(self, *, is_idle: bool = False) -> None:
-        """Hand the newest mappings to the reader. If their stream is new, wait until it is read, or for `timeout_s`.
-
-        Args:
-            is_idle: Whether the last read found no events, so that none have to wait for a request to the core.
+        """Prepare the next read. An idle reader looks for the stream early, so that no event has to wait for that.
 
         Raises:
             UnreachableError, RefusedError: the mappings are required, and can't be read.
         """
-        if self._thread is None or not self._thread.is_alive():
-            self._look_if_due(is_idle=is_idle)
-            if (stream := self._source(self._reader)) is not None:
-                self._stream, self._reader.admit = stream, self._admit
-                self._start()
-        self._reader.mappings = self.mappings
-        failure, self._lack = self._lack or self._failure, None
-        if self._is_required and failure is not None:
+        self._follow_if_listed(NOTICED_S / 2 if is_idle else NOTICED_S)
+        if self._is_required and (failure := self._obstacle()):
+            with self._reading:
+                self._lacking = ()  # the next read waits for the copy again
             kind = RefusedError if isinstance(failure, RefusedError) else UnreachableError
             raise kind(f"the gateway's mappings can't be read: {failure}", hint=failure.hint)
+
+    def _follow_if_listed(self, age_s_max: float) -> None:
+        """Once the core lists the stream, wait until it is read, or for `timeout_s`.
+
+        Asking for the stream by name would be refused to older logins, and the core would log that.
+        """
+        if self._thread is None or not self._thread.is_alive():
+            if (now_s := time.monotonic()) - self._looked_s >= age_s_max:
+                self._looked_s = now_s
+                self._reader.discovery.list_streams()
+            if (stream := self._source(self._reader)) is not None:
+                self._stream = stream
+                self._start()
 
     def _source(self, reader: KafkaReader) -> str | None:
         listed = reader.discovery.listed
@@ -94,62 +98,69 @@ class MappingFollower:
         return source_among(listed, login_of(self._options).name() if has_copies else None)
 
     def _admit(self, events: list[Event]) -> bool:
-        """Wait until the login's copy has the mappings for these events, and give them to the events."""
-        if self._stream == MAPPINGS_STREAM:
-            return True
-        origins = {(event.edge, event.topic) for event in events}
-        patience_s = 0.0 if self._is_lacking and not self._is_required else min(self._options.timeout_s, _WAIT_S_MAX)
-        end_s = time.monotonic() + patience_s
+        """Give the newest mappings to events that have just arrived."""
+        self._follow_if_listed(NOTICED_S)
         with self._reading:
-            ticket = self._asked + 1
-            while (lacking := self._first_lacking(origins, ticket)) and time.monotonic() < end_s:
-                if self._reader.stop.is_set():
-                    return False
-                self._asked = ticket
-                self._reading.wait(_POLL_TIMEOUT_S)
+            if self._stream != MAPPINGS_STREAM:
+                self._await_copy({(event.edge, event.topic) for event in events})
             mappings = self._reader.mappings = self.mappings
+            is_held_back = self._is_required and self._obstacle()
         if events[0].mappings is not mappings:
             for event in events:
                 object.__setattr__(event, "mappings", mappings)  # nobody else has the event yet
-        if lacking:
-            problem = f"{self._stream} does not cover the topic {lacking[1][:200]!r} of the site {lacking[0]!r}"
-            self._lack = UnreachableError(problem, hint=_REPAIR_HINT)
-            if not self._is_lacking:
-                _log.warning("some of the gateway's mappings may be missing: %s; %s", problem, _REPAIR_HINT)
-            self.problem = f"{problem}; {_REPAIR_HINT}"
-        elif self._is_lacking and self._is_required:
-            self.problem = None
-        self._is_lacking = bool(lacking) or (self._is_lacking and not self._is_required)
-        return not (lacking and self._is_required)
+        return not is_held_back
 
-    def _first_lacking(self, origins: set[tuple[str, str]], ticket: int) -> tuple[str, str] | None:
+    def _await_copy(self, origins: Collection[tuple[str, str]]) -> None:
+        """Wait until the login's copy covers these sites and topics, unless the events get no values anyway."""
+        end_s, ticket = time.monotonic() + min(self._options.timeout_s, _WAIT_S_MAX), self._asked + 1
+        while not self._obstacle() and (origins := self._uncovered(origins, ticket)) and time.monotonic() < end_s:
+            if self._reader.stop.is_set():
+                break
+            self._asked = ticket
+            self._reading.wait(_POLL_TIMEOUT_S)
+        if len(self._lacking) < _LACKING_MAX:
+            self._lacking += self._uncovered(set(origins).difference(self._lacking), self._asked)
+        self._publish()
+
+    def _uncovered(self, origins: Collection[tuple[str, str]], ticket: int) -> tuple[tuple[str, str], ...]:
         """A copy does not record all topics of a crowded site. For those, it has only to be read to its present end."""
         if self._stream == MAPPINGS_STREAM:
-            return None
+            return ()
         if (copy := self._copy) is None or not self._is_at_end:
-            return min(origins)
+            return tuple(origins)
         crowded = copy.crowded if self._answered >= ticket else ()
-        return next((one for one in origins if not copy.knows(*one) and one[0] not in crowded), None)
+        return tuple(one for one in origins if not copy.knows(*one) and one[0] not in crowded)
+
+    def _obstacle(self) -> TidegateError | None:
+        """Return why no event can get its mappings now."""
+        # Nobody can change the mappings while their stream has no leader, so those that were read are still right.
+        if self._failure and (self._loaded is None or not isinstance(self._failure, UnreachableError)):
+            return self._failure
+        for site, topic in self._lacking:
+            problem = f"{self._stream} does not cover the topic {topic[:200]!r} of the site {site!r}"
+            return UnreachableError(problem, hint=_REPAIR_HINT)
+        return None
+
+    def _publish(self) -> None:
+        """Derive `mappings` and `problem` from the state."""
+        mappings, obstacle = self._loaded or None, self._obstacle()
+        if error := obstacle or self._failure:
+            outcome = "can't be read" if obstacle else "may be outdated"
+            problem = f"the gateway's mappings {outcome}: {error}" + (f"; {error.hint}" if error.hint else "")
+            mappings = TopicMappings(unknown={WHOLE_GATEWAY: problem}) if obstacle else mappings
+        else:
+            first, *others = mappings.unknown.values() if mappings and mappings.unknown else [""]
+            problem = first + (f"; `tidegate mapping list` shows {len(others):,} more" if others else "")
+        if problem and problem != self.problem and not self._reader.stop.is_set():
+            _log.warning("%s", problem)
+        if mappings is not self.mappings and mappings != self.mappings:
+            self.mappings = mappings
+        self.problem = problem or None
 
     def close(self) -> None:
         """Wait for the thread, which ends when the reader's `stop` is set."""
         if self._thread is not None:
             self._thread.join(_CLOSE_TIMEOUT_S)
-
-    def _look_if_due(self, *, is_idle: bool) -> None:
-        """List the streams. Asking for one by name would be refused to older logins, and the core would log that.
-
-        A node answers only after the Fetch that is waiting there. That wait is free for an idle reader of one node,
-        because the next event ends it. Otherwise it may delay events, so it counts as lost time.
-        """
-        discovery = self._reader.discovery
-        is_wait_free = is_idle and (discovery.nodes == 1 or self._is_required)
-        pause_s = max(_LOOK_INTERVAL_S, (self._look_cpu_s if is_wait_free else self._look_wall_s) / _LOOK_SHARE)
-        began_s, began_cpu_s = time.monotonic(), time.thread_time()
-        if began_s - self._looked_s >= pause_s + (0 if is_idle else _LOOK_INTERVAL_S / 2):
-            discovery.list_streams()
-            self._looked_s = time.monotonic()
-            self._look_wall_s, self._look_cpu_s = self._looked_s - began_s, time.thread_time() - began_cpu_s
 
     def _start(self) -> None:
         self._has_tried.clear()
@@ -158,7 +169,7 @@ class MappingFollower:
         core, timeout_s = self._options.core, self._options.timeout_s
         end_s = time.monotonic() + timeout_s
         while not self._has_tried.wait(_POLL_TIMEOUT_S) and not self._reader.stop.is_set():
-            with self._reporting:
+            with self._reading:  # so that a timeout can't overwrite a success that came just in time
                 if time.monotonic() > end_s and not self._has_tried.is_set():
                     silence = f"{core} did not deliver {self._stream} within {timeout_s:g} s"
                     self._fail(UnreachableError(silence, hint=_HEALTH_HINT))
@@ -192,7 +203,7 @@ class MappingFollower:
             if (source := self._source(reader)) is None and isinstance(error, UnknownStreamError):
                 self._reader.discovery.listed -= {self._stream, MAPPINGS_STREAM}
                 self._stream = MAPPINGS_STREAM
-                self._loaded(None, [])
+                self._load(TopicMappings())
             elif source is not None and source != self._stream:  # the operator has changed the login's rights
                 with self._reading:
                     self._stream, self._copy = source, None
@@ -221,35 +232,30 @@ class MappingFollower:
                 ticket, asked_ends = self._asked, {one: reader.latest(one) for one in reading.positions}
             is_changed |= bool(reading.events) or reader.skips.skipped_events != records.damaged
             is_placed = all(position >= 0 for position in reading.positions.values())
-            # Earlier versions of a mapping must not be applied on the way to the end.
-            is_at_end = not is_changed or (is_placed and all(at >= end for at, end in reader.ends().values()))
             with self._reading:
+                # Earlier versions of a mapping must not be applied on the way to the end.
+                is_at_end = not is_changed or (is_placed and all(at >= end for at, end in reader.ends().values()))
                 for record in reading.events:
                     records.take(record)
                 records.damaged = reader.skips.skipped_events
                 self._copy, self._is_at_end = records.copy if isinstance(records, CopiedRecords) else None, is_at_end
-                if is_changed and is_at_end:
-                    self._loaded(records.mappings() or None, records.problems())
-                    is_changed = False
                 if all(reading.positions.get(one, -1) >= end for one, end in asked_ends.items()):
                     self._answered = ticket
+                if is_at_end and (is_changed or self._lacking):
+                    self._load(records.mappings() if is_changed else self._loaded)
+                    is_changed = False
                 self._reading.notify_all()
 
-    def _loaded(self, mappings: TopicMappings | None, problems: list[str]) -> None:
-        if mappings != self.mappings:
-            self.mappings = mappings
-        more = f"; `tidegate mapping list` shows {len(problems) - 1:,} more" if len(problems) > 1 else ""
-        self._report(problems[0] + more if problems else None, None)
+    def _load(self, mappings: TopicMappings | None) -> None:
+        with self._reading:
+            self._lacking, self._failure = self._uncovered(self._lacking, self._asked), None
+            if mappings != self._loaded:
+                self._loaded = mappings
+            self._publish()
+            self._has_tried.set()
 
     def _fail(self, error: TidegateError) -> None:
-        outcome = "can't be read" if self.mappings is None else "may be outdated"
-        problem = f"the gateway's mappings {outcome}: {error}" + (f"; {error.hint}" if error.hint else "")
-        # Nobody can change the mappings while their stream has no leader, so those that were read are still right.
-        self._report(problem, None if self.mappings is not None and isinstance(error, UnreachableError) else error)
-
-    def _report(self, problem: str | None, failure: TidegateError | None) -> None:
-        with self._reporting:
-            if problem is not None and problem != self.problem and not self._reader.stop.is_set():
-                _log.warning("%s", problem)
-            self.problem, self._failure = problem, None if failure is None else detached(failure)
+        with self._reading:
+            self._failure = detached(error)
+            self._publish()
             self._has_tried.set()

@@ -35,7 +35,6 @@ class StreamDiscovery:
         """The streams that have not been seen yet, and whose creation the reader waits for."""
         self.listed: frozenset[str] = frozenset()
         """All streams that the core showed this client when it was last asked."""
-        self.nodes = 0
         self._client = client
         self._options = options
         self._identity = identity
@@ -93,7 +92,7 @@ class StreamDiscovery:
 
     def _list_topics(self, timeout_s: float) -> dict[str, Any]:
         cluster = self._client.list_topics(timeout=timeout_s)
-        self.listed, self.nodes = frozenset(cluster.topics), len(cluster.brokers)
+        self.listed = frozenset(cluster.topics)
         return dict(cluster.topics)
 
     def awaits_only_side_streams(self) -> bool:

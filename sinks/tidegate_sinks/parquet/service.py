@@ -20,6 +20,7 @@ async def run(settings: ParquetSettings) -> None:
         settings,
         target,
         reads_values=settings.values,
+        waits_for_mappings=settings.values,
         defaults_to_all=target.copies_all_streams,
         disk=DiskWatch(target, settings.disk_free_bytes_min),
     )

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Final
 
 from tidegate.errors import RefusedError
-from tidegate.mapping_store import read_mapping_records, read_mappings
+from tidegate.mapping_store import read_mappings
 from tidegate_runtime.tasks import first_of
 from tidegate_runtime.writes import Write, note_write
 from tidegate_sinks.disk_watch import DiskWatch
@@ -103,12 +103,12 @@ async def remap(settings: PostgresSettings, selection: Selection, *, is_dry_run:
     Raises:
         TidegateError: the mappings can't be read, or the database fails.
     """
-    records = await read_mapping_records(",".join(settings.core), settings.login())
-    if problems := records.problems():
-        raise RefusedError("nothing was changed, because not all mappings can be read", hint=problems[0])
+    mappings = await read_mappings(",".join(settings.core), settings.login())
+    for problem in mappings.unknown.values():
+        raise RefusedError("nothing was changed, because not all mappings can be read", hint=problem)
     if not is_dry_run:
         note_write(Write.NOT_REPEATED)
-    return await replace_values(settings, records.for_stored_events(), selection, is_dry_run=is_dry_run, show=show)
+    return await replace_values(settings, mappings, selection, is_dry_run=is_dry_run, show=show)
 
 
 async def retry(settings: PostgresSettings) -> Counts:

@@ -12,6 +12,7 @@ from tests.support.markdown import manual, programs_of
 from tests.support.ports import free_port
 from tidegate import Login
 from tidegate.reading import mapping_follower
+from tidegate_admin.mappings import changes
 from tidegate_wire.mappings import MAPPINGS_STREAM, READERS_STREAM
 
 _REMOVAL = manual("data/mappings", "Remove a mapping")
@@ -58,8 +59,8 @@ def running(tmp_path_factory):
 
 @pytest.fixture
 def office(running, monkeypatch):
-    monkeypatch.setattr(mapping_follower, "_LOOK_INTERVAL_S", 0.2)
-    monkeypatch.setattr(mapping_follower, "_LOOK_SHARE", 1)
+    for module in (mapping_follower, changes):
+        monkeypatch.setattr(module, "NOTICED_S", 0.2)
     monkeypatch.setattr(mapping_follower, "_RETRY_S", 0.2)
     yield running
     for stream in running.core.producer().list_topics(timeout=10).topics:

@@ -49,6 +49,7 @@ __all__ = [
     "read_values",
     "unread_numbers",
     "values_of",
+    "why_withheld",
 ]
 
 _FLAT_STARTS: Final = frozenset(b"{-0123456789")
@@ -64,8 +65,18 @@ def values_of(event: Event, *, values_max: int = VALUES_MAX) -> list[Value]:
     return read_values(event, values_max=values_max).values
 
 
+def why_withheld(event: Event) -> str | None:
+    """Return why an event has no values, if its reader could not get a mapping that may apply to it."""
+    mappings = event.mappings
+    return mappings.why_unknown(event.topic) if mappings is not None and mappings.unknown else None
+
+
 def read_values(event: Event, *, values_max: int = VALUES_MAX) -> PayloadValues:
     """Return the values as `values_of` does, with the payload's problems and the sensor that it names."""
+    if event.mappings is not None and (why := why_withheld(event)):
+        withheld = PayloadValues([])
+        withheld.problems = (Problem("mapping", f"The event has no values, because {why}."),)
+        return withheld
     mapping = event.mapping
     rules = None if mapping is None or mapping.only_names else mapping
     payload, document = event.payload, NOTHING

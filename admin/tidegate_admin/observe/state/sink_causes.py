@@ -33,7 +33,7 @@ _HEADLINES: Final = {
     "layout": "has values that are not in the chosen layout",
     "replication": "has tables that can't be replicated",
     "erase_fails": "may hold readings that were erased",
-    sink_report.MAPPINGS_UNREAD: "does not apply all mappings",
+    sink_report.MAPPINGS_UNREAD: "lacks mappings, and derives the values later",
 }
 """By the kind of notice. Any other kind is a problem with a payload."""
 _NEXT_STEPS: Final = {
