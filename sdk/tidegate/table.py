@@ -7,7 +7,6 @@ from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import replace
 from functools import partial
-from operator import attrgetter
 from typing import Any, Final, Self, Unpack
 from weakref import WeakKeyDictionary, ref
 
@@ -20,7 +19,6 @@ from tidegate_values.event import Event, has_site_key
 from tidegate_wire.uplink.event import HEADER_EDGE
 from tidegate_wire.uplink.latest import STREAM_LENGTH_MAX, latest_stream
 
-_DEVICE: Final = attrgetter("device")
 _NOT_FOR_TABLES: Final = frozenset({"group", "start", "auto_commit", "until_end", "on_rewind", "completeness"})
 
 _RETRY_S: Final = 5.0
@@ -86,18 +84,20 @@ class Table(Mapping[Any, Event]):
             await machines.changed()
     ```
 
-    A tombstone removes its key. Of two events with one key in different partitions (a device that was moved to
-    another edge) the one that was received later wins. If reading the stream fails, every access raises that error,
-    so that stale values are never returned as current. If the core loses events that the table has read, the table
-    reads the stream again, and then replaces its content.
+    A key is the device's name. If several sites have a device of that name, their keys are `SITE/DEVICE`, and the name
+    alone is no key. `table[site, device]` works in both cases.
+
+    A tombstone removes its key. Of two events with one key in different partitions, the one that was received later
+    wins. If reading the stream fails, every access raises that error, so that stale values are never returned as
+    current. If the core loses events that the table has read, the table reads the stream again, and then replaces its
+    content.
 
     While an edge drains the backlog of a stream with `latest = true`, the table has the copies of the newest events
     that the edge sends ahead. Their `partition` and `offset` are -1 until the events themselves arrive.
 
     Args:
         stream: The stream's name; it need not be compacted.
-        key: Returns an event's key. The default is the device's name, which merges devices of the same name at
-            different sites, with a warning. `lambda event: event.device_id` keeps them apart.
+        key: Returns an event's key, in place of the default. `lambda event: event.device` merges the sites.
         keys_max: How many keys are held in memory at most.
         latest: Whether to use those copies. A client that may not read the side stream works without them.
         **options: The arguments of `Consumer`, such as `core`, except for a group, a start or an end.
@@ -111,7 +111,7 @@ class Table(Mapping[Any, Event]):
         self,
         stream: str,
         *,
-        key: Callable[[Event], Hashable] = _DEVICE,
+        key: Callable[[Event], Hashable] | None = None,
         keys_max: int = 1_000_000,
         latest: bool = True,
         **options: Unpack[_Options],
@@ -125,9 +125,11 @@ class Table(Mapping[Any, Event]):
         options["mappings"] = "ignored"  # the copies get those of the stream's own consumer
         self._copies = partial(Consumer, latest_stream(stream), **options)
         self._uses_copies = latest and len(stream) <= STREAM_LENGTH_MAX and not stream.startswith(("tidegate.", "__"))
-        self._key = key
+        self._key = key or self._device_key
         self._keys_max = keys_max
-        self._warns_of_merging = key is _DEVICE
+        self._has_device_keys = key is None
+        self._sites: dict[str, set[str]] = {}
+        """The sites of each name that several of them have."""
         self._has_site_keys = False
         self._last: dict[Hashable, Event] = {}
         self._newest: Consumer | None = None
@@ -189,9 +191,9 @@ class Table(Mapping[Any, Event]):
                 async with self._consumer(start=start, on_rewind=_start_over) as consumer:
                     self._newest = consumer
                     async for event in consumer:
-                        key = self._file(event, self._last)
-                        if self._last[key].deleted:
-                            del self._last[key]
+                        for key in self._file(event, self._last):
+                            if self._last[key].deleted:
+                                del self._last[key]
                         self._changes.add()
             start = await self._load(Consumer.batches)
             self._last = {key: event for key, event in self._last.items() if not event.deleted}
@@ -225,27 +227,35 @@ class Table(Mapping[Any, Event]):
             self._uses_copies = False
         return {}
 
-    def _file(self, event: Event, last: dict[Hashable, Event]) -> Hashable:
+    def _device_key(self, event: Event) -> str:
+        return str(event.device_id) if event.device in self._sites else event.device
+
+    def _file(self, event: Event, last: dict[Hashable, Event]) -> list[Hashable]:
+        """Return the keys that the event is about. A tombstone without a site deletes its name at all sites."""
         self._has_site_keys = self._has_site_keys or has_site_key(event)
         if self._has_site_keys and event.deleted and not event.edge:
             event = self._tombstone_of_device(event, last)
-        key = self._key(event)
-        known = last.get(key)
-        if known is None and len(last) >= self._keys_max:
-            raise ConfigError(f"{event.stream} has more than {self._keys_max:,} keys", hint="raise keys_max")
-        if self._warns_of_merging and known is not None and known.edge and event.edge not in ("", known.edge):
-            self._warns_of_merging = False
-            _log.warning(
-                "the table of %s merges the devices named %r at the edges %r and %r, and keeps only the later event; "
-                "to keep sites apart, use Table(..., key=lambda event: event.device_id)",
-                event.stream,
-                event.device,
-                known.edge,
-                event.edge,
-            )
-        if known is None or _is_later(event, known):
-            last[key] = event
-        return key
+        if self._has_device_keys and event.edge:
+            self._tell_apart(event, last)
+        sites = self._sites.get(event.device, ()) if event.deleted and not event.edge else ()
+        keys = [self._key(event), *(f"{site}/{event.device}" for site in sites)]
+        for key in keys:
+            known = last.get(key)
+            if known is None and len(last) >= self._keys_max:
+                raise ConfigError(f"{event.stream} has more than {self._keys_max:,} keys", hint="raise keys_max")
+            if known is None or _is_later(event, known):
+                last[key] = event
+        return keys
+
+    def _tell_apart(self, event: Event, last: dict[Hashable, Event]) -> None:
+        """If another site's device has the event's key, give both of them keys with their sites."""
+        known = last.get(key := self._device_key(event))
+        if known is not None and known.edge and (known.edge != event.edge or known.device != event.device):
+            self._sites.setdefault(event.device, set())
+            self._sites.setdefault(known.device, set())
+            self._file(last.pop(key), last)
+        if event.device in self._sites:
+            self._sites[event.device].add(event.edge)
 
     def _tombstone_of_device(self, tombstone: Event, last: dict[Hashable, Event]) -> Event:
         """No edge writes tombstones, so only the event that one deletes can show that its key is `EDGE/DEVICE`."""
@@ -267,7 +277,15 @@ class Table(Mapping[Any, Event]):
         return self._last
 
     def __getitem__(self, key: Hashable) -> Event:
-        event = self._last[key] = self._mapped(self._current()[key])
+        last = self._current()
+        if self._has_device_keys and isinstance(key, tuple):
+            event = self["/".join(key) if key[-1] in self._sites else key[-1]]
+            if event.device_id != key:
+                raise KeyError(key)
+            return event
+        if key in self._sites and key not in last:
+            raise KeyError(f"several sites have the device {key!r}: use table[site, device]")
+        event = last[key] = self._mapped(last[key])
         return event
 
     def __iter__(self) -> Iterator[Any]:

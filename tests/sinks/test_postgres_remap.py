@@ -183,7 +183,7 @@ async def test_a_readers_copy_that_may_lack_a_topics_mapping_changes_no_value(ds
     await write(dsn, events, scaled)
     copy = MappingCopy()
     copy.take(json.dumps(["topic", events[0].edge, "recent"]).encode(), b"1")
-    narrow = CopiedMappings([TopicMapping.parse({"topic": "recent", "fields": [{"name": "c", "scale": 3}]})], copy)
+    narrow = CopiedMappings(mapped(topic="recent", fields=[{"name": "c", "scale": 3}]), copy)
 
     async def remap_narrowly(selection):
         await replace_values(settings_of(dsn), narrow, selection, is_dry_run=False, show=lambda *_: None)

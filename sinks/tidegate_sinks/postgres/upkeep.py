@@ -32,6 +32,7 @@ from tidegate_sinks.postgres.tables.definitions import (
 from tidegate_sinks.postgres.tables.marker import Marker
 from tidegate_sinks.postgres.tables.schema import SET_REPLICA_IDENTITIES, Schema
 from tidegate_sinks.postgres.turns import turn
+from tidegate_sinks.postgres.values.deferral import defer_withheld
 from tidegate_sinks.postgres.values.earlier_values import DELETE_OLD_MAPPINGS
 from tidegate_sinks.postgres.values.hosts import DELETE_UNUSED_HISTORIES
 from tidegate_sinks.postgres.values.packing import Packing
@@ -53,21 +54,24 @@ RESTART_SCAN: Final = """
 """
 
 _PAGE: Final = f"""
-    SELECT {STORED_COLUMNS}, to_json(event_time) #>> '{{{{}}}}' FROM (
+    SELECT {STORED_COLUMNS}, content_type, client_id, to_json(event_time) #>> '{{{{}}}}' FROM (
         SELECT *, sum(octet_length(payload)) OVER (ORDER BY event_time, id) - octet_length(payload) AS earlier_bytes
-        FROM (SOURCE ORDER BY event_time, id LIMIT $1::integer) AS page
+        FROM (SOURCE LIMIT $1::integer) AS page
     ) AS sized WHERE earlier_bytes < {_PAGE_BYTES} ORDER BY event_time, id
 """
 _SCANNED_PAGE: Final = _PAGE.replace(
     "SOURCE",
-    """SELECT {columns} FROM {events}
-    WHERE event_time >= $2::text::timestamptz AND (event_time, id) > ($2::text::timestamptz, $3::text)""",
+    """SELECT {columns}, NULL AS content_type, NULL AS client_id FROM {events}
+    WHERE event_time >= $2::text::timestamptz AND (event_time, id) > ($2::text::timestamptz, $3::text)
+    ORDER BY event_time, id""",
 )
 _PENDING_PAGE: Final = _PAGE.replace(
     "SOURCE",
-    """SELECT e.* FROM {pending} AS p,
-    LATERAL (SELECT {columns} FROM {events} WHERE event_time = p.event_time AND id = p.id LIMIT 1) AS e""",
-).replace("AS e ORDER BY event_time, id", "AS e ORDER BY p.event_time, p.id")
+    """SELECT e.*, content_type, client_id FROM {pending} AS p,
+    LATERAL (SELECT {columns} FROM {events} WHERE event_time = p.event_time AND id = p.id LIMIT 1) AS e
+    WHERE (p.event_time, p.id) > ($2::text::timestamptz, $3::text) ORDER BY p.event_time, p.id""",
+)
+_START: Final = "-infinity", ""
 _READ_SCAN: Final = "SELECT to_json(scan_time) #>> '{{}}', scan_id FROM {state} WHERE scan_time IS NOT NULL"
 _STORE_SCAN: Final = "UPDATE {state} SET scan_time = $1::text::timestamptz, scan_id = $2::text"
 _DEQUEUE: Final = """
@@ -105,6 +109,8 @@ class Upkeep:
         self._mappings = TopicMappings()
         self._mappings_due_s = 0.0
         self._has_left_out = False
+        self._pending_after = _START
+        """The pending events up to here still lacked their mappings when they were last tried."""
         self._settings = settings
         self._database = Database(settings)
         self._schema = Schema(settings.table)
@@ -148,6 +154,7 @@ class Upkeep:
         """Do all that is due. Return False if the tables can't be used yet."""
         if await self._attempt(self._add_trigger) is None:
             return False
+        self._pending_after = _START
         steps = [self._restrict_functions, self._set_replica_identities, self._add_values]
         steps.append(self._summarize if summarizes else self._follow_gaps)
         for step in (*steps, self._replace_views, self._review_problems):
@@ -257,7 +264,9 @@ class Upkeep:
     async def _refresh_mappings(self) -> None:
         """Call this outside any transaction. If the core does not answer, no event is read without its mapping."""
         if time.monotonic() >= self._mappings_due_s:
-            self._mappings = await self._read_mappings()
+            if (mappings := await self._read_mappings()) != self._mappings:
+                self._pending_after = _START
+            self._mappings = mappings
             self._mappings_due_s = time.monotonic() + _MAPPINGS_AGE_S_MAX
 
     async def _scan_page(self, connection: Connection) -> str | None:
@@ -265,7 +274,7 @@ class Upkeep:
         async with turn(connection, self._schema):
             if not (position := await fetch(connection, self._statement(_READ_SCAN))):
                 return None
-            rows = await self._write_page(connection, _SCANNED_PAGE, *position[0])
+            rows, _ = await self._write_page(connection, _SCANNED_PAGE, *position[0])
             is_last = len(rows) < PAGE_EVENTS and sum(len(row[3]) for row in rows) < _PAGE_BYTES
             reached, last_id = (None, "") if is_last else (rows[-1][-1], rows[-1][0])
             await connection.execute(self._statement(_STORE_SCAN), [reached, last_id])
@@ -278,27 +287,35 @@ class Upkeep:
         async with turn(connection, self._schema):
             if not await fetch(connection, self._statement("SELECT 1 FROM {pending} LIMIT 1")):
                 return False
-            if rows := await self._write_page(connection, _PENDING_PAGE):
-                await connection.execute(self._statement(_DEQUEUE), [[row[at] for row in rows] for at in (-1, 0)])
-            else:
+            rows, done = await self._write_page(connection, _PENDING_PAGE, *self._pending_after)
+            if rows:
+                keys = [[row[at] for row in rows if row[0] in done] for at in (-1, 0)]
+                await connection.execute(self._statement(_DEQUEUE), keys)
+            elif self._pending_after == _START:
                 await connection.execute(self._statement(_DEQUEUE_DELETED))
+        if any(row[0] not in done for row in rows):
+            self._pending_after = rows[-1][-1], rows[-1][0]
         return bool(rows)
 
-    async def _write_page(self, connection: Connection, template: str, *position: str) -> list[tuple[Any, ...]]:
+    async def _write_page(
+        self, connection: Connection, template: str, *position: str
+    ) -> tuple[list[tuple[Any, ...]], set[str]]:
+        """Return the rows of a page, and the ids of those that now have their values."""
         rows = await fetch(connection, self._statement(template), PAGE_EVENTS, *position)
         await connection.execute("SET LOCAL lock_timeout = '30s'")  # a writer may hold an hour
         await self._ledger.refresh(connection)
-        await self._values.write(connection, list(self._readable(rows)), expects_duplicates=True)
-        return rows
+        events = await defer_withheld(connection, self._schema, list(self._readable(rows)))
+        await self._values.write(connection, events, expects_duplicates=True)
+        return rows, {event.id for event in events}
 
     def _readable(self, rows: Iterable[tuple[Any, ...]]) -> Iterator[StoredEvent]:
         """An event whose mapping this login may lack keeps the values that it has, and holds no other event up."""
         for row in rows:
             try:
-                yield StoredEvent.from_row(row, self._mappings)
+                yield StoredEvent.from_row(row, self._mappings, *row[-3:-1])
             except RefusedError as error:
                 if not self._has_left_out:
-                    hint = "if such events lack values, run `remap` with the login of a reader with --all-sites"
+                    hint = "run `tidegate reader repair`, or give the sink the login of a reader with --all-sites"
                     _log.warning("sink_events_not_read_again", reason=str(error), hint=hint)
                 self._has_left_out = True
 

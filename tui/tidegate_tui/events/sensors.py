@@ -13,7 +13,7 @@ from tidegate_tui.events.fields import TEXT_CHARS_MAX, Scalar, is_withheld, labe
 from tidegate_values import sensors as sdk
 from tidegate_values.event import Event
 from tidegate_values.mapping_fields import Kind
-from tidegate_values.payloads import WHOLE_PAYLOAD, PayloadValues, Value
+from tidegate_values.payloads import WHOLE_PAYLOAD, PayloadValues, Value, why_withheld
 from tidegate_values.sensors.sender import ANY_TOPIC, Sender
 from tidegate_wire.uplink.latest import LATEST_PREFIX
 
@@ -25,6 +25,7 @@ NAME_CHARS_MAX: Final = 1_024
 """The limit on all names in a sensor's key together. It keeps the memory of a sensor bounded."""
 FUTURE_MS_MAX: Final = 60_000
 """A reading that is dated further ahead comes from a wrong clock. It must not outrank or push out other readings."""
+_NO_MAPPING: Final = "mappings unreadable"
 WITHHELD_FIELD: Final = "(withheld)"
 """The field of the row that stands for a topic's missing numbers."""
 
@@ -170,10 +171,12 @@ class SensorIndex:
 
     def _note_withheld(self, key: SensorKey, event: Event, found: PayloadValues, arrival: Arrival) -> None:
         """Keep a row for a topic whose numbers are left out, until a mapping has changed that."""
-        if is_withheld(found):
+        if why_withheld(event):
+            self._put(key, event, _NO_MAPPING, None, arrival)
+        elif is_withheld(found):
             is_ambiguous = any(problem.kind == "ambiguous" for problem in found.problems)
             self._put(key, event, "ambiguous" if is_ambiguous else "no fit", None, arrival)
-        elif found.is_mapped:
+        elif found.is_mapped or (key in self._sensors and self._sensors[key].value == _NO_MAPPING):
             self._sensors.pop(key, None)
 
     def _put(

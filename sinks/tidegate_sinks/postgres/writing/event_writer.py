@@ -31,6 +31,7 @@ from tidegate_sinks.postgres.stored_event import STORED_COLUMNS, as_stored, in_m
 from tidegate_sinks.postgres.tables.locks import SERIES_LOCK
 from tidegate_sinks.postgres.tables.marker import Marker
 from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_sinks.postgres.values.deferral import defer_withheld
 from tidegate_sinks.postgres.values.problems import record_problem
 from tidegate_sinks.postgres.values.value_writer import ValueWriter
 from tidegate_sinks.postgres.writing.batch_limit import BatchLimit
@@ -145,7 +146,7 @@ class EventWriter:
                 inserted += count
                 stored += held
         if stored:
-            light = await self._without_heavy(connection, stored)
+            light = await self._without_heavy(connection, await defer_withheld(connection, self._schema, stored))
             had_values = await self._values.write(
                 connection, light, parsed, store_copied, expects_duplicates=not can_copy, is_retry=is_retry
             )
