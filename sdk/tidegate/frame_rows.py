@@ -13,11 +13,10 @@ from tidegate.errors import ConfigError
 from tidegate_values.counters import increases
 from tidegate_values.event import Event, event_id, origin_and_position
 from tidegate_values.mapping_fields import ALWAYS_MS, Meaning
-from tidegate_values.mappings import TopicMappings
 from tidegate_values.payloads import PayloadValues, Value, read_values
 from tidegate_values.payloads.flat import FlatValues
 from tidegate_values.sensors import Sensor, Sensors
-from tidegate_values.sensors.sender import Sender, field_prefixes, node_topic, prefixes_in
+from tidegate_values.sensors.sender import Sender, node_topic, prefixes_in
 from tidegate_values.sensors.tracker import position_of
 from tidegate_wire.mqtt.errors import MalformedPacketError
 from tidegate_wire.mqtt.topics import check_topic_filter, filter_matches
@@ -137,7 +136,6 @@ class ValueRows(_Rows):
         self._positions: dict[int, int] = {}
         """The same by the `id` of those very objects, because a sensor is slow to hash."""
         self._chunk = ValueChunk()
-        self._mappings: TopicMappings | None = None
         self._count = 0
         """The rows before the current chunk."""
         self._counters: dict[tuple[object, ...], list[tuple[int, int, int, float, Meaning]]] = {}
@@ -170,7 +168,7 @@ class ValueRows(_Rows):
             numbers = list(compress(numbers, map(wanted.__contains__, members)))
             members = {name: raw for name, raw in members.items() if name in wanted}
         origin, at = origin_and_position(event)
-        sensors, key, self._mappings = self._sensors, (origin, found.source_fields[0], None, ALWAYS_MS), event.mappings
+        sensors, key = self._sensors, (origin, found.source_fields[0], None, ALWAYS_MS)
         sensor = sensors.cached(event, key) or sensors.add(key, Sender.of(event, found), ALWAYS_MS)
         sensors.note(sensor, event, found, at or position_of(event))
         if numbers:
@@ -184,7 +182,7 @@ class ValueRows(_Rows):
 
     def _add_values(self, event: Event, found: PayloadValues) -> None:
         chunk, period_ms, wanted, own_id = self._chunk, self._period_ms, self._wanted, event.id
-        runs, self._mappings = self._sensors.by_sensor(event, found), event.mappings
+        runs = self._sensors.by_sensor(event, found)
         if self._unseen or found.problems:
             self._note(event, found, runs)
         for sensor, values in runs:
@@ -218,10 +216,6 @@ class ValueRows(_Rows):
             row = self._count + len(self._chunk.names)
             sample = value.time_ms, event.receive_time_ms or 0, row, value.number, value.meaning
             self._counters.setdefault(key, []).append(sample)
-
-    def prefixes(self) -> list[str]:
-        """Return for each of `sensors` what its fields begin with."""
-        return field_prefixes(self.sensors, self._mappings)
 
     def increases(self) -> dict[int, float | None]:
         """Return by row how much a counter has grown since its previous sample."""

@@ -153,7 +153,8 @@ def _table_of_values(events: Iterable[Event], selection: Selection) -> Any:
         "topic": _texts([one.sender.topic for one in layout.sensors]),
         "sensor": _texts([one.label for one in layout.sensors]),
     }
-    prefixes, increases, start, batches = layout.prefixes(), layout.increases(), 0, []
+    prefixes = [one.field_prefix for one in layout.sensors]
+    increases, start, batches = layout.increases(), 0, []
     has_prefixes, prefixes = any(prefixes), _texts(prefixes)
     for columns in parts:
         sensors, names = columns["sensor"], columns["plain_field"]

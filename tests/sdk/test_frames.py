@@ -111,6 +111,17 @@ def test_topic_filters(topics, expected):
     assert list(to_pandas(events, topics=topics)["topic"]) == expected
 
 
+def test_a_field_is_the_same_whatever_else_was_read():
+    ids = "hub", "data", 1
+    events = [Event.of({"id": one, "c": 20}, device="hub", topic="line/1/hub/data") for one in ids]
+
+    def fields(some):
+        return to_arrow(some, rows="values", fields=["c"])["field"].to_pylist()
+
+    assert fields(events) == [fields([one])[0] for one in events] == ["c", "data/c", "1/c"]
+    assert fields([Event.of({"id": "probe-7", "c": 20}, device="esp", topic="freezers/probe-7")]) == ["c"]
+
+
 def test_two_sensors_never_share_a_device_and_field_even_across_chunks(monkeypatch):
     monkeypatch.setattr(frames, "_CHUNK_ROWS", 1)
     monkeypatch.setattr(frames, "_CHUNK_VALUE_ROWS", 1)
@@ -118,7 +129,7 @@ def test_two_sensors_never_share_a_device_and_field_even_across_chunks(monkeypat
     events = [Event.of({"model": "TH", "id": n, "c": n}, device=name) for name, n in (("x", 41), ("y", 5), ("x", 42))]
     events.append(Event.of([{"at": "a", "c": 1}, {"at": "b", "c": 2}], topic="list", mappings=mappings))
     rows = cells(to_arrow(events, rows="values", fields=["c"]), "device", "field", "value")
-    assert rows == [("x", "TH,41/c", 41), ("y", "c", 5), ("x", "TH,42/c", 42), ("a", "c", 1), ("b", "c", 2)]
+    assert rows == [("x", "TH,41/c", 41), ("y", "TH,5/c", 5), ("x", "TH,42/c", 42), ("a", "c", 1), ("b", "c", 2)]
     assert to_pandas(events, rows="values", fields=["TH,42/c", "b/c"])["value"].to_dict() == {0: 42, 1: 2}
 
 

@@ -82,13 +82,14 @@ def test_a_column_never_shows_one_sensors_number_for_another(caplog: pytest.LogC
     assert "ask for a field such as 'TH,42/c'" in caplog.text
 
 
-async def test_a_table_warns_once_when_it_merges_two_sites(core: Core, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_table_merges_two_sites_only_if_its_key_says_so(core: Core) -> None:
     stream, producer = core.new_stream(1), core.producer()
     for edge in (b"north", b"south", b"north"):
         producer.produce(stream, b"1", b"boiler", headers=[("edge", edge)])
     assert producer.flush(20) == 0
     async with Table(stream, core=core.address, key=lambda event: event.device_id) as apart:
         assert set(apart) == {("north", "boiler"), ("south", "boiler")}
-    async with Table(stream, core=core.address) as merged:
+    async with Table(stream, core=core.address) as by_default:
+        assert set(by_default) == {"north/boiler", "south/boiler"}
+    async with Table(stream, core=core.address, key=lambda event: event.device) as merged:
         assert list(merged) == ["boiler"]
-    assert caplog.text.count("event.device_id") == 1

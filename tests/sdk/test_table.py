@@ -74,3 +74,27 @@ async def test_a_device_keeps_its_entry_when_the_site_enters_the_key(core):
         assert payloads(table) == {"door": b"new", "shop/door": b"a user property"}
         assert table["door"].user_properties == [("a", ""), ("a", "")]
         assert table["shop/door"].user_properties == [("key-format", "edge/device")]
+
+
+async def test_a_name_that_a_second_site_begins_to_use_is_kept_apart(core):
+    def publish(site, *records):
+        put(core, stream, *records, headers=[("edge", site)])
+
+    stream = core.new_stream(partitions=1)
+    publish(b"north", ("freezer", b"-18"), ("door", b"shut"))
+    publish(b"east", ("south/freezer", b"a device with a slash"))
+    async with asyncio.timeout(40), Table(stream, core=core.address) as table:
+        assert (table["freezer"].payload, table["north", "freezer"].payload) == (b"-18", b"-18")
+        assert ("south", "freezer") not in table
+        publish(b"south", ("freezer", b"4"))
+        await table.changed()
+        others = {"door": b"shut", "east/south/freezer": b"a device with a slash"}
+        assert payloads(table) == {"north/freezer": b"-18", "south/freezer": b"4"} | others
+        assert table[table["south/freezer"].device_id].payload == b"4"
+        with pytest.raises(KeyError, match="several sites"):
+            table["freezer"]
+        put(core, stream, ("freezer", None))
+        await table.changed()
+        assert payloads(table) == others
+    async with Table(stream, core=core.address) as table:
+        assert payloads(table) == others

@@ -132,6 +132,16 @@ class Sensor(NamedTuple):
         """The device and the source."""
         return self.device, self.source
 
+    @property
+    def field_prefix(self) -> str:
+        """What stands before its fields in a frame: `SOURCE/`, unless the source only repeats the sender's name.
+
+        That name is the device if the topic has it, and otherwise the topic's last level. So only one source has it.
+        """
+        levels = self.sender.topic.split("/")
+        name = self.device if self.device in levels else levels[-1]
+        return "" if self.source in ("", name) else f"{self.source}/"
+
     def chosen_by(self, prefixes: AbstractSet[str]) -> set[str]:
         """Return those of the prefixes that choose this sensor: `SOURCE/`, `DEVICE/` or `DEVICE/SOURCE/`."""
         sender = self.sender
