@@ -249,10 +249,10 @@ class Table(Mapping[Any, Event]):
 
     def _tell_apart(self, event: Event, last: dict[Hashable, Event]) -> None:
         """If another site's device has the event's key, give both of them keys with their sites."""
-        known = last.get(key := self._device_key(event))
-        if known is not None and known.edge and (known.edge != event.edge or known.device != event.device):
-            self._sites.setdefault(event.device, set())
-            self._sites.setdefault(known.device, set())
+        while (known := last.get(key := self._device_key(event))) and known.edge and known.device_id != event.device_id:
+            if not (names := {event.device, known.device} - self._sites.keys()):
+                break
+            self._sites |= {name: set() for name in names}
             self._file(last.pop(key), last)
         if event.device in self._sites:
             self._sites[event.device].add(event.edge)

@@ -112,13 +112,13 @@ def test_topic_filters(topics, expected):
 
 
 def test_a_field_is_the_same_whatever_else_was_read():
-    ids = "hub", "data", 1
-    events = [Event.of({"id": one, "c": 20}, device="hub", topic="line/1/hub/data") for one in ids]
+    ids = "hub-7", "probe-3", 1
+    events = [Event.of({"sensor_id": one, "c": 20}, device="hub-7", topic="line/1/data") for one in ids]
 
     def fields(some):
         return to_arrow(some, rows="values", fields=["c"])["field"].to_pylist()
 
-    assert fields(events) == [fields([one])[0] for one in events] == ["c", "data/c", "1/c"]
+    assert fields(events) == [fields([one])[0] for one in events] == ["c", "probe-3/c", "1/c"]
     assert fields([Event.of({"id": "probe-7", "c": 20}, device="esp", topic="freezers/probe-7")]) == ["c"]
 
 

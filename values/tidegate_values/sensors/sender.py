@@ -134,13 +134,8 @@ class Sensor(NamedTuple):
 
     @property
     def field_prefix(self) -> str:
-        """What stands before its fields in a frame: `SOURCE/`, unless the source only repeats the sender's name.
-
-        That name is the device if the topic has it, and otherwise the topic's last level. So only one source has it.
-        """
-        levels = self.sender.topic.split("/")
-        name = self.device if self.device in levels else levels[-1]
-        return "" if self.source in ("", name) else f"{self.source}/"
+        """What stands before its fields in a frame: `SOURCE/`, unless that repeats its device or its topic's end."""
+        return "" if self.source in ("", self.device, self.sender.topic.rpartition("/")[2]) else f"{self.source}/"
 
     def chosen_by(self, prefixes: AbstractSet[str]) -> set[str]:
         """Return those of the prefixes that choose this sensor: `SOURCE/`, `DEVICE/` or `DEVICE/SOURCE/`."""
