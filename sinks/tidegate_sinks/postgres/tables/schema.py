@@ -39,7 +39,18 @@ VERSION: Final = 8
 SET_REPLICA_IDENTITIES: Final = "\nDO {set_replica_identities}"
 _MAKE_HYPERTABLE: Final = "\nDO {make_events_hypertable}"
 _MAKE_VALUES_HYPERTABLE: Final = "\nDO {make_values_hypertable}"
-_UPGRADE: Final = (*SUMMARY_UPGRADE, ADD_SENDERS, *MIGRATION, *ADD_FUNCTIONS, ADD_MARK_TRIGGERS, ADD_CLOSING_TRIGGERS)
+_ADD_HEADERS: Final = (
+    "\nALTER TABLE {pending} ADD COLUMN IF NOT EXISTS content_type text, ADD COLUMN IF NOT EXISTS client_id text"
+)
+_UPGRADE: Final = (
+    *SUMMARY_UPGRADE,
+    _ADD_HEADERS,
+    ADD_SENDERS,
+    *MIGRATION,
+    *ADD_FUNCTIONS,
+    ADD_MARK_TRIGGERS,
+    ADD_CLOSING_TRIGGERS,
+)
 _RELATIONS: Final = EVENT_TABLES | ADDED_TABLES | VIEWS
 _READ_BY_USERS: Final = ("events", "last", "rejected", "complete", "series", "values", *VIEWS)
 
