@@ -8,7 +8,6 @@ from tidegate import Event
 from tidegate_admin.fleet.sites.labels import Labels
 from tidegate_alarms.clocks import by_bridge_clock
 from tidegate_alarms.mutes import Retirement
-from tidegate_alarms.plan import with_doubts
 from tidegate_alarms.rule_set import RuleIndex
 from tidegate_alarms.rules import Rule
 from tidegate_alarms.series import Series
@@ -18,6 +17,7 @@ from tidegate_values.event import has_optional_headers, origin_and_position
 from tidegate_values.mapping_fields import ALWAYS_MS
 from tidegate_values.mappings import TopicMappings
 from tidegate_values.payloads import Value, read_values
+from tidegate_values.quality import with_doubts
 from tidegate_values.sensors import Doubt
 from tidegate_values.sensors.sender import runs_of
 

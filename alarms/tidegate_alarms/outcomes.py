@@ -206,8 +206,10 @@ def _row(site: SiteWatch, rule: Rule, series: Series) -> Row:
     return _guarded(site, rule, series) if rule.guard_rule else Row(rule, series)
 
 
-def _misfit(rule: Rule, series: Series) -> tuple[str, Mismatch]:
+def _misfit(rule: Rule, series: Series) -> tuple[str, Mismatch | None]:
     sent = f"it sends {quoted(series.raw)}"
+    if series.is_suspect:
+        return f"{sent}, which is probably no measurement", None
     if rule.within_ms and series.number is not None:
         return "it rises faster than the max_rate of its mapping", Mismatch.RATE
     if rule.state is None:

@@ -1,27 +1,19 @@
-"""Sums up the rules of one field, and says which values they can use. It does no I/O."""
+"""Sums up the rules of one field, and says which judged values they can use. It does no I/O."""
 
-import re
-from collections.abc import Sequence
 from dataclasses import dataclass
 from math import inf
 from typing import Final, NamedTuple
 
 from tidegate_alarms.rules import GuardRule, Rule
-from tidegate_alarms.states import Raw, is_placeholder
-from tidegate_values.payloads import WHOLE_PAYLOAD, PayloadValues, Value
-from tidegate_values.payloads.meanings import with_device
+from tidegate_alarms.states import Raw
+from tidegate_values.payloads import WHOLE_PAYLOAD, Value
+from tidegate_values.quality import Past, Suspect, has_numbers, is_placeholder, judge
 
 TEXT_CHARS_MAX: Final = 256
 NULL: Final = "it is null"
-_DOUBTFUL: Final = "its message says that the quality is bad; a mapping's quality or guess settles what that means"
+SUSPECT: Final = "it is probably no measurement"
+"""The flaw of a sample that counts only for the rules that heed it."""
 _QUOTED_CHARS_MAX: Final = 40
-ERROR_CODES: Final = frozenset({-127.0, -196.6, -327.68, -999.0, -999.9, -3276.8, -9999.0, -32768.0})
-"""What a DS18B20 and other probes send when they fail. To an upper limit, these look like a very cold freezer."""
-_JUMP_MIN: Final = 40
-"""Such a number is a measurement if the value before it was nearer than this."""
-_ERROR_WORD: Final = re.compile(
-    r"(?:(?:sensor|probe|read)[ _-]?)?(?:err|error|fault|fail|failed|failure|invalid|timeout)"
-)
 _AVAILABILITY: Final = frozenset({"online", "offline", "connected", "disconnected"})
 
 
@@ -33,6 +25,11 @@ class Sample(NamedTuple):
     number: float | None
     flaw: str = ""
     """Why the rules can't use it."""
+
+    @property
+    def is_usable(self) -> bool:
+        """Whether any rule can use it."""
+        return self.flaw in ("", SUSPECT)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -93,63 +90,39 @@ class Plan:
         """Whether any rule or guard needs the field."""
         return bool(self.rules or self.guards)
 
-    def flaw_of(self, value: Value, last_raw: Raw, last_number: float | None) -> str:
-        """Say why the rules can't use a value, if so, given the last usable one."""
-        raw, number = storable(value.raw), value.number
-        if value.quality != "good":
-            if number is None:
-                return f"it is {quoted(raw)}, whose quality is {value.quality}"
-            return "" if self.is_alarming(raw, number) else _DOUBTFUL
-        if raw is None:
-            return NULL
-        word, last_word = str(raw).strip().lower(), str(last_raw).strip().lower()
-        was_measured = last_number is not None and not last_word.isalpha()
-        if word in _AVAILABILITY and last_raw is not None and last_word not in _AVAILABILITY:
-            # It reads as 0 or 1, but so far this field was not about being online.
-            is_flawed: object = (self.needs_number or (self.states and number == 0)) and not any(
-                rule.names_any(_AVAILABILITY)
-                or (value.name == WHOLE_PAYLOAD and number == 0 and rule.is_alarming(raw, number, is_raised=False))
-                for rule in self.states
-            )
-        elif self.states and any(rule.lists(raw, number) for rule in self.states):
-            is_flawed = False
-        elif number is not None:
-            is_code = number in ERROR_CODES and (last_number is None or abs(number - last_number) > _JUMP_MIN)
-            is_flawed = self.limits and (
-                (is_code and not self.is_alarming(raw, number)) or (was_measured and word == "false")
-            )
-        elif is_placeholder(raw) or (raw == "" and self.needs_number):
-            is_flawed = True
-        else:
-            is_named = self.states or any(rule.field == value.name for rule in self.judging)
-            is_flawed = (is_named and _ERROR_WORD.fullmatch(word)) or (
-                was_measured and (self.limits or not self.states)
-            )
-        return f"it is {quoted(raw)}" if is_flawed else ""
+    def sample_of(self, given: Value, past: Past, last_raw: Raw) -> tuple[Sample, Past]:
+        """Return what the rules can make of a value, given the last usable one, and the field's next past."""
+        value, past = judge(given, past)
+        raw, is_suspect = storable(value.raw), isinstance(value, Suspect)
+        number = value.read_as if isinstance(value, Suspect) else value.number
+        if value.quality != "good" and not is_suspect:
+            flaw = f"it is {quoted(raw)}, whose quality is {value.quality}"
+        elif raw is None or self._is_about_link(given, last_raw):
+            flaw = f"it is {quoted(raw)}"
+        elif is_suspect and (has_numbers(past) or number is not None):
+            rules = self.limits + self.states or self.judging
+            flaw = SUSPECT if any(rule.heeds(raw, number) for rule in rules) else f"it is {quoted(raw)}"
+        else:  # a rule may know the other words of a switch
+            is_missing = is_placeholder(raw) or (raw == "" and self.needs_number)
+            flaw = f"it is {quoted(raw)}" if is_missing and not any(r.heeds(raw, number) for r in self.states) else ""
+        return Sample(value.time_ms, raw, number, flaw), past
+
+    def _is_about_link(self, value: Value, last_raw: Raw) -> bool:
+        """`offline` reads as 0. It is the state of a rule only if the rule or the field is about being online."""
+        word, last_word = str(storable(value.raw)).strip().lower(), str(last_raw).strip().lower()
+        if word not in _AVAILABILITY or last_raw is None or last_word in _AVAILABILITY:
+            return False
+        is_zero = value.number == 0
+        return bool(self.needs_number or (self.states and is_zero)) and not any(
+            rule.names_any(_AVAILABILITY)
+            or (value.name == WHOLE_PAYLOAD and is_zero and rule.is_alarming(value.raw, 0, is_raised=False))
+            for rule in self.states
+        )
 
     def is_alarming(self, raw: Raw, number: float | None) -> bool:
         """Whether a value meets the condition of any rule."""
         rules = (rule for rule in self.limits + self.states if not (rule.within_ms or isinstance(rule, GuardRule)))
         return any(rule.is_alarming(raw, number, is_raised=False) for rule in rules)
-
-
-def with_doubts(found: PayloadValues) -> Sequence[Value]:
-    """`"quality": "bad"` may describe the air or the probe. A number beside it can raise an alarm, and clears none."""
-    objects = tuple(
-        value.name[: -len("quality")]
-        for value in found.values
-        if value.name.rpartition(".")[2].lower() == "quality"
-        and isinstance(value.raw, str)
-        and value.raw.lower().startswith(("bad", "err", "invalid"))
-    )
-    if not objects or all(problem.kind != "hint" for problem in found.problems):
-        return found.values
-    return [
-        with_device(value._replace(quality="uncertain"), value.device)
-        if value.number is not None and value.name.startswith(objects)
-        else value
-        for value in found.values
-    ]
 
 
 def storable(raw: Raw) -> Raw:

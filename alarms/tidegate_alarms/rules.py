@@ -12,10 +12,11 @@ from tidegate.alarms import STATUS_RULE
 from tidegate_admin.fleet.sites.labels import Labels
 from tidegate_admin.settings.reader_settings import checked_topic_filter
 from tidegate_alarms.setting_types import Duration, LabelTable, Texts, duration_ms, sites_with
-from tidegate_alarms.states import Raw, is_placeholder, keys_of, kinds_of, listed, problem_of_states, state_key
+from tidegate_alarms.states import Raw, keys_of, kinds_of, listed, problem_of_states, state_key
 from tidegate_runtime.desired.scope import Match
 from tidegate_values.payloads import WHOLE_PAYLOAD
 from tidegate_values.payloads.scalars import number_of
+from tidegate_values.quality import is_placeholder, is_word
 
 
 class Guard(BaseModel):
@@ -213,9 +214,13 @@ class Rule(BaseModel):
         """Whether one of these lowercase words is among the alarming or the normal states."""
         return any(str(one).lower() in words for one in self._states + listed(self.normal))
 
-    def lists(self, raw: Raw, number: float | None) -> bool:
-        """Whether a value is among the alarming or the normal states."""
-        return self.is_alarming(raw, number, is_raised=False) or state_key(raw, number) in self._normal_keys
+    def heeds(self, raw: Raw, number: float | None) -> bool:
+        """Whether a value that is no measurement counts: it is a state that the rule lists, or a code that raises."""
+        verdict = self.is_alarming(raw, number, is_raised=False)
+        if self.state is not None:
+            return bool(verdict or (verdict is False and self.normal is not None and isinstance(raw, str)))
+        is_limit = not (self.within_ms or isinstance(self, GuardRule))
+        return verdict is not None and not is_word(raw) and bool(self.unchanged_for or (is_limit and verdict))
 
     def is_alarming(self, raw: Raw, number: float | None, *, is_raised: bool) -> bool | None:
         """Judge a value, or a counter's rise. Return None if it says nothing about the condition."""

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from math import inf
+from operator import itemgetter
 from typing import Annotated, Final
 
 from pydantic import Field
@@ -17,7 +18,7 @@ from tidegate_alarms.clocks import BACKFILL_MS, TOLERANCE_MS, Arrival, DeviceClo
 from tidegate_alarms.episodes import Change, Episode, Step, alarm_id, follow
 from tidegate_alarms.gaps import FORGOTTEN, HABIT_MAX, MISSING, REGULAR, SILENT, SILENT_MS_MIN, Gap, habit_after
 from tidegate_alarms.memory import RuleMemory, key_of
-from tidegate_alarms.plan import ERROR_CODES, NULL, Plan, Sample, storable
+from tidegate_alarms.plan import NULL, Plan, Sample, storable
 from tidegate_alarms.rises import Rise
 from tidegate_alarms.rules import GuardRule, Rule
 from tidegate_alarms.sensor_field import SensorField
@@ -26,6 +27,7 @@ from tidegate_alarms.uptime import Uptime
 from tidegate_values.mapping_fields import Meaning
 from tidegate_values.payloads import Value
 from tidegate_values.payloads.meanings import reading_of
+from tidegate_values.quality import Past, judge
 
 _PASSING_MS_MAX: Final = 60_000
 _PASSING_PARTS: Final = 30
@@ -39,6 +41,9 @@ class Series(SensorField):
 
     raw: Raw = None
     number: float | None = None
+    is_suspect: bool = False
+    """Whether that value is probably no measurement, so that only some rules heed it."""
+    past: Past = None
     unit: str | None = None
     time_ms: int = -1
     lag_ms: int = 0
@@ -103,7 +108,8 @@ class Series(SensorField):
     def take(self, values: list[Value], arrival: Arrival) -> list[Change] | None:
         """Take the values of one event. Return None if no timer can have become earlier."""
         if len(values) == 1 and not (self.episodes or self.gap or self.clock or self.skips or self.retired_ms):
-            position, (_, number, time_ms, quality, raw) = arrival.position, values[0][:5]
+            position, (value, past) = arrival.position, judge(values[0], self.past)
+            _, number, time_ms, quality, raw, _, _ = value
             heard_ms = position[0]
             plan, pause_ms, is_repeat = self.plan, heard_ms - self.arrived_ms, raw == self.raw
             if (  # the usual case: a normal value that is on time
@@ -114,14 +120,11 @@ class Series(SensorField):
                 and -TOLERANCE_MS <= heard_ms - time_ms <= TOLERANCE_MS
                 and quality == "good"
                 and self.heard_ms == self.arrived_ms
-                and not (arrival.is_will or self.is_passing)
-                and (
-                    (number and plan.low <= number <= plan.high and number not in ERROR_CODES)
-                    or (is_repeat and number == self.number)
-                )
+                and not (arrival.is_will or self.is_passing or self.is_suspect)
+                and ((number and plan.low <= number <= plan.high) or (is_repeat and number == self.number))
             ):
                 self.raw, self.number, self.time_ms, self.lag_ms = raw, number, time_ms, heard_ms - time_ms
-                self.position, self.heard_ms, self.arrived_ms = position, heard_ms, heard_ms
+                self.position, self.heard_ms, self.arrived_ms, self.past = position, heard_ms, heard_ms, past
                 if pause_ms > self.pause_ms:  # noqa: PLR1730 # `max` is slower
                     self.pause_ms = pause_ms
                 if self.habit < (HABIT_MAX if is_repeat else REGULAR):
@@ -171,6 +174,8 @@ class Series(SensorField):
     def resume(self, now_ms: int, edited_ms: int = 0) -> Iterator[Change]:
         """Continue under rules that may have changed at `edited_ms`. The site's time has reached `now_ms`."""
         before, self.episodes, self.arrived_ms = self.episodes, {}, self.arrived_ms or self.heard_ms
+        if self.past is None:  # the snapshots of version 0.6.0 have only the last usable value
+            _, self.past = judge(Value(self.name, self.number, self.time_ms, "good", self.raw), None)
         if self.memory and self.name:
             keys = set(map(key_of, self.plan.judging))
             self.memory = {key: one for key, one in self.memory.items() if key in keys} or None
@@ -180,7 +185,7 @@ class Series(SensorField):
             elif rule.is_deferred and rule.name in before:
                 self.remember(rule).edited_ms = max(now_ms, self.arrived_ms)
         for rule in self.plan.rules:
-            is_undecided = rule.is_deferred or (self.gap and self.gap.has_cancelled_clear)
+            is_undecided = rule.is_deferred or self.is_suspect or (self.gap and self.gap.has_cancelled_clear)
             last = (None, None) if is_undecided else (self.raw, self._number_for(rule))
             reached_ms = now_ms if rule.silent_ms else max(self.time_ms, now_ms - self.lag_ms)
             open_until_ms = edited_ms if rule.silent_ms else edited_ms - self.lag_ms
@@ -216,12 +221,12 @@ class Series(SensorField):
         return interval_ms
 
     def _take(self, values: Sequence[Value], arrival: Arrival, interval_ms: int) -> Iterator[Change]:
-        plan, heard_ms = self.plan, self.arrived_ms
-        samples = [
-            Sample(one.time_ms, storable(one.raw), one.number, plan.flaw_of(one, self.raw, self.number))
-            for one in (sorted(values, key=lambda value: value.time_ms) if len(values) > 1 else values)
-        ]
-        is_alive = not arrival.is_will and not all(one.flaw for one in samples)
+        plan, heard_ms, samples = self.plan, self.arrived_ms, []
+        for value in values:
+            sample, self.past = plan.sample_of(value, self.past, self.raw)
+            samples.append(sample)
+        samples.sort(key=itemgetter(0))
+        is_alive = not arrival.is_will and any(one.is_usable for one in samples)
         if self.retired_ms:
             if not is_alive or heard_ms <= self.retired_ms:
                 return
@@ -257,19 +262,20 @@ class Series(SensorField):
             memory.shift(placed.shift_ms, placed.after_ms)
         self.time_ms = placed.samples[-1].time_ms
         self.lag_ms = heard_ms - self.time_ms
-        for time_ms, raw, number, flaw in placed.samples:
+        for sample in placed.samples:
+            time_ms, raw, number, flaw = sample
             yield from self._reach(time_ms)
-            if not flaw:
+            if sample.is_usable:
                 self._note_habit(raw)
                 yield from self._end_gap(heard_ms)
-                self.raw, self.number = raw, number
+                self.raw, self.number, self.is_suspect = raw, number, bool(flaw)
                 for rule in self.plan.limits:
-                    if rule.within_ms and number is not None:
+                    if rule.within_ms and number is not None and not flaw:
                         memory = self.remember(rule)
                         memory.rise = memory.rise or Rise()
                         memory.rise.take(time_ms, number, meaning, rule.within_ms)
                 yield from self._judge(time_ms)
-        if flaw := placed.samples[-1].flaw:
+        if not sample.is_usable:
             yield from self._lack(MISSING if flaw == NULL and self._may_be_unset else flaw, interval_ms)
 
     @property
@@ -330,13 +336,16 @@ class Series(SensorField):
                 continue
             elif rule.unchanged_for:
                 is_raised = episode is not None and episode.raised_ms is not None
-                self.has_new_steps |= self.remember(rule).note_value(step, rule.lasts_ms, is_raised=is_raised)
+                if not self.is_suspect or (step.raises and not is_raised):  # a jump to an error code clears nothing
+                    self.has_new_steps |= self.remember(rule).note_value(step, rule.lasts_ms, is_raised=is_raised)
             else:
                 self.has_new_steps |= self.remember(rule).note(step if rule.is_deferred else Step(*step[:3]))
         yield from self._reach(time_ms)
 
     def step(self, rule: Rule, time_ms: int) -> Step:
         """Return what a rule about values makes of the last usable one."""
+        if self.is_suspect and not rule.heeds(self.raw, self.number):
+            return Step(time_ms, None, None, self.reading(rule))
         if rule.unchanged_for:
             return Step(time_ms, raises=True, holds=True, reading=self.reading(rule))
         raises = holds = rule.is_alarming(self.raw, number := self._number_for(rule), is_raised=False)

@@ -1,16 +1,10 @@
 """Compares the states that a rule lists with those that a sensor sends. It does no I/O."""
 
-from typing import Any, Final
+from typing import Any
 
 from tidegate_values.payloads.scalars import number_of
 
 Raw = bool | int | float | str | None
-_PLACEHOLDERS: Final = frozenset({"unavailable", "unknown", "undefined", "null", "n/a", "nan", "-nan", "not a number"})
-
-
-def is_placeholder(raw: Raw) -> bool:
-    """Whether a device sends this in place of a value that it does not have."""
-    return raw is None or (isinstance(raw, str) and raw.strip().lower() in _PLACEHOLDERS)
 
 
 def problem_of_states(state: object, others: object, name: str) -> str:

@@ -6,7 +6,7 @@ from itertools import product
 from typing import Final
 
 from tidegate_alarms.memory import key_of
-from tidegate_alarms.plan import quoted, storable
+from tidegate_alarms.plan import quoted
 from tidegate_alarms.rules import Rule
 from tidegate_alarms.series import Series
 from tidegate_values.payloads import Value
@@ -26,9 +26,11 @@ class WordsSeen:
         """Take the values of one message."""
         for series, values in grouped.items():
             for rule, value in product(series.plan.states, values):
-                raw, flaw = storable(value.raw), series.plan.flaw_of(value, series.raw, series.number)
+                sample, _ = series.plan.sample_of(value, series.past, series.raw)
+                _, raw, number, flaw = sample
+                is_judged = not flaw or (sample.is_usable and rule.heeds(raw, number))
                 counts = self._counts[
-                    key_of(rule), None if flaw else rule.is_alarming(raw, value.number, is_raised=False)
+                    key_of(rule), rule.is_alarming(raw, number, is_raised=False) if is_judged else None
                 ]
                 counts[word if (word := quoted(raw)) in counts or len(counts) < _WORDS_MAX else "others"] += 1
 

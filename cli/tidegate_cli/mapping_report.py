@@ -41,7 +41,7 @@ def _lines(preview: Preview, increases: Increases) -> list[str]:
         for value in values[:_ROWS_MAX]
     ]
     heading: tuple[str, ...] = ("device", "field", "value", "unit", "time", "quality")
-    declared = preview.declared()
+    declared = preview.judged
     if any(one.kind != "measurement" for one in declared):
         heading += ("kind",)
         rows = [(*row, _kind_text(one, rise)) for row, one, rise in zip(rows, declared, increases, strict=False)]
@@ -126,7 +126,7 @@ def _event_fields(preview: Preview, increases: Increases) -> dict[str, Any]:
                 "increase": increase,
             }
             for value, reason, label, declared, increase in zip(
-                preview.values, preview.reasons(), preview.labels, preview.declared(), increases, strict=True
+                preview.values, preview.reasons(), preview.labels, preview.judged, increases, strict=True
             )
         ],
         "unread": [{"path": one.path, "raw": _for_json(one.raw), "reason": one.reason} for one in preview.unread()],

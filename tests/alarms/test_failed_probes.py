@@ -176,3 +176,57 @@ def test_a_noisy_tasmota_probe_that_vanishes_is_reported_and_a_steady_shelly_is_
         rig.send(minute, {"Uptime": f"0T00:{minute}:00", "TempUnit": "C"} | probe)
         rig.send(minute, {"method": "NotifyStatus", "params": probe or {"total": 12.5}}, topic="freezers/shelly")
     assert rig.alarms() == rig.alarms(topic="freezers/1") == [(10, 25, None)]
+
+
+COLD = {"name": "cold", "topic": "freezers/+", "field": "celsius", "below": -30}
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize(("usual", "code", "fields"), [(-9, -127, []), (-90, -1270, [{"name": "*", "scale": 0.1}])])
+def test_an_error_code_raises_a_lower_limit_and_clears_no_upper_one(usual, code, fields, restarts):
+    rig = Rig(WARM, COLD, WARM | {"name": "stuck", "above": None, "for": None, "unchanged_for": "5m"})
+    for minute in range(30):
+        rig.advance(minute)
+        rig.send(minute, usual if minute < 15 else code, mappings=mappings_of(fields=fields))
+        if restarts:
+            rig.restart()
+    assert [rig.alarms(rule=one) for one in ("warm", "cold", "stuck")] == [
+        [(0, 10, None)],
+        [(15, 15, None)],
+        [(0, 5, None)],
+    ]
+    assert (rig.open(), rig.notices()) == (["cold", "stuck", "warm"], {})
+
+
+def test_a_probe_that_is_stuck_at_an_error_code_has_not_changed():
+    rig = Rig(WARM | {"above": None, "for": None, "unchanged_for": "5m"})
+    for minute in range(10):
+        rig.advance(minute)
+        rig.send(minute, -127 if minute else -20)
+    assert rig.alarms() == [(1, 6, None)]
+
+
+@pytest.mark.parametrize("word", [True, False, "ON", "off", "closed", "online"])
+@pytest.mark.parametrize("usual", [-20, 0, 1, 5])
+def test_a_word_in_place_of_a_number_neither_raises_nor_clears_a_limit(usual, word):
+    rig = Rig(COLD | {"name": "warm", "below": None, "above": 3 if usual > -20 else -15})
+    for minute in range(10):
+        rig.send(minute, {"celsius": word if minute > 2 else usual})
+    assert rig.open() == (["status", "warm"] if usual == 5 else ["status"])
+
+
+def test_a_word_that_one_rule_lists_clears_no_limit():
+    rig = Rig(COLD, COLD | {"name": "off", "below": None, "state": "OFF"})
+    for minute, raw in enumerate([-40, "OFF", "OFF"]):
+        rig.send(minute, {"celsius": raw})
+    assert rig.open() == ["cold", "off"]
+
+
+def test_a_snapshot_without_pasts_still_knows_that_a_field_has_sent_numbers():
+    rig = Rig(COLD)
+    rig.send(0, -40)
+    saved = rig.save().replace(b'"past":-40.0,', b"")
+    assert b"past" not in saved
+    rig.restart(saved=saved)
+    rig.send(1, {"celsius": "OFF"})
+    assert rig.open() == ["cold"]

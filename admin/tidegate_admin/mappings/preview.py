@@ -42,6 +42,8 @@ class Preview:
     mapping: TopicMapping | None
     values: list[Value]
     """If the previewed events of a topic come from several sensors, each name begins with its source."""
+    judged: list[Value]
+    """The same values with their own names, and with their `meaning`."""
     labels: list[str]
     """For each value, what tells its sensor from the others of its topic."""
     problems: tuple[Problem, ...]
@@ -55,13 +57,9 @@ class Preview:
         """Return the numbers of the payload that gave no value."""
         return unread_numbers(self.event)
 
-    def declared(self) -> list[Value]:
-        """Return the values as they were read, which still have their `meaning`."""
-        return read_values(self.event).values
-
     def reasons(self) -> list[str | None]:
         """Return for each value why it has no number, or None if it has one."""
-        return [_why_no_number(value) for value in self.declared()]
+        return [_why_no_number(value) for value in self.judged]
 
 
 def _why_no_number(value: Value) -> str | None:
@@ -81,7 +79,7 @@ def increases_of(previews: Sequence[Preview]) -> list[list[float | None]]:
     found: list[list[float | None]] = [[None] * len(one.values) for one in previews]
     counters: defaultdict[object, list[tuple[tuple[int, float, Meaning], int, int]]] = defaultdict(list)
     for event, one in enumerate(previews):
-        for index, (value, label) in enumerate(zip(one.declared(), one.labels, strict=True)):
+        for index, (value, label) in enumerate(zip(one.judged, one.labels, strict=True)):
             if value.meaning and value.kind == "counter" and value.number is not None:
                 key = one.event.edge, one.event.topic, label, value.name, value.unit
                 counters[key].append(((value.time_ms, value.number, value.meaning), event, index))
@@ -147,6 +145,7 @@ def preview(events: Sequence[Event], mappings: TopicMappings) -> list[Preview]:
                     with_device(value._replace(name=prefixes[sensor] + value.name), sensor.device or None)
                     for sensor, value in owned
                 ],
+                judged=[value for _, value in owned],
                 labels=[sensor.label for sensor, _ in owned],
                 problems=found.problems,
                 source=found.source,

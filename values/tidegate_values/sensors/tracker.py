@@ -11,6 +11,7 @@ from tidegate_values.payloads.clocks import Clocks
 from tidegate_values.sensors.advisor import Advisor, Position, put
 from tidegate_values.sensors.doubts import Doubt, about_joined_ids, about_joined_to_id, about_joined_words
 from tidegate_values.sensors.joined import Group, Joined, group_of
+from tidegate_values.sensors.pasts import Pasts
 from tidegate_values.sensors.sender import Sender, Sensor, path_of, runs_of
 
 DOUBT_MS: Final = 86_400_000
@@ -30,12 +31,14 @@ class Memory:
 
 
 class Sensors:
-    """Says which sensor each value belongs to. The answer depends only on the event and its mappings.
+    """Says which sensor each value belongs to, and tells failed probes from measurements.
+
+    The sensor depends only on the event and its mappings.
 
     ```python
-    found = read_values(event)
-    for value in found.values:
-        newest[sensors.identify(event, found, value.device, value.time_ms).key, value.name] = value.number
+    for sensor, values in sensors.by_sensor(event, read_values(event)):
+        for value in values:
+            newest[sensor.key, value.name] = value.number
     ```
     """
 
@@ -43,6 +46,7 @@ class Sensors:
         self.revision = 0
         """It grows whenever the mappings change. `sensor_of` then gives an earlier sender its new sensor."""
         self.advisor = Advisor()
+        self.pasts = Pasts()
         self._mappings: TopicMappings | None = None
         self._joined: dict[Group, tuple[Joined, dict[str, Any]]] = {}
         self._only_sources: dict[tuple[str, str], Sender] = {}
@@ -61,9 +65,12 @@ class Sensors:
         return self._identify(event, found, device, mapping.names_start_ms(event.edge, time_ms) if mapping else 0)
 
     def by_sensor(self, event: Event, found: PayloadValues) -> list[tuple[Sensor, Sequence[Value]]]:
-        """Return all values of an event in their order, in runs that each have one sensor."""
+        """Return an event's values in their order, in runs that each have one sensor.
+
+        A failed probe has no number here, and the quality `uncertain`. That depends on the events before this one.
+        """
         return [
-            (self._identify(event, found, device, time_ms), values)
+            (sensor := self._identify(event, found, device, time_ms), self.pasts.judged(sensor, values))
             for device, time_ms, values in runs_of(event, found.values)
             if values
         ]

@@ -1,0 +1,114 @@
+"""Tells a failed probe from a measurement, by what its field has sent before. It does no I/O.
+
+`judge` is a fold. A reader keeps one `Past` for each field of each sensor, and has no rule of its own.
+"""
+
+import re
+from collections.abc import Sequence
+from math import inf
+from typing import Final, Literal
+
+from tidegate_values.payloads import PayloadValues, Value
+from tidegate_values.payloads.meanings import InvalidValue, Raw
+from tidegate_values.payloads.scalars import number_and_unit_of, number_of
+
+Past = float | Literal["switch", "ended"] | None
+"""A field's last value if that was a measurement, or one of the two below. None if it has had only texts."""
+SWITCH: Final = "switch"
+"""The field has sent no number, but a boolean, a word such as ON, a declared state or a value that is not good."""
+ENDED: Final = "ended"
+"""The field has sent numbers, and its last value was no measurement."""
+
+_ERROR_CODES: Final = frozenset({-127, -196.6, -327.68, -999, -999.9, -3276.8, -9999, -32768})
+"""What a DS18B20 and other probes send when they fail. To an upper limit, these look like a very cold freezer."""
+_ERROR_CODE_MAX: Final = max(_ERROR_CODES)
+_STEP_MAX: Final = 40
+"""Such a number is a measurement if the measurement just before it was at most this far away."""
+_PLACEHOLDER: Final = re.compile(
+    r"unavailable|unknown|undefined|null|n/a|-?nan|not a number"
+    r"|(?:(?:sensor|probe|read)[ _-]?)?(?:err|error|fault|fail|failed|failure|invalid|timeout)"
+)
+
+
+class Suspect(InvalidValue):
+    """A value that is probably no measurement. Its quality is uncertain."""
+
+    read_as: float | None = None
+    """The number that it would have had, which may still raise an alarm."""
+
+
+def judge(value: Value, past: Past) -> tuple[Value, Past]:
+    """Return a value as it counts after its field's past, and the next past. A value that stands is the same object."""
+    number, raw = value.number, value.raw
+    if is_plain(raw, number):
+        return value, number
+    if value.quality != "good" or (value.kind == "state" and value.word) or (value.metric and isinstance(raw, str)):
+        return value, ENDED if has_numbers(past) or _as_sent(raw) is not None else SWITCH
+    if number is not None and not is_word(raw):
+        if _is_error_code(value, number, past):
+            return _suspect(value, "It is a known error code. If it is a reading, declare the field's min."), ENDED
+        return value, number
+    if has_numbers(past) or value.kind == "counter":
+        return _suspect(value, "It stands in place of a number. If the field is a state, declare kind=state."), ENDED
+    if number is None and past == SWITCH:
+        return _suspect(value, "It is neither on nor off. If it is a further state, declare kind=state."), SWITCH
+    return value, past if number is None else SWITCH
+
+
+def is_plain(raw: Raw, number: float | None) -> bool:
+    """Whether a value is a measurement after any past, which its number then replaces. Hot loops ask this first."""
+    return (type(raw) is float or type(raw) is int) and number is not None and raw > _ERROR_CODE_MAX + 1 < number
+
+
+def has_numbers(past: Past) -> bool:
+    """Whether the field has sent a number."""
+    return past not in {None, SWITCH}
+
+
+def is_word(raw: Raw) -> bool:
+    """Whether a value is a boolean or a word. Its number, if it has one, is then 0 or 1 before any scale."""
+    return isinstance(raw, bool) or (isinstance(raw, str) and raw.strip().isalpha())
+
+
+def is_placeholder(raw: Raw) -> bool:
+    """Whether a device sends this in place of a value that it does not have."""
+    return raw is None or (isinstance(raw, str) and _PLACEHOLDER.fullmatch(raw.strip().lower()) is not None)
+
+
+def with_doubts(found: PayloadValues) -> Sequence[Value]:
+    """Return the values for a reader that must not rely on a number beside `"quality": "bad"`.
+
+    That word may describe a workpiece or the probe. So the number is stored with a hint, but it clears no alarm.
+    """
+    objects = tuple(name[: -len("quality")] for name, raw in found.raw_items() if _is_bad_verdict(name, raw))
+    if not objects or all(problem.kind != "hint" for problem in found.problems):
+        return found.values
+    return [
+        _suspect(one, "") if one.number is not None and one.name.startswith(objects) else one for one in found.values
+    ]
+
+
+def _is_bad_verdict(name: str, raw: Raw) -> bool:
+    is_bad = isinstance(raw, str) and raw.lower().startswith(("bad", "err", "invalid"))
+    return is_bad and name.rpartition(".")[2].lower() == "quality"
+
+
+def _as_sent(raw: Raw) -> float | None:
+    return None if is_word(raw) else number_and_unit_of(raw)[0] if isinstance(raw, str) else number_of(raw)
+
+
+def _is_error_code(value: Value, number: float, past: Past) -> bool:
+    """A probe may send its code before or after the scale that a mapping undoes. A declared `min` settles it."""
+    steps = {number: float(_STEP_MAX)}
+    if meaning := value.meaning:
+        if meaning.min > -inf:
+            return False
+        steps.setdefault(_as_sent(value.raw) or 0, abs(meaning.converted(_STEP_MAX) - meaning.converted(0)))
+    distance = abs(number - past) if isinstance(past, float) else inf
+    return any(round(code, 2) in _ERROR_CODES and distance > step for code, step in steps.items())  # 32-bit floats
+
+
+def _suspect(value: Value, reason: str) -> Suspect:
+    suspect = Suspect(*value._replace(number=None, quality="uncertain"))
+    suspect.device, suspect.meaning, suspect.read_as, suspect.reason = value.device, value.meaning, value.number, reason
+    return suspect

@@ -1,0 +1,46 @@
+"""Keeps what `tidegate_values.quality` needs to know about each field, for a reader that stores nothing."""
+
+from collections.abc import Sequence
+from typing import Final
+
+from tidegate_values.payloads import Value
+from tidegate_values.payloads.flat import FlatValues
+from tidegate_values.quality import SWITCH, Past, is_plain, is_word, judge
+from tidegate_values.sensors.sender import Sensor, node_topic
+
+_FIELDS_MAX: Final = 1_000_000
+
+
+def key_of(sensor: Sensor) -> tuple[str, str, str]:
+    """Return whose past counts for a sensor's values. A Sparkplug B metric has one for its births and its data."""
+    return sensor.edge, node_topic(sensor.topic), sensor.label
+
+
+class Pasts:
+    """Keeps the pasts of a reader's fields in memory. When it is full, it starts anew."""
+
+    def __init__(self) -> None:
+        self._by_sensor: dict[tuple[str, str, str], dict[str, Past]] = {}
+        self._count = 0
+
+    def judged(self, sensor: Sensor, values: Sequence[Value]) -> list[Value]:
+        """Judge one sensor's values, in their order."""
+        pasts, judged = self._by_sensor.setdefault(key_of(sensor), {}), []
+        self._count -= len(pasts)
+        for value in values:
+            verdict, pasts[value.name] = judge(value, pasts.get(value.name))
+            judged.append(verdict)
+        self._count += len(pasts)
+        if self._count > _FIELDS_MAX:
+            self._by_sensor, self._count = {}, 0
+        return judged
+
+    def stand(self, sensor: Sensor, found: FlatValues) -> bool:
+        """Take columns whose values all stand, without the cost of their objects. After False, call `judged`."""
+        pasts = self._by_sensor.get(key_of(sensor), {})
+        for (name, raw), number in zip(found.members.items(), found.numbers, strict=True):
+            if (past := pasts.get(name)) is not None and is_plain(raw, number):
+                pasts[name] = number
+            elif not (past is None if number is None else past == SWITCH and is_word(raw)):
+                return False
+        return True
