@@ -230,3 +230,11 @@ def test_a_snapshot_without_pasts_still_knows_that_a_field_has_sent_numbers():
     rig.restart(saved=saved)
     rig.send(1, {"celsius": "OFF"})
     assert rig.open() == ["cold"]
+
+
+def test_a_word_among_numbered_states_is_a_failed_probe_unless_the_rule_lists_it():
+    rig = Rig(DOOR | {"state": [2, 3]}, DOOR | {"name": "wet", "state": "flood"})
+    for minute, raw in enumerate(["2", "flood", "false", "dry"]):
+        rig.send(minute, raw)
+    rig.advance(10)
+    assert rig.open() == ["door", "status", "wet"]

@@ -23,7 +23,6 @@ FIRST, SECOND = "rule:warm is not applied", "rule:warm is not applied (2)"
     ("rule", "alarming", "other", "why"),
     [
         (LEAK, True, "wet", "it sends 'wet', which can't be compared with true"),
-        (LEAK | {"state": [2, 3]}, 2, "flood", "it has no usable value: it is 'flood'"),
         (LEAK | {"state": "wet"}, "wet", True, "it sends true, which can't be compared with wet"),
         (LEAK | {"state": "wet"}, "wet", "-1", "it sends '-1', which can't be compared with wet"),
         (LEAK | {"state": "wet", "normal": "dry"}, "wet", "E01", "it sends 'E01', which the rule does not list"),

@@ -60,6 +60,11 @@ def is_plain(raw: Raw, number: float | None) -> bool:
     return (type(raw) is float or type(raw) is int) and number is not None and raw > _ERROR_CODE_MAX + 1 < number
 
 
+def changes_nothing(raw: Raw, number: float | None, past: Past) -> bool:
+    """Whether a good value that no mapping describes stands, and leaves the past as it is. This is a shortcut too."""
+    return past is None if number is None else past == SWITCH and is_word(raw)
+
+
 def has_numbers(past: Past) -> bool:
     """Whether the field has sent a number."""
     return past not in {None, SWITCH}

@@ -5,7 +5,7 @@ from typing import Final
 
 from tidegate_values.payloads import Value
 from tidegate_values.payloads.flat import FlatValues
-from tidegate_values.quality import SWITCH, Past, is_plain, is_word, judge
+from tidegate_values.quality import Past, changes_nothing, is_plain, judge
 from tidegate_values.sensors.sender import Sensor, node_topic
 
 _FIELDS_MAX: Final = 1_000_000
@@ -41,6 +41,6 @@ class Pasts:
         for (name, raw), number in zip(found.members.items(), found.numbers, strict=True):
             if (past := pasts.get(name)) is not None and is_plain(raw, number):
                 pasts[name] = number
-            elif not (past is None if number is None else past == SWITCH and is_word(raw)):
+            elif not changes_nothing(raw, number, past):
                 return False
         return True
