@@ -76,7 +76,8 @@ def test_a_meaning_applies_to_sparkplug_metrics():
 )
 def test_a_mapping_says_what_a_comma_marks(comma, numbers):
     found = read_values(EventFactory(comma=comma).send(a="1,125", b="1,25", c="1,234,567.5"))
-    assert ([one.number for one in found.values], found.problems) == (numbers, ())
+    assert [one.number for one in found.values] == numbers
+    assert [one.kind for one in found.problems] == ["malformed"] * (comma == "decimal")
 
 
 def test_a_field_meaning_does_not_make_readings_of_a_list_of_devices():

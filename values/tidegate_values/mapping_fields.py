@@ -8,7 +8,6 @@ from bisect import bisect_right
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
-from decimal import Decimal
 from fractions import Fraction
 from functools import lru_cache
 from typing import Annotated, Any, Final, Literal, NamedTuple, Self
@@ -16,16 +15,11 @@ from typing import Annotated, Any, Final, Literal, NamedTuple, Self
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, field_validator, model_validator
 
 from tidegate_values.durations import exact_duration_ms
+from tidegate_values.units import UNCHANGED, Conversion, conversion
 
 _REMEMBERED_FIELDS_MAX: Final = 20_000
 _REMEMBERED_SOURCE_CHARS_MAX: Final = 256
 _TEXT_CHARS_MAX: Final = 80
-_TO_CELSIUS: Final = {
-    **dict.fromkeys(("°C", "C", "Cel", "degC"), (Fraction(1), Fraction(0))),
-    **dict.fromkeys(("°F", "F", "degF"), (Fraction(5, 9), Fraction(-160, 9))),
-    "K": (Fraction(1), Fraction("-273.15")),
-}
-"""The scale and the offset that turn each unit into °C."""
 _SECONDS: Final = {"s": 1, "min": 60, "h": 3_600, "d": 86_400}
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _SCOPE: Final = frozenset({"name", "since", "site", "sensor"})
@@ -137,7 +131,7 @@ class FieldMeaning(BaseModel):
     """A number, or a fraction such as 1/60."""
     offset: _Number | None = None
     from_unit: _Unit | None = None
-    """The unit of temperature from which the number is converted to `unit`."""
+    """The unit of the scaled number, which is converted to `unit`. Unset: the one that the payload states."""
     unit: _Unit | None = None
     min: _Number | None = None
     max: _Number | None = None
@@ -173,8 +167,8 @@ class FieldMeaning(BaseModel):
         check_without(self.without, FieldMeaning.model_fields.keys() - _SCOPE)
         if self.min is not None and self.max is not None and self.min > self.max:
             raise ValueError(f"min is {self.min}, which is more than max")
-        if self.from_unit is not None and not {self.from_unit, self.unit} <= _TO_CELSIUS.keys():
-            raise ValueError("from_unit and unit must each be °C, °F or K. Convert other units with scale and offset")
+        if self.from_unit is not None and not conversion(self.from_unit, self.unit or ""):
+            raise ValueError("from_unit and unit must each be a known unit of one quantity. Otherwise, use scale")
         if self.kind != "counter" and (self.wraps_at, self.wraps_to, self.max_rate) != (None, None, None):
             raise ValueError("wraps_at, wraps_to and max_rate need kind=counter in the same entry")
         if (self.wraps_at, self.wraps_to) != (None, None) and (
@@ -187,7 +181,7 @@ class FieldMeaning(BaseModel):
 class Meaning:
     """All that is declared about one field. Error codes add up. For any other setting, the last declaration counts."""
 
-    def __init__(self, declared: Sequence[FieldMeaning]) -> None:
+    def __init__(self, declared: Sequence[FieldMeaning], stated_unit: str | None = None) -> None:
         settings: dict[str, Any] = {}
         codes: list[float | str] = []
         for one in declared:
@@ -209,22 +203,14 @@ class Meaning:
         self.max: float = settings.get("max", math.inf)
         self.error_texts = frozenset(code.lower() for code in codes if isinstance(code, str))
         self.error_numbers = frozenset(number for code in codes for number in _numbers_of(code))
-        scale, offset = _exact(settings.get("scale", 1)), _exact(settings.get("offset", 0))
-        if self.unit and (from_unit := settings.get("from_unit")):
-            (from_scale, from_offset), (to_scale, to_offset) = _TO_CELSIUS[from_unit], _TO_CELSIUS[settings["unit"]]
-            scale, offset = scale * from_scale / to_scale, (offset * from_scale + from_offset - to_offset) / to_scale
-        divisor = scale.denominator * offset.denominator
-        self._terms = None if scale == 1 and not offset else (int(scale * divisor), int(offset * divisor), divisor)
+        self.scaling = Conversion(_exact(settings.get("scale", 1)), _exact(settings.get("offset", 0)))
+        self.from_unit: str | None = self.unit and (settings.get("from_unit") or stated_unit)
+        whole = self.scaling.then(conversion(self.from_unit or "", self.unit or "") or UNCHANGED)
+        self._conversion = None if whole == UNCHANGED else whole
 
     def converted(self, number: float) -> float:
-        """Calculate with whole numbers and round once, so that 217 tenths are 21.7 and not 21.700000000000003."""
-        if self._terms is None:
-            return number
-        (scale, offset, divisor), (above, below) = self._terms, Decimal(repr(number)).as_integer_ratio()
-        try:
-            return (above * scale + below * offset) / (below * divisor)
-        except OverflowError:
-            return math.inf
+        """Return the result for a number that the device has sent."""
+        return number if self._conversion is None else self._conversion.of(number)
 
 
 def _numbers_of(code: float | str) -> list[float]:

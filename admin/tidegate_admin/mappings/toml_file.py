@@ -1,12 +1,13 @@
 """Reads and writes mappings as TOML, with a `[[mapping]]` table for each."""
 
-import tomllib
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
 import tomlkit
 
+from tidegate_admin.settings.loading import parse_toml
+from tidegate_runtime.files import read_bytes
 from tidegate_values.mappings import TopicMapping
 from tidegate_wire.errors import ConfigError
 
@@ -26,16 +27,7 @@ def read_toml(path: Path) -> list[TopicMapping]:
     Raises:
         ConfigError: the file can't be read, or one of its mappings is wrong.
     """
-    try:
-        with path.open("rb") as file:
-            content = file.read(_FILE_BYTES_MAX + 1)
-        if len(content) > _FILE_BYTES_MAX:
-            raise ConfigError(f"{path} has more than {_FILE_BYTES_MAX:,} bytes", hint="is it a file of mappings?")
-        document = tomllib.loads(content.decode("utf-8-sig"))
-    except OSError as error:
-        raise ConfigError(f"{path} can't be read: {error.strerror}") from error
-    except (ValueError, RecursionError) as error:
-        raise ConfigError(f"{path} is not TOML: {error}", hint=_HINT) from error
+    document = dict(parse_toml(read_bytes(path, bytes_max=_FILE_BYTES_MAX), path, _FILE_BYTES_MAX).values)
     tables = document.pop("mapping", None)
     if document:
         raise ConfigError(f"{path}: {min(document)!r} is outside of a [[mapping]] table", hint=_HINT)

@@ -373,13 +373,13 @@ def read_toml(file: Path) -> ConfigFile:
     return parse_toml(read_bytes(file, bytes_max=_CONFIG_FILE_BYTES_MAX), file)
 
 
-def parse_toml(content: bytes, file: Path) -> ConfigFile:
+def parse_toml(content: bytes, file: Path, bytes_max: int = _CONFIG_FILE_BYTES_MAX) -> ConfigFile:
     """Parse TOML, and record the line of each key. `file` is only the name that errors show, and need not exist.
 
     Raises:
         ConfigError: the content is too large, or is not TOML.
     """
-    check_size(content, file, bytes_max=_CONFIG_FILE_BYTES_MAX)
+    check_size(content, file, bytes_max=bytes_max)
     text = decode_text(content, source=str(file))
     try:
         return ConfigFile(path=file, values=tomllib.loads(text), lines=key_lines(text))

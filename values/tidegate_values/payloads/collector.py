@@ -1,13 +1,14 @@
 """Collects the values of one event, within the limits, and keeps implausible times and numbers out."""
 
 import re
-from collections import defaultdict
+from datetime import datetime
 from typing import Any, Final, NamedTuple
 from zoneinfo import ZoneInfo
 
 from tidegate_values.event import Event
+from tidegate_values.mapping_fields import Meaning, Place
 from tidegate_values.mappings import EVENT_TIME, TopicMapping, name_pattern
-from tidegate_values.payloads.keys import spelling_of
+from tidegate_values.payloads.keys import LAYOUTS, spelling_of
 from tidegate_values.payloads.model import (
     LAG_MS_MIN,
     NAME_CHARS_MAX,
@@ -20,6 +21,9 @@ from tidegate_values.payloads.model import (
     Value,
 )
 from tidegate_values.payloads.scalars import (
+    DAMAGED_NUMBER,
+    LIKE_NUMBER,
+    MAYBE_HEXADECIMAL,
     MAYBE_THOUSANDS,
     NUMBER_END,
     NUMBER_TINY,
@@ -27,8 +31,9 @@ from tidegate_values.payloads.scalars import (
     number_of,
     time_ms_of,
 )
+from tidegate_values.units import UNCHANGED, conversion
 from tidegate_wire.sparkplug.message import Metric, Quality
-from tidegate_wire.uplink.device_time import AGE_MS_MAX, SKEW_MS_MAX
+from tidegate_wire.uplink.device_time import SKEW_MS_MAX
 
 TIME_MS_END: Final = 4_102_444_800_000
 """The start of the year 2100."""
@@ -37,11 +42,16 @@ SET_CLOCK_MS_MIN: Final = 1_577_836_800_000
 _HEXADECIMAL: Final = re.compile(r"(?<![a-z])(?:hex|pdin|pdout)(?![a-z])", re.IGNORECASE)
 """Under such a name, 0310 is two bytes and not a number. IO-Link calls its process data `pdin` and `pdout`."""
 _DAY_MS: Final = 86_400_000
-_RECORD_AGE_MS_MAX: Final = 5 * 366 * _DAY_MS
-_RECORD_SKEW_MS_MAX: Final = 900_000
+_AGE_MS_MAX: Final = 5 * 366 * _DAY_MS
+"""An older time is from a clock that was not set, and has started in a year such as 1970, 2000 or 2016."""
+RECORD_SKEW_MS_MAX: Final = 900_000
 """A time that is further ahead is probably a local time that claims to be UTC."""
 _ITEMS_PER_VALUE: Final = 16
 """Containers and labels count towards a limit too, so that a payload of empty ones is not searched to its end."""
+JSON_STARTS: Final = ('{"', "[{")
+
+_Parsed = tuple[float | None, str | None, Problem | None]
+"""The number and the unit of a field, and the problem that makes its value bad."""
 
 new: Final = tuple.__new__  # half the cost of `Value(...)`
 
@@ -75,6 +85,11 @@ def quoted(name: str) -> str:
     return repr(name[:TEXT_CHARS_MAX]) if name else "the payload"
 
 
+def last_key(name: str) -> str:
+    """The last part of a field's name."""
+    return name.rpartition(".")[2].rpartition("/")[2]
+
+
 class Collector(PayloadValues):
     """The values so far."""
 
@@ -88,9 +103,13 @@ class Collector(PayloadValues):
     """Whether a time in the payload counts."""
     is_full: bool
     """Whether a limit on the number of values has left something out."""
+    may_clash = False
+    """Whether records were read, so that a field may have two samples for one time."""
+    repeated_times: dict[int, tuple[int, int]]
+    """Both occurrences of each local time in the repeated autumn hour, by the one that its values have so far."""
 
     def __init__(self, event: Event, mapping: TopicMapping | None, values_max: int) -> None:
-        self.values = []
+        self.values, self.repeated_times = [], {}
         self.is_full = self.is_mapped = False  # an instance's own attributes are faster to read
         self.mapping, self.guesses, self.uses_own_times = mapping, True, True
         self.event = event
@@ -104,6 +123,11 @@ class Collector(PayloadValues):
             time_ms = min(max(event.receive_time_ms or 0, 0), TIME_MS_END - 1)
             self.report("time", "The event's time is implausible, so its values have the time of its arrival.")
         self.time_ms = time_ms
+
+    @property
+    def arrival_ms(self) -> int:
+        """When the edge received the event."""
+        return self.event.receive_time_ms or self.time_ms
 
     def report(self, kind: ProblemKind, detail: str) -> None:
         """Note a problem, unless there is one of its kind."""
@@ -137,7 +161,7 @@ class Collector(PayloadValues):
         if self.is_mapped and not self.keeps(name):
             self.leave_out(raw, "The mapping's keep or ignore leaves it out.")
             return
-        number, unit = self._number_and_unit(name, raw, scope)
+        number, unit, problem = self._number_and_unit(name, raw, scope)
         if scope.withheld is not None:
             self.leave_out(raw, scope.withheld.detail)
             if number is not None:
@@ -149,10 +173,9 @@ class Collector(PayloadValues):
         elif len(self.values) >= self.values_max:
             self.is_full = True
         else:
-            quality = scope.quality
-            if number is not None and not -NUMBER_END < number < NUMBER_END:
-                self.report("number", f"The number {number:g} of {quoted(name)} is implausible, so its quality is bad.")
-                quality = "bad"
+            if problem:
+                self.report(*problem)
+            quality = "bad" if problem else scope.quality
             number = None if quality != "good" else 0.0 if number and abs(number) < NUMBER_TINY else number
             fields = (name, number, scope.time_ms, quality, raw, unit, scope.metric)
             if scope.device is None:
@@ -161,43 +184,62 @@ class Collector(PayloadValues):
                 self.values.append(value := new(DeviceValue, fields))
                 value.device = scope.device
 
-    def _number_and_unit(self, name: str, raw: Any, scope: Scope) -> tuple[float | None, str | None]:
-        is_text = isinstance(raw, str) and scope.metric is None and len(raw) <= TEXT_CHARS_MAX
-        if is_text and self.mapping is not None and self.mapping.comma == "thousands" and "," in raw:
-            raw = raw.replace(",", "") if MAYBE_THOUSANDS.match(raw) else ""
-        number, unit = number_and_unit_of(raw) if is_text else (number_of(raw), None)
-        if is_text and number is not None:
-            if self.guesses and raw.isdecimal() and len(raw) % 2 == 0 and _HEXADECIMAL.search(name):
-                return None, None
-            if "," in raw and not (self.mapping and (self.mapping.comma or self.mapping.separator == ";")):
-                if MAYBE_THOUSANDS.match(raw):
-                    doubt = f"The comma in {raw!r} of {quoted(name)} may mark decimals or thousands."
-                    self.report("ambiguous", f"{doubt} Give the topic's mapping --comma decimal or --comma thousands.")
-                    number = None
-                elif unit is None:
-                    setting = "columns" if name == WHOLE_PAYLOAD else "ignore"
-                    self.hint(name, "is read as one number with a decimal comma, and not as a list", setting)
-        unit = unit or scope.unit
-        if unit is None and scope.field_units and (number is not None or not is_text):
-            key = spelling_of(name.rpartition(".")[2].rpartition("/")[2])
-            unit = next((unit for start, unit in scope.field_units if key.startswith(start)), None)
-        return number, unit
+    def _meaning(self, name: str) -> Meaning | None:
+        place = Place(self.source_fields[:2], self.event.edge, None, self.time_ms)
+        return self.mapping.meanings.find(name, place) if self.mapping else None
 
-    def withhold_clashes(self, start: int) -> None:
-        """Of the values from `start` on, remove the fields that have two different numbers at the same time."""
-        seen: dict[tuple[object, ...], set[float]] = defaultdict(set)
-        for value in self.values[start:]:
-            if value.number is not None:
-                seen[value.name, value.unit, value.device, value.time_ms].add(value.number)
-        if clashing := {key[:3] for key, numbers in seen.items() if len(numbers) > 1}:
-            values, self.values[start:] = self.values[start:], []
-            for one in values:
-                if (one.name, one.unit, one.device) in clashing:
-                    self.leave_out(one.raw, "Several records give its field different numbers for the same time.")
-                else:
-                    self.values.append(one)
-            name = min(str(key[0]) for key in clashing)
-            self.report("ambiguous", f"Several records give {quoted(name)} different numbers for the same time.")
+    def is_default_unit(self, unit: str) -> bool:
+        """Whether the mapping gives this unit to all values, so that the payload has not stated it."""
+        return self.mapping is not None and self.mapping.unit in {f"'{unit}'", f'"{unit}"'}
+
+    def _number_and_unit(self, name: str, raw: Any, scope: Scope) -> _Parsed:
+        is_text = isinstance(raw, str) and scope.metric is None
+        number, unit, problem = self._in_text(name, raw) if is_text else (number_of(raw), None, None)
+        if number is not None and not -NUMBER_END < number < NUMBER_END:
+            problem = Problem("number", f"The number {number:g} of {quoted(name)} is implausible, so it is bad.")
+        if unit is None and scope.field_units and (number is not None or not is_text):
+            key, other = spelling_of(last_key(name)), scope.unit
+            unit = next((unit for start, unit in scope.field_units if key.startswith(start)), None)
+            # The unit in a key such as `TempUnit` counts less than a record's, and more than the mapping's default.
+            if unit and other and (not self.is_default_unit(other) or conversion(unit, other) == UNCHANGED):
+                unit = None
+        return number, unit or scope.unit, problem
+
+    def _in_text(self, name: str, raw: str) -> _Parsed:
+        text = raw if len(raw) <= TEXT_CHARS_MAX else ""
+        comma = self.mapping and (self.mapping.comma or (self.mapping.separator == ";" and "decimal"))
+        if comma == "thousands" and "," in text:
+            text = text.replace(",", "") if MAYBE_THOUSANDS.match(text) else ""
+        number, unit = number_and_unit_of(text, may_group=not comma)
+        if number is None:
+            return None, unit, self._malformed(name, raw)
+        may_be_byte = MAYBE_HEXADECIMAL.fullmatch(text)
+        is_code = (may_be_byte or text.isdecimal()) and len(text) % 2 == 0 and _HEXADECIMAL.search(name)
+        is_id = unit and text.isalnum() and LAYOUTS[(last_key(name),)].has_names  # such as the room 12A
+        if self.guesses and (is_code or is_id):
+            return None, None, None
+        if may_be_byte and not ((meaning := self._meaning(name)) and meaning.unit):
+            doubt = f"{text!r} of {quoted(name)} may be hexadecimal, or have a unit."
+            return None, None, Problem("ambiguous", f"{doubt} Give the field a unit in a mapping, or ignore it.")
+        if "," in text and not comma:
+            if MAYBE_THOUSANDS.match(text) and ("." not in text or name == WHOLE_PAYLOAD):
+                doubt = f"The comma in {text!r} of {quoted(name)} may mark decimals or thousands."
+                remedy = "Give the topic's mapping --comma decimal or --comma thousands."
+                return None, unit, Problem("ambiguous", f"{doubt} {remedy}")
+            if unit is None:
+                setting = "columns" if name == WHOLE_PAYLOAD else "ignore"
+                self.hint(name, "is read as one number with a comma, and not as a list", setting)
+        return number, unit, None
+
+    def _malformed(self, name: str, text: str) -> Problem | None:
+        """A field may hold a version or a list, which a bare payload or a CSV cell rarely does."""
+        pattern = LIKE_NUMBER if name == WHOLE_PAYLOAD or (self.mapping and self.mapping.columns) else DAMAGED_NUMBER
+        if not (text.startswith(JSON_STARTS) or (len(text) <= TEXT_CHARS_MAX and pattern.fullmatch(text))):
+            return None
+        if (meaning := self._meaning(name)) and meaning.kind == "state":
+            return None
+        detail = f"{quoted(text)} of {quoted(name)} looks like a number or like JSON, but can't be read."
+        return Problem("malformed", f"{detail} If it is a text, give the field kind=state, or ignore it.")
 
     # --- times
 
@@ -205,10 +247,16 @@ class Collector(PayloadValues):
         """Return the time in a field, in the mapping's zone and format."""
         if (mapping := self.mapping) is None:
             return time_ms_of(raw)
-        if mapping.time_zone is None:
-            return time_ms_of(raw, None, mapping.time_format)
-        latest_ms = (self.event.receive_time_ms or self.time_ms) + _RECORD_SKEW_MS_MAX
-        return time_ms_of(raw, ZoneInfo(mapping.time_zone), mapping.time_format, latest_ms)
+        zone = ZoneInfo(mapping.time_zone) if mapping.time_zone else None
+        first_ms = time_ms_of(raw, zone, mapping.time_format)
+        if zone is None or first_ms is None or not 0 <= first_ms < TIME_MS_END:
+            return first_ms
+        second_ms = round(1000 * datetime.fromtimestamp(first_ms / 1000, zone).replace(fold=1).timestamp())
+        if second_ms == first_ms or time_ms_of(raw, None, mapping.time_format) is not None:
+            return first_ms
+        likely_ms = second_ms if second_ms <= self.arrival_ms + SKEW_MS_MAX else first_ms
+        self.repeated_times[likely_ms] = first_ms, second_ms
+        return likely_ms
 
     def note_time(self, time_ms: int) -> None:
         """Keep `lag_ms` at that of the payload's nearest time. A mapping that shifts the times has settled it."""
@@ -218,19 +266,13 @@ class Collector(PayloadValues):
         elif not self.has_near_time and self.time_ms >= SET_CLOCK_MS_MIN:
             self.lag_ms = min(lag_ms, self.lag_ms or lag_ms, key=abs)
 
-    def is_plausible(self, time_ms: int, *, is_record: bool, ahead_ms_max: int = _RECORD_SKEW_MS_MAX) -> bool:
-        """Whether a device can have measured at this time.
-
-        The time of arrival serves a whole payload well, so its own time must be close. A record has nothing else.
-        """
-        ahead_ms = time_ms - self.time_ms
-        age_ms_max, skew_ms_max = (_RECORD_AGE_MS_MAX, ahead_ms_max) if is_record else (AGE_MS_MAX, SKEW_MS_MAX)
-        if -age_ms_max <= ahead_ms <= 0:  # the usual case, which needs no header
+    def is_plausible(self, time_ms: int, ahead_ms_max: int = RECORD_SKEW_MS_MAX) -> bool:
+        """Whether a device can have measured at this time."""
+        if -_AGE_MS_MAX <= time_ms - self.time_ms <= 0:  # the usual case, which needs no header
             return time_ms >= 0
-        arrival_ms = self.event.receive_time_ms or self.time_ms
-        if arrival_ms < SET_CLOCK_MS_MIN:
+        if self.arrival_ms < SET_CLOCK_MS_MIN:
             return SET_CLOCK_MS_MIN <= time_ms < TIME_MS_END
-        return -age_ms_max <= time_ms - arrival_ms <= skew_ms_max and time_ms < TIME_MS_END
+        return -_AGE_MS_MAX <= time_ms - self.arrival_ms <= ahead_ms_max and time_ms < TIME_MS_END
 
     def declared_time_ms(self, time_ms: float | None) -> int:
         """Return the time that a format or a mapping declares, unless it lies in the future or before 1970."""
@@ -238,9 +280,7 @@ class Collector(PayloadValues):
             return self.time_ms
         if not self.has_near_time and 0 <= time_ms < TIME_MS_END:
             self.note_time(round(time_ms))
-        if 0 <= time_ms <= self.time_ms or (
-            0 <= time_ms < TIME_MS_END and self.is_plausible(round(time_ms), is_record=True, ahead_ms_max=_DAY_MS)
-        ):
+        if 0 <= time_ms < TIME_MS_END and (time_ms <= self.time_ms or self.is_plausible(round(time_ms), _DAY_MS)):
             return round(time_ms)
         self.report_time("a record")
         return self.time_ms

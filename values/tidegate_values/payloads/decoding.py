@@ -12,9 +12,11 @@ import cbor2
 from pydantic_core import from_json
 
 from tidegate_values.event import Event
+from tidegate_values.mappings import TopicMapping
+from tidegate_values.payloads.collector import Collector
 from tidegate_values.payloads.line_protocol import points_of
 from tidegate_values.payloads.model import TEXT_CHARS_MAX
-from tidegate_values.payloads.scalars import number_and_unit_of, time_ms_of
+from tidegate_values.payloads.scalars import LIKE_JSON, number_and_unit_of, time_ms_of
 from tidegate_values.payloads.standards import is_senml
 
 _CBOR_MAGIC: Final = b"\xd9\xd9\xf7"
@@ -34,14 +36,21 @@ _PAIR: Final = re.compile(r"([^\W\d][\w.]*+)[=|]([-+]?[0-9.]++,[0-9]++(?![^\s;&|
 NOTHING: Final = object()
 
 
+def text_in(payload: bytes) -> str:
+    """Decode a payload as UTF-8, without a byte-order mark and the NUL that ends a text in C."""
+    return payload.rstrip(b"\0").decode("utf-8-sig", "replace")
+
+
 def other_document(event: Event) -> Any:
     """Return the decoded payload, or `NOTHING`."""
     if (document := cbor_document(event)) is not NOTHING:
         return document
-    text = event.payload.rstrip(b"\0").decode("utf-8-sig", "replace").strip()
+    text = text_in(event.payload).strip()
     try:
         return from_json(_STRING_OR_NOT_A_NUMBER.sub(lambda found: "NaN" if found[1] else found[0], text))
     except ValueError:
+        if LIKE_JSON.match(text):
+            return NOTHING
         is_value = 0 < len(text) <= TEXT_CHARS_MAX and text.isprintable() and "\ufffd" not in text
         return points_of(text) or _pairs_of(text) or (text if is_value else NOTHING)
 
@@ -56,24 +65,29 @@ def _pairs_of(text: str) -> dict[str, str] | None:
     return pairs
 
 
-def rows_of(payload: bytes, columns: tuple[str, ...], separator: str) -> list[dict[str, str]] | None:
-    """Decode lines of separated values. Return None if a line or the header does not fit the columns."""
-    text = payload.rstrip(b"\0").decode("utf-8-sig", "replace").strip("\r\n")
+def rows_of(found: Collector, mapping: TopicMapping) -> list[dict[str, str]]:
+    """Decode lines of separated values. Report those that don't fit the mapping's columns, and leave them out."""
+    columns, separator = mapping.columns, mapping.separator or ","
+    rows = csv.reader(io.StringIO(text_in(found.event.payload), newline=""), delimiter=separator)
+    known = {name.casefold(): name for name in columns}
+    names, wanted = list(columns), set(columns)
+    records: list[dict[str, str]] = []
     try:
-        rows = csv.reader(io.StringIO(text, newline=""), delimiter=separator)
-        lines = [[cell.strip() for cell in row] for row in rows if row]
-        known = {name.casefold(): name for name in columns}
-        names, records, wanted = list(columns), [], set(columns)
-        for line in lines:
+        lines = [(rows.line_num, line) for row in rows if any(line := [cell.strip() for cell in row])]
+        for number, line in lines:
             header = [cell if cell in wanted else known.get(cell.casefold(), cell) for cell in line]
             if set(header) == wanted:
                 names = header
-            elif line is lines[0] and len(lines) > 1 and wanted.intersection(header) and not any(map(_is_number, line)):
+            elif not records and len(lines) > 1 and wanted.intersection(header) and not any(map(_is_number, line)):
                 names = _names_under(header, columns)
+            elif len(line) >= len(names) and not any(line[len(names) :]):
+                records.append({name: cell for name, cell in zip(names, line, strict=False) if name})
             else:
-                records.append(dict(zip(names, line, strict=True)))
-    except csv.Error, ValueError:
-        return None
+                wish = f"the {len(names)} columns of {mapping.topic}, separated by {separator!r}"
+                found.report("mapping", f"Line {number} does not have {wish}.")
+    except (csv.Error, ValueError) as error:
+        found.report("mapping", f"The payload does not fit the columns of {mapping.topic}: {error}.")
+        return []
     return records
 
 
@@ -87,7 +101,7 @@ def _names_under(header: list[str], columns: tuple[str, ...]) -> list[str]:
         return header
     if all(cell == name or cell not in columns for cell, name in zip(header, columns, strict=True)):
         return list(columns)
-    raise ValueError("the header contradicts the columns")
+    raise ValueError("its header contradicts them")
 
 
 def cbor_document(event: Event) -> Any:

@@ -3,7 +3,7 @@
 import re
 from typing import Any, Final
 
-from tidegate_values.payloads.collector import Collector, Scope, new, quoted
+from tidegate_values.payloads.collector import RECORD_SKEW_MS_MAX, Collector, Scope, new, quoted
 from tidegate_values.payloads.keys import LAYOUTS, Layout, spelling_of
 from tidegate_values.payloads.model import LAG_MS_MIN
 from tidegate_values.payloads.scalars import (
@@ -17,6 +17,7 @@ from tidegate_values.payloads.scalars import (
     unit_of,
 )
 from tidegate_wire.sparkplug.message import Quality
+from tidegate_wire.uplink.device_time import SKEW_MS_MAX
 
 _MENU_CHOICE: Final = re.compile(r"[a-z_]{7,}[a-rt-z]", re.IGNORECASE)
 """A long word such as `fahrenheit` or `imperial`. A measurement's unit is a symbol, a short word or a plural."""
@@ -29,7 +30,8 @@ def timed(
 ) -> Scope:
     """Return the scope with the object's own time, or `scope` itself if it has no plausible one.
 
-    Only a sample was measured when it was created.
+    Only a sample was measured when it was created. The time of arrival serves a whole payload well, so its own time
+    may be less far ahead than a record's.
     """
     implausible, mapping = None, found.mapping
     for key in layout.times if found.uses_own_times else ():
@@ -44,7 +46,7 @@ def timed(
             found.has_near_time, found.lag_ms = True, 0
         else:
             found.note_time(time_ms)
-            if not found.is_plausible(time_ms, is_record=is_record):
+            if not found.is_plausible(time_ms, RECORD_SKEW_MS_MAX if is_record else SKEW_MS_MAX):
                 implausible = key if len(key) > 1 else implausible  # a large `t` may be anything
                 continue
         return new(Scope, (time_ms, True) + scope[2:])  # noqa: RUF005 # it is faster

@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 from pydantic_core import from_json
 
 from tidegate_values.payloads import tables
-from tidegate_values.payloads.collector import Collector, Scope, new, quoted
+from tidegate_values.payloads.collector import JSON_STARTS, Collector, Scope, new, quoted
 from tidegate_values.payloads.descriptions import rated, timed, unit_in, with_field_units
 from tidegate_values.payloads.identity import (
     Label,
@@ -41,8 +41,7 @@ _CHANNELS_NAME: Final = re.compile(
 )
 _SAMPLES_NAME: Final = re.compile(r"(?:reading|sample|measurement|record|value|point)s$|history$", re.IGNORECASE)
 _SCHEDULE_NAME: Final = re.compile(r"schedule|timers$", re.IGNORECASE)
-_JSON_STARTS: Final = ('{"', "[{")
-MORE_THAN_TEXT: Final = re.compile("|".join([NUMBER_START, *map(re.escape, _JSON_STARTS)]))
+MORE_THAN_TEXT: Final = re.compile("|".join([NUMBER_START, *map(re.escape, JSON_STARTS)]))
 _COUNTER_MIN: Final = 256
 """Small consecutive ids are those of a bus. Larger ones that rise with the time may count rows."""
 _PLAIN: Final = Scope(0)[2:]
@@ -62,7 +61,6 @@ class Reader(Collector):
     deep_fields = 0
     """How many fields look like those of a document."""
     levels_max = LEVELS_MAX
-    _is_in_list = False
 
     def read_payload(self, document: Any, scope: Scope) -> None:
         """Add the values of a whole payload."""
@@ -120,7 +118,7 @@ class Reader(Collector):
 
     def _is_time(self, raw: object) -> bool:
         time_ms = self.time_in(raw)
-        return is_local_time(raw) if time_ms is None else self.is_plausible(time_ms, is_record=True)
+        return is_local_time(raw) if time_ms is None else self.is_plausible(time_ms)
 
     # --- objects
 
@@ -221,7 +219,7 @@ class Reader(Collector):
             if kind is dict or kind is list or kind is tuple:
                 own = self._unless_stepped(members, layout, prefix + key, raw, own) if layout.steps else own
                 self.read(prefix + key, raw, level, own)
-            elif kind is str and raw.startswith(_JSON_STARTS):
+            elif kind is str and raw.startswith(JSON_STARTS):
                 self.read(prefix + key, self.embedded(raw), level, own)
             else:
                 self.add(prefix + key, raw, own)
@@ -251,11 +249,8 @@ class Reader(Collector):
         if len(records) == 1 and not (only := next(iter(records.values()))).label.text and not self.doubt:
             self.doubt = doubt_of(free_texts(only.members, only.layout))  # only other messages can tell
         if any(record.label.text or record.has_time or _stamp(record) is not None for record in records.values()):
-            start, was_in_list, self._is_in_list = len(self.values), self._is_in_list, True
+            self.may_clash = True
             self._read_records(name, items, records, level, scope)
-            self._is_in_list = was_in_list
-            if not was_in_list:
-                self.withhold_clashes(start)
         elif _count(items) >= WAVEFORM_ITEMS_MIN or _WAVEFORM_NAME.search(name):
             self._report_waveform(name)
             self.leave_out(whole, "It is in a waveform, which stays only in the raw event.")

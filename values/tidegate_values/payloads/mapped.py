@@ -97,8 +97,14 @@ def read_records(found: Reader, mapping: TopicMapping, document: Any) -> None:
         found.report("mapping", f"The mapping for {mapping.topic} finds no records at {mapping.records}.")
     places = places[: found.items_left]
     if mapping.records or mapping.columns or not mapping.device:
-        for place in places:
-            _Record(found, mapping, place).read()
+        records = [_Record(found, mapping, place) for place in places]
+        scopes = [record.own_scope() for record in records]
+        are_timed_lines = mapping.columns and any(scope.is_timed for scope in scopes)
+        for record, scope in zip(records, scopes, strict=True):
+            if are_timed_lines and not scope.is_timed:  # such as a title, the units or a total
+                record.read(scope.withholding("mapping", f"A line of {mapping.topic} has numbers, but no usable time."))
+            else:
+                record.read(scope)
     else:
         devices = _Devices(found, mapping)
         is_pack = is_senml(document, found.event) and all(one.keys() <= _SENML_KEYS for one in document)
@@ -107,7 +113,7 @@ def read_records(found: Reader, mapping: TopicMapping, document: Any) -> None:
         else:
             devices.read(places)
         devices.separate()
-    found.withhold_clashes(0)
+    found.may_clash = True
 
 
 class _Devices:
@@ -133,7 +139,7 @@ class _Devices:
                 self._read_rest(rest, place, search.places[0])
             for one in search.places or [place]:
                 record = _Record(found, mapping, one)
-                record.read(is_named_by_tags=bool(search.places))
+                record.read(record.own_scope(), is_named_by_tags=bool(search.places))
                 self._note(_path(one.keys), record.unused_label)
 
     def _read_rest(self, rest: dict[Any, Any], place: Place, first: Place) -> None:
@@ -203,14 +209,17 @@ class _Record:
         """The record's ids that are neither in its device nor in its name."""
         self._used_tags: set[str] = set()
 
-    def read(self, *, is_named_by_tags: bool = False) -> None:
-        """Add the record's values."""
-        found, mapping, raw = self._found, self._mapping, self._place.nodes[-1]
-        scope = Scope(found.time_ms)
-        for node in self._place.nodes if mapping.time is None else ():
+    def own_scope(self) -> Scope:
+        """Return the scope of the record's values."""
+        found, scope = self._found, Scope(self._found.time_ms)
+        for node in self._place.nodes if self._mapping.time is None else ():
             if isinstance(node, dict):
                 scope = timed(found, *found.usable(node), scope, is_record=True)
-        scope = self.scope(scope)
+        return self.scope(scope)
+
+    def read(self, scope: Scope, *, is_named_by_tags: bool = False) -> None:
+        """Add the record's values."""
+        found, mapping, raw = self._found, self._mapping, self._place.nodes[-1]
         for where in (reference(text) for text in mapping.source if text != NO_PLACE):
             if raw is self._place.nodes[0] or not any(select(where.query, self._place.nodes[0])):
                 self._find(where)  # the record holds the source, which is then no part of its name
@@ -308,7 +317,10 @@ class _Record:
                 shift += factor * number * _MS_PER_UNIT[mapping.time_unit]
         if not shift:
             return scope
-        return scope._replace(time_ms=self._found.declared_time_ms(scope.time_ms + shift), is_timed=True)
+        time_ms, repeated = self._found.declared_time_ms(scope.time_ms + shift), self._found.repeated_times
+        if both_ms := repeated.get(scope.time_ms):
+            repeated[time_ms] = both_ms[0] + time_ms - scope.time_ms, both_ms[1] + time_ms - scope.time_ms
+        return scope._replace(time_ms=time_ms, is_timed=True)
 
     def _missing(self, scope: Scope, setting: str, text: str) -> Scope:
         return scope.withholding("mapping", f"The mapping for {self._mapping.topic} finds no {setting} at {text}.")

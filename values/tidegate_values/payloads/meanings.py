@@ -1,10 +1,16 @@
 """Gives values the unit, scale and validity that a mapping declares for their fields."""
 
+from collections import Counter
+from functools import lru_cache
+from math import isclose
+
 from tidegate_values.mapping_fields import Meaning, Place
 from tidegate_values.mappings import TopicMapping
-from tidegate_values.payloads.collector import Collector, quoted
-from tidegate_values.payloads.model import DeviceValue, Value
+from tidegate_values.payloads.collector import Collector, last_key, quoted
+from tidegate_values.payloads.keys import LAYOUTS
+from tidegate_values.payloads.model import TEXT_CHARS_MAX, DeviceValue, Value
 from tidegate_values.payloads.scalars import NUMBER_END, NUMBER_TINY, number_and_unit_of, number_of
+from tidegate_values.units import UNCHANGED, conversion
 
 Raw = str | int | float | bool | None
 
@@ -26,17 +32,70 @@ def apply_meanings(found: Collector, mapping: TopicMapping) -> None:
     """Convert the values of the declared fields. `raw` stays what the device sent."""
     event, meanings, source = found.event, mapping.meanings, found.source_fields
     site = event.edge
+    loose_units = _loose_units(found) if found.guesses else {}
     for index, value in enumerate(found.values):
         sensor = None
         if meanings.has_sensors:
             device = value.device or event.device
             sensor = mapping.sensor_name(site, event.topic, device, source.spellings, value.time_ms)
         if meaning := meanings.find(value.name, tuple.__new__(Place, (source[:2], site, sensor, value.time_ms))):
-            found.values[index] = declared = _declared(value, meaning)
+            conflict = ""
+            if meaning.unit and value.number is not None:
+                if value.unit and not found.is_default_unit(value.unit):
+                    meaning, conflict = _in_stated_unit(meaning, value.unit)
+                elif loose_units and (loose := loose_units.get(_owner(value))):
+                    meaning, conflict = _in_loose_unit(meaning, *loose)
+            found.values[index] = declared = _declared(value, meaning, conflict)
+            if conflict:
+                found.report("mapping", f"{quoted(value.name)} has no number. {conflict}")
             is_counted = meaning.kind == "counter" and declared.number is not None
             if is_counted and meaning.wraps_at is not None and (value.number or 0) > meaning.wraps_at:
                 detail = f"The counter {quoted(value.name)} has passed its wraps_at of {meaning.wraps_at}"
                 found.report("mapping", f"{detail}, so its rollovers are not recognised.")
+
+
+@lru_cache(maxsize=1_000)
+def _in_stated_unit(meaning: Meaning, stated: str) -> tuple[Meaning, str]:
+    """Return the meaning for a number whose unit the payload states, and how that contradicts the declared one.
+
+    A scale may be the conversion itself, as 0.001 is from Wh to kWh, and as any is from a sensor's mA to its bar.
+    """
+    wanted = meaning.from_unit or meaning.unit or ""
+    needed, (scale, offset) = conversion(stated, wanted), meaning.scaling
+    is_scaled = meaning.scaling != UNCHANGED
+    if needed == UNCHANGED or (needed is None and is_scaled):
+        return meaning, ""
+    if needed is None:
+        return meaning, f"Its unit {stated!r} can't be converted to {wanted}. Correct the unit, or add a scale."
+    has_scale = isclose(scale, needed.scale, rel_tol=0.01)
+    if is_scaled and (isclose(offset, needed.offset, abs_tol=0.5) if needed.offset else has_scale):
+        return meaning, ""
+    if meaning.from_unit:
+        return meaning, f"Its unit is {stated!r}, but the mapping has from_unit={wanted}."
+    if not is_scaled or (needed.offset and not (offset or has_scale)):  # a scale alone converts no temperature
+        return Meaning(meaning.entries, stated), ""
+    return meaning, f"The mapping's scale and offset may or may not convert its {stated!r} to {wanted}. Add from_unit."
+
+
+@lru_cache(maxsize=1_000)
+def _in_loose_unit(meaning: Meaning, unit: str, numbers: int) -> tuple[Meaning, str]:
+    """A `unit` beside several numbers does not say which of them it describes, so it converts none."""
+    own, conflict = _in_stated_unit(meaning, unit) if conversion(unit, meaning.unit or "") else (meaning, "")
+    if own is not meaning and numbers > 1:
+        return meaning, f"The unit {unit!r} beside it may be its own. Make that field the mapping's unit, or ignore it."
+    return own, conflict
+
+
+def _loose_units(found: Collector) -> dict[object, tuple[str, int]]:
+    """Return the units that the built-in rules have given to no value, each with the count of numbers beside it."""
+    units = [one for one in found.values if isinstance(one.raw, str) and LAYOUTS[(last_key(one.name),)].units]
+    numbers = Counter(_owner(one) for one in found.values if one.number is not None) if units else Counter()
+    return {_owner(one): (str(one.raw)[:TEXT_CHARS_MAX], numbers[_owner(one)]) for one in units}
+
+
+def _owner(value: Value) -> tuple[object, ...]:
+    """What the values of one object have in common."""
+    return value.name.removesuffix(last_key(value.name)), value.device, value.time_ms
 
 
 def reading_of(raw: Raw, number: float | None) -> Raw:
@@ -56,12 +115,12 @@ def with_device(value: Value, device: str | None) -> Value:
     return own
 
 
-def _declared(value: Value, meaning: Meaning) -> Value:
+def _declared(value: Value, meaning: Meaning, reason: str) -> Value:
     name, number, time_ms, quality, raw, unit, metric = value
-    unit, reason = meaning.unit or unit, ""
+    unit = meaning.unit or unit
     if number in meaning.error_numbers or (meaning.error_texts and _text(raw) in meaning.error_texts):
         reason = "It is an error code."
-    elif number is not None:
+    elif number is not None and not reason:
         number = meaning.converted(number)
         if number < meaning.min:
             reason = f"{number:.15g} is below the minimum of {meaning.min}."

@@ -21,9 +21,9 @@ WHOLE_PAYLOAD: Final = "value"
 """The name of a payload that is a single value."""
 
 ProblemKind = Literal[
-    "ambiguous", "quality", "document", "limit", "mapping", "clock", "hint", "waveform", "time", "number", "unreadable"
-]
-_NEEDS_ATTENTION: Final = frozenset({"ambiguous", "quality", "document", "limit", "mapping", "clock"})
+    "ambiguous", "quality", "document", "limit", "mapping", "clock", "malformed",
+    "hint", "waveform", "time", "number", "unreadable",
+]  # fmt: skip
 
 
 class Value(NamedTuple):
@@ -87,8 +87,8 @@ class Problem(NamedTuple):
 
     @property
     def needs_attention(self) -> bool:
-        """Whether readings are missing or misdated, which a mapping can repair."""
-        return self.kind in _NEEDS_ATTENTION
+        """Whether readings are missing or misdated, which a mapping or the device's firmware can repair."""
+        return self.kind not in {"hint", "waveform", "time", "number", "unreadable"}
 
 
 class Source(NamedTuple):

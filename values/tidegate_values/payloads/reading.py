@@ -7,12 +7,12 @@ from pydantic_core import from_json
 from tidegate_values.event import Event, has_protobuf
 from tidegate_values.mappings import TopicMapping
 from tidegate_values.payloads import mapped
-from tidegate_values.payloads.collector import Scope
-from tidegate_values.payloads.decoding import NOTHING, cbor_document, other_document, rows_of
+from tidegate_values.payloads.clashes import settle_repeated_hour, withhold_clashes
+from tidegate_values.payloads.collector import Scope, quoted
+from tidegate_values.payloads.decoding import NOTHING, cbor_document, other_document, rows_of, text_in
 from tidegate_values.payloads.documents import DOCUMENT_FIELDS_MAX, Reader
-from tidegate_values.payloads.model import (
-    PAYLOAD_BYTES_MAX,
-)
+from tidegate_values.payloads.model import PAYLOAD_BYTES_MAX
+from tidegate_values.payloads.scalars import LIKE_JSON, LIKE_NUMBER
 from tidegate_values.payloads.standards import is_senml, read_senml, read_sparkplug
 from tidegate_wire.errors import PayloadError
 from tidegate_wire.sparkplug.message import Message
@@ -29,21 +29,27 @@ def document_of(found: Reader) -> Any:
         found.report("unreadable", f"The payload has more than {PAYLOAD_BYTES_MAX:,} bytes.")
         return NOTHING
     if mapping is not None and mapping.columns:
-        if (rows := rows_of(payload, mapping.columns, mapping.separator or ",")) is not None:
-            return rows
-        found.report("mapping", f"A line does not have the {len(mapping.columns)} columns of {mapping.topic}.")
-        return NOTHING
+        return rows_of(found, mapping)
     if size_bytes <= SHORT_BYTES_MAX and (document := cbor_document(event)) is not NOTHING:
         return document
     try:
         document = from_json(payload, allow_inf_nan=False)
-    except ValueError:
-        document = _lenient_document(event)
+    except ValueError as error:
+        if (document := _lenient_document(event)) is NOTHING and payload:
+            _report_unread(found, text_in(payload), error)
     else:
         found.is_json = True
-    if document is NOTHING and payload:
-        found.report("unreadable", "The payload is not JSON, CBOR, Sparkplug B, line protocol or a short text.")
     return document
+
+
+def _report_unread(found: Reader, text: str, error: ValueError) -> None:
+    is_wanted = not (found.mapping and "*" in found.mapping.ignore)
+    if is_wanted and LIKE_JSON.match(text):
+        found.report("malformed", f"The payload looks like JSON, but is not: {error}.")
+    elif is_wanted and LIKE_NUMBER.fullmatch(text):
+        found.report("malformed", f"The payload {quoted(text)} is not one number. A mapping's columns can read a list.")
+    else:
+        found.report("unreadable", "The payload is not JSON, CBOR, Sparkplug B, line protocol or a short text.")
 
 
 def read_by_rules(event: Event, mapping: TopicMapping | None, values_max: int, parsed: Any = NOTHING) -> Reader:
@@ -72,6 +78,10 @@ def _read(found: Reader, document: Any) -> None:
             read_senml(found, document, scope)
         else:
             found.read_payload(document, scope)
+    if found.repeated_times:
+        settle_repeated_hour(found)
+    if found.may_clash:
+        withhold_clashes(found)
     if mapping is not None:
         mapped.finish(found, mapping, document)
 

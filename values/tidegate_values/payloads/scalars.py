@@ -7,6 +7,7 @@ from typing import Final
 
 from tidegate_values.payloads.keys import spelling_of
 from tidegate_values.payloads.model import TEXT_CHARS_MAX
+from tidegate_values.units import is_unit
 from tidegate_wire.sparkplug.message import Quality
 
 NUMBER_END: Final = 1e38
@@ -18,17 +19,38 @@ _STATES: Final = {
     **dict.fromkeys(("true", "on", "yes", "open", "online"), 1.0),
     **dict.fromkeys(("false", "off", "no", "closed", "offline"), 0.0),
 }
-NUMBER_START: Final = rf"\s*+(?:[-+]?[0-9.]++(?![-:])|(?i:{'|'.join(_STATES)})\s*+\Z)"
-"""A pattern that every text with a number matches, and that a date and most words don't."""
+_SIGN: Final = r"[-+\u2212\u2013\uff0d]"
+_TO_ASCII: Final = str.maketrans("\u2212\u2013\uff0d\uff0e０１２３４５６７８９", "---.0123456789")  # noqa: RUF001
+NUMBER_START: Final = rf"\s*+(?:(?:{_SIGN}|[(<>=\s])*+[\d.\uff0e]++(?!:|-\S)|(?i:{'|'.join(_STATES)})\s*+\Z)"
+"""A pattern that matches every text that is or looks like a number, and neither a date nor most words."""
 _DECIMAL: Final = re.compile(r"[-+]?(?:[0-9]++\.?[0-9]*+|\.[0-9]++)(?:[eE][-+]?[0-9]++)?")
 _HEXADECIMAL_ID: Final = re.compile(r"[0-9]{3,}+[eE][0-9]++|[0-9]++[eE][0-9]{3,}+")
 """Such as 041652817E12, which is not a number with an exponent."""
 _DECIMAL_COMMA: Final = re.compile(r"[-+]?(?:[1-9][0-9]{0,2}(?:\.[0-9]{3})++|[0-9]++),[0-9]++(?:[eE][-+]?[0-9]++)?")
 MAYBE_THOUSANDS: Final = re.compile(r"\s*+[-+]?[1-9][0-9]{0,2},[0-9]{3}(?![0-9eE])")
 """The start of a text such as 1,234, whose comma may as well separate thousands."""
-_WITH_UNIT: Final = re.compile(
-    rf"({_DECIMAL_COMMA.pattern}|{_DECIMAL.pattern})(?: (?![AaPp][Mm]$)|(?=[°%]))((?:[°%]|[^\W\d_])[^\s,;:=]{{0,9}})"
+_THOUSANDS_COMMA: Final = re.compile(r"[-+]?[1-9][0-9]{0,2}(?:,[0-9]{3})++\.[0-9]++")
+_WITH_UNIT: Final = re.compile(rf"({_THOUSANDS_COMMA.pattern}|{_DECIMAL_COMMA.pattern}|{_DECIMAL.pattern})(\s*+)(.*)")
+_ANY_UNIT: Final = re.compile(r"(?: (?![AaPp][Mm]$)|(?=[°%]))(?:[°%]|[^\W\d_])[^\s,;:=]{0,9}")
+"""After a space, any short word is a unit. Directly after the number, only a known one is."""
+_NO_QUANTITY: Final = re.compile(r"0[0-9]++[^\W\d]++|[0-9]++[a-f]++|[0-9][Kg]|(?i:(?:[0-9]{4}|[0-9]++e)[0-9]*+[a-f]++)")
+"""Ids and codes that end like a unit: 007A, 3c, 4K, 5g, 1234F, 1E3F."""
+MAYBE_HEXADECIMAL: Final = re.compile(r"[0-9](?:[0-9]{2})?[ACF]")
+"""Such as 3C, which is a byte as well as a temperature."""
+DAMAGED_NUMBER: Final = re.compile(
+    rf"\s*+(?:{_SIGN}?\d{{1,3}}(?:[\s'\u2019]\d{{3}})++[.,]\d++|{_SIGN}?\d{{1,3}}(?:['\u2019\xa0\u202f]\d{{3}})++"
+    rf"|{_SIGN}?\d{{1,3}}(?:,\d{{3}})++\.\d++"
+    rf"|\(\d++[.,]\d++\)|\d++(?:[.,]\d++)?-|(?:[<>]=?|{_SIGN})\s*+{_SIGN}?\d++(?:[.,]\d++)?)\s*+"
 )
+"""A number in a form that is not read: 1 234,5 or 1'234, (18.5), 18.5-, <0.5, - 3. It is no id, version or list."""
+LIKE_NUMBER: Final = re.compile(
+    r"\s*+(?!\d++(?:\.\d++){3}\s*+\Z|\d\d?\.\d\d?\.\d{4}|\d\d\.\d\d\.\d\d\s*+\Z|\d{4}\.\d\d?\.)"
+    rf"(?:{DAMAGED_NUMBER.pattern}|{_SIGN}*+\.?\d(?:[\d.]|[,;\s]++[-+]?)*+|{_SIGN}?\d++[.,]\d++[^\d:]++"
+    r"|0x[0-9a-fA-F]{1,8})"
+)
+"""Also 12.3.4, 21.5abc, 0x1F and a list of numbers, but no IP address or date. It is for a text that stands alone."""
+LIKE_JSON: Final = re.compile(r"""\s*+(?:\{\s*+(?:["'\\\u201c]|\w++\s*+[:=]|\Z)|\[\s*+(?:[\[{"']|[-+\d.]++\s*+[,;]))""")
+"""The start of an object or a list. A log line such as `[12:00:01] boot` has neither."""
 
 _UNIX_S_MIN: Final = 900_000_000
 """A smaller number is an uptime, an offset or a measurement, and not a Unix time."""
@@ -78,16 +100,20 @@ def number_of(raw: object) -> float | None:
     return number if math.isfinite(number) else None
 
 
-def number_and_unit_of(text: str) -> tuple[float | None, str | None]:
-    """Read a short text, which may also have a decimal comma or a unit: `21,5 °C`."""
+def number_and_unit_of(text: str, *, may_group: bool = True) -> tuple[float | None, str | None]:
+    """Read a short text, which may also have commas or a unit: `21,5 °C`, `1,234.5`, `230V`."""
     if (number := number_of(text)) is not None:
         return number, None
-    unit = None
-    if found := _WITH_UNIT.fullmatch(text):
-        text, unit = found[1], unit_of(found[2])
-    if "," in text and _DECIMAL_COMMA.fullmatch(text.strip()):
-        return number_of(text.replace(".", "").replace(",", ".")), unit
-    return number_of(text) if found else None, unit
+    text = text.strip() if text.isascii() else text.strip().translate(_TO_ASCII)
+    if not (found := _WITH_UNIT.fullmatch(text)):
+        return None, None
+    digits, space, unit = found.groups()
+    is_known = not unit or _ANY_UNIT.fullmatch(" " * bool(space) + unit) or is_unit(unit)
+    if not is_known or _NO_QUANTITY.fullmatch(text):
+        return None, None
+    if digits.rfind(",") > digits.rfind("."):
+        digits = digits.replace(".", "").replace(",", ".")
+    return number_of(digits.replace(",", "") if may_group else digits), unit_of(unit)
 
 
 def unit_of(raw: object) -> str | None:
@@ -98,19 +124,19 @@ def unit_of(raw: object) -> str | None:
     return raw[:TEXT_CHARS_MAX].replace("\0", "\\x00") or None if isinstance(raw, str) else None
 
 
-def time_ms_of(raw: object, zone: tzinfo | None = None, pattern: str | None = None, latest_ms: int = 0) -> int | None:
+def time_ms_of(raw: object, zone: tzinfo | None = None, pattern: str | None = None) -> int | None:
     """Return the Unix time in a field, however implausible. A local time without `zone` gives None.
 
-    A local time that occurs twice in autumn is the second one, unless that is after `latest_ms`.
+    A local time that occurs twice in autumn is the first one.
     """
     if isinstance(raw, str):
-        return _text_time_ms(raw, zone, pattern, latest_ms) if len(raw) <= TEXT_CHARS_MAX else None
+        return _text_time_ms(raw, zone, pattern) if len(raw) <= TEXT_CHARS_MAX else None
     if isinstance(raw, (int, float)):
         if not _UNIX_S_MIN <= raw < 1e22:
             return None
         return round(raw * 1000) if raw < 1e11 else int(raw) // (1 if raw < 1e14 else 1000 if raw < 1e17 else 10**6)
     if isinstance(raw, datetime):  # from CBOR
-        return _datetime_ms(raw, zone, latest_ms)
+        return _datetime_ms(raw, zone)
     if isinstance(raw, dict) and len(raw) <= 2:
         parts = {spelling_of(key): number_of(one) or 0 for key, one in raw.items() if isinstance(key, str)}
         seconds = sum(parts[key] for key in _SECONDS & parts.keys())
@@ -123,15 +149,14 @@ def is_local_time(raw: object) -> bool:
     return isinstance(raw, str) and time_ms_of(raw) is None and time_ms_of(raw, UTC) is not None
 
 
-def _text_time_ms(text: str, zone: tzinfo | None, pattern: str | None, latest_ms: int) -> int | None:
+def _text_time_ms(text: str, zone: tzinfo | None, pattern: str | None) -> int | None:
     try:
         if pattern is not None:
-            return _datetime_ms(datetime.strptime(text, pattern), zone, latest_ms)  # noqa: DTZ007 # it adds the zone
+            return _datetime_ms(datetime.strptime(text, pattern), zone)  # noqa: DTZ007 # it adds the zone
         if _ISO_START.match(text):
             if " " in text:
                 text = text.replace(" UTC", "Z").replace(" +", "+").replace(" -", "-")
-            time = datetime.fromisoformat(text)
-            return round(time.timestamp() * 1000) if time.tzinfo else _datetime_ms(time, zone, latest_ms)
+            return _datetime_ms(datetime.fromisoformat(text), zone)
     except ValueError, re.error:
         return None
     if found := _DOT_NET_TIME.fullmatch(text):
@@ -139,13 +164,9 @@ def _text_time_ms(text: str, zone: tzinfo | None, pattern: str | None, latest_ms
     return time_ms_of(int(text) if text.isdecimal() else number_of(text))
 
 
-def _datetime_ms(time: datetime, zone: tzinfo | None, latest_ms: int) -> int | None:
-    if time.tzinfo is not None:
-        return round(time.timestamp() * 1000)
-    if zone is None:
-        return None
-    first_ms, second_ms = (round(time.replace(tzinfo=zone, fold=fold).timestamp() * 1000) for fold in (0, 1))
-    return second_ms if first_ms < second_ms <= latest_ms else first_ms
+def _datetime_ms(time: datetime, zone: tzinfo | None) -> int | None:
+    time = time if time.tzinfo else time.replace(tzinfo=zone)
+    return round(time.timestamp() * 1000) if time.tzinfo else None
 
 
 def quality_of(raw: object, codes: str | None = None) -> Quality | None:
