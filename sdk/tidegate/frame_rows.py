@@ -144,14 +144,14 @@ class ValueRows(_Rows):
     def add(self, event: Event) -> int:
         """Add the rows of the selected samples, and return how many rows there are in the chunk."""
         found, period_ms = read_values(event), self._period_ms
-        if (
+        is_added = (
             found.__class__ is FlatValues
             and found.numbers
             and period_ms.start <= found.time_ms < period_ms.stop
             and not (found.is_mapped or self._unseen or self._prefixes)
-        ):
-            self._add_flat(event, found)
-        elif event.event_time_ms in period_ms or any(value.time_ms in period_ms for value in found.values):
+            and self._add_flat(event, found)
+        )
+        if not is_added and (event.event_time_ms in period_ms or any(one.time_ms in period_ms for one in found.values)):
             self._add_values(event, found)
         return len(self._chunk.names)
 
@@ -161,8 +161,11 @@ class ValueRows(_Rows):
         self._count += len(chunk.names)
         return chunk
 
-    def _add_flat(self, event: Event, found: FlatValues) -> None:
-        """Do what `_add_values` does, for values that are columns already. They are one run."""
+    def _add_flat(self, event: Event, found: FlatValues) -> bool:
+        """Do what `_add_values` does, for values that are columns already. They are one run.
+
+        Return False, and add nothing, if one of them needs a closer look.
+        """
         chunk, members, numbers, wanted = self._chunk, found.members, found.numbers, self._wanted
         if wanted and not wanted.issuperset(members):
             numbers = list(compress(numbers, map(wanted.__contains__, members)))
@@ -170,6 +173,8 @@ class ValueRows(_Rows):
         origin, at = origin_and_position(event)
         sensors, key = self._sensors, (origin, found.source_fields[0], None, ALWAYS_MS)
         sensor = sensors.cached(event, key) or sensors.add(key, Sender.of(event, found), ALWAYS_MS)
+        if not sensors.pasts.stand(sensor, found):
+            return False
         sensors.note(sensor, event, found, at or position_of(event))
         if numbers:
             if (position := self._positions.get(id(sensor))) is None:
@@ -179,6 +184,7 @@ class ValueRows(_Rows):
             chunk.names += members
             chunk.numbers += numbers
             chunk.raws += members.values()
+        return True
 
     def _add_values(self, event: Event, found: PayloadValues) -> None:
         chunk, period_ms, wanted, own_id = self._chunk, self._period_ms, self._wanted, event.id
@@ -300,7 +306,7 @@ class EventRows(_Rows):
             for sensor, value in _flat(runs):
                 if value.number is None and value.raw is not None:
                     self._without_number.update(self._choices(value, sensor))
-        numbers = {value.name: value.number for value in found.values}
+        numbers = {value.name: value.number for _, value in _flat(runs)}
         if not (found.is_mapped or found.source or self._prefixes) and len(numbers) == len(found.values):
             return event.device, numbers
         devices = {sensor.device for sensor, _ in runs}

@@ -9,6 +9,7 @@ from tidegate_tui.text import safe_text
 from tidegate_values.event import Event
 from tidegate_values.payloads import VALUES_MAX, PayloadValues, Value, read_values
 from tidegate_values.payloads.meanings import reading_of
+from tidegate_values.quality import Suspect
 
 PARSED_BYTES_MAX: Final = 64 * 1024
 """A larger payload has no fields here: reading it for each event would hold up the screen."""
@@ -82,11 +83,13 @@ def read_history(event: Event) -> PayloadValues:
 
 
 def read_payload(event: Event) -> PayloadValues:
-    """Return the newest value of each sensor in an event, without Sparkplug's historical values and its controls.
+    """Return the values that Tail's rows show of an event."""
+    return only_newest(event, read_history(event))
 
-    The sensor list and Tail's rows get their values here.
-    """
-    is_sparkplug, found = event.sparkplug_context is not None, read_history(event)
+
+def only_newest(event: Event, found: PayloadValues) -> PayloadValues:
+    """Keep the newest value of each sensor, without Sparkplug's historical values and its controls."""
+    is_sparkplug = event.sparkplug_context is not None
     newest: dict[tuple[str, str | None, str | None], Value] = {}
     for value in found.values:
         key = value.name, value.unit, value.device if found.is_mapped else None
@@ -122,6 +125,8 @@ def shown(value: Value) -> Scalar:
     """Return the reading, or the quality if that is not good."""
     if value.quality == "good":
         return reading_of(value.raw, value.number)
+    if isinstance(value, Suspect):
+        return f"uncertain: {value_text(value.raw)}"
     return "stale" if value.quality == "stale" else f"{value.quality} quality"
 
 

@@ -9,7 +9,16 @@ from typing import Final, NamedTuple
 
 from tidegate.latest import Arrival, original_of
 from tidegate_tui.events import sparkplug
-from tidegate_tui.events.fields import TEXT_CHARS_MAX, Scalar, is_withheld, labelled, measurements, read_payload, shown
+from tidegate_tui.events.fields import (
+    TEXT_CHARS_MAX,
+    Scalar,
+    is_withheld,
+    labelled,
+    measurements,
+    only_newest,
+    read_history,
+    shown,
+)
 from tidegate_values import sensors as sdk
 from tidegate_values.event import Event
 from tidegate_values.mapping_fields import Kind
@@ -142,15 +151,17 @@ class SensorIndex:
         """Record the readings in these events. A copy of a latest value outranks the backlog that it has overtaken."""
         for event in events:
             self.events += 1
-            found = read_payload(event)
+            found = read_history(event)
             if found.values or found.problems:
                 self._add(original_of(event) if event.stream.startswith(LATEST_PREFIX) else event, found)
 
     def _add(self, event: Event, found: PayloadValues) -> None:
         edge, topic, arrival = event.edge, sparkplug.sensor_topic(event), Arrival.of(event)
-        sensors = {id(one): sensor for sensor, run in self.identities.by_sensor(event, found) for one in run}
+        runs = self.identities.by_sensor(event, found)
+        sensors = {id(one): sensor for sensor, run in runs for one in run}
         self._note_withheld(SensorKey(edge, event.device, topic, WITHHELD_FIELD), event, found, arrival)
-        fields = labelled(found)
+        found.values = [one for _, run in runs for one in run]
+        fields = labelled(only_newest(event, found))
         for value in (measurements(fields) if event.sparkplug_context is None else fields).values():
             sensor = sensors[id(value)]
             key = SensorKey.of_field(sensor, topic, value.name)
