@@ -21,10 +21,10 @@ _MOVES: Final = 2
 """A new total is trusted once it has risen so often."""
 _STRANGERS_MAX: Final = 4
 """A waiting reading is given up after so many numbers that follow neither from it nor from the trusted total."""
+_SMALL_SHARE: Final = 1 / 20
+"""A rollover may pass this share of the range, and a reset may leave this share of the total, at any pace."""
 _RESET_SHARE: Final = 1 / 4
-"""A counter that keeps more of its total may have lost only what it had not saved."""
-_ROLLOVER_SHARE: Final = 1 / 20
-"""A rollover that passes more of the range could as well be a reset, unless the counter was that fast before."""
+"""At the counter's usual pace, a reset may leave this share. Noise takes no more than that."""
 _DIGITS: Final = 10_000
 """The finest tick that is recognized, as a fraction of the device's 1."""
 _NUMBER_MAX: Final = 1e38
@@ -45,6 +45,7 @@ class Counter(NamedTuple):
     rate_per_ms: float | None = None
 
 
+_NO_COUNTER: Final = Counter(one=-1.0)
 Reading = tuple[int, float, Counter | None]
 """A good value's time in ms, its number, and what is declared for it. None says that the field is no counter then."""
 Outcome = Literal["first", "rise", "rollover", "reset", "left out", "unexplained"]
@@ -54,7 +55,7 @@ class Step(NamedTuple):
     """What one reading adds."""
 
     time_ms: int
-    """The reading's time. Equal readings that waited in one hour of UTC all have the time of the first."""
+    """The reading's time. Of equal readings that waited, it may be that of another one in the same hour of UTC."""
     increase: float | None
     outcome: Outcome
     span_ms: tuple[int, int] | None = None
@@ -83,7 +84,7 @@ class Run(NamedTuple):
 class State(NamedTuple):
     """What `count` remembers. `json.dumps` can write it, and `from_json` reads that."""
 
-    counter: Counter | None = None
+    counter: Counter = _NO_COUNTER
     time_ms: int = 0
     total: float = 0.0
     """The last trusted total, and when it was last read."""
@@ -102,7 +103,7 @@ class State(NamedTuple):
     def from_json(cls, stored: Sequence[Any]) -> Self:
         """Read what `json.loads` returns for a state."""
         state = cls(*stored)
-        return state._replace(counter=stored[0] and Counter(*stored[0]), waiting=tuple(Run(*run) for run in stored[-1]))
+        return state._replace(counter=Counter(*stored[0]), waiting=tuple(Run(*run) for run in stored[-1]))
 
 
 @lru_cache(maxsize=1_000)
@@ -130,24 +131,28 @@ def count(state: State, readings: Iterable[Reading], *, needs_rate: bool = True)
     Without a rate no step has an increase, unless `needs_rate` is false. Then every rise counts but a return.
     """
     steps: list[Step] = []
-    for time_ms, given, counter in readings:
-        number, old, waiting = float(given), state.counter, state.waiting
-        is_same = counter and old and counter[:2] == old[:2]
-        if not counter or not is_same or (needs_rate and counter.rate_per_ms is None):
-            steps += [*provisional(state), Step(time_ms, None, "unexplained" if counter and old else "first")]
-            state = State(counter, time_ms, number, tick=_digits(counter or Counter(), number))
-        elif waiting and (last := waiting[-1]).number == number and last.first_ms // _HOUR_MS == time_ms // _HOUR_MS:
+    for time_ms, given, declared in readings:
+        number, counter, old, waiting = float(given), declared or _NO_COUNTER, state.counter, state.waiting
+        if not declared or counter[:2] != old[:2] or (needs_rate and counter.rate_per_ms is None):
+            steps += provisional(state)
+            steps.append(Step(time_ms, None, "first" if _NO_COUNTER in (counter, old) else "unexplained"))
+            state = State(counter, time_ms, number, tick=_digits(counter, number))
+        elif (
+            waiting
+            and (last := waiting[-1]).number == number
+            and (last.first_ms // _HOUR_MS == time_ms // _HOUR_MS or counter.rate_per_ms is None)
+        ):
             state = state._replace(waiting=(*waiting[:-1], Run(last.first_ms, time_ms, number, last.readings + 1)))
         else:
-            state = _settle(state, counter, [*waiting, Run(time_ms, time_ms, number)], steps, WAITING_MAX)
+            state = state if counter == old else state._replace(counter=counter)
+            state = _settle(state, [*waiting, Run(time_ms, time_ms, number)], steps, WAITING_MAX)
     return state, steps
 
 
 def provisional(state: State) -> list[Step]:
     """Return the steps of the readings that still wait, as they are if no other follows. Their periods aren't final."""
     steps: list[Step] = []
-    if state.counter:
-        _settle(state, state.counter, list(state.waiting), steps, 0)
+    _settle(state, list(state.waiting), steps, 0)
     return steps
 
 
@@ -159,7 +164,8 @@ def steps_of(readings: Iterable[Reading]) -> list[Step]:
 
 def add_up(steps: Iterable[Step], start_ms: int, end_ms: int) -> Period:
     """Add up steps that end in the period from `start_ms` until before `end_ms`. An unknown step leaves no number."""
-    outcomes, increases = [], []
+    outcomes: list[str] = []
+    increases = []
     for _, increase, outcome, span_ms in steps:
         outcomes.append(outcome if not span_ms or start_ms <= span_ms[0] <= span_ms[1] < end_ms else "unexplained")
         increases += [] if increase is None else [Decimal(repr(increase))]
@@ -167,126 +173,123 @@ def add_up(steps: Iterable[Step], start_ms: int, end_ms: int) -> Period:
     return Period(total, *map(outcomes.count, ("rollover", "reset", "left out", "unexplained")))
 
 
-def _settle(state: State, counter: Counter, runs: list[Run], steps: list[Step], waiting_max: int) -> State:
+def _settle(state: State, runs: list[Run], steps: list[Step], waiting_max: int) -> State:
     """Add the steps of the runs that can be judged, and of the oldest ones if too many would wait."""
-    state = state if state.counter == counter else state._replace(counter=counter)
+    has_rate = state.counter.rate_per_ms is not None
     while runs:
-        run, taken = runs[0], 1
-        if (rise := _rise(counter, state, run)) is not None:
-            is_known = not (state.is_stuck and not rise) and not _may_have_lapped(counter, state, run, rise)
-            state = _take(counter, state, run, rise if is_known else None, "rise", steps, state.is_stuck and not rise)
-        elif found := _look_ahead(counter, state, runs, steps, is_due=len(runs) > waiting_max):
+        run, taken, is_due = runs[0], 1, len(runs) > waiting_max
+        if (rise := _rise(state, run)) is None:
+            if not (found := _look_ahead(state, runs, steps, is_due=is_due)):
+                break
             state, taken = found
+        elif rise and not has_rate and len(runs) == 1 and not is_due:
+            break  # Without a rate, only the next reading shows that a rise was a spike.
+        elif not has_rate and runs[1:] and state.total <= runs[1].number < run.number:
+            state, taken = _bridge(state, runs[:2], _rise(state, runs[1]) or 0.0, "rise", steps), 2
         else:
-            break
+            is_stuck = state.is_stuck and not rise
+            increase = None if is_stuck or _may_have_lapped(state, run, rise) else rise
+            state = _take(state, run, increase, "rise", steps, is_stuck=is_stuck)
         del runs[:taken]
     return state._replace(waiting=tuple(runs)) if runs or state.waiting else state
 
 
-def _look_ahead(
-    counter: Counter, state: State, runs: list[Run], steps: list[Step], *, is_due: bool
-) -> tuple[State, int] | None:
+def _look_ahead(state: State, runs: list[Run], steps: list[Step], *, is_due: bool) -> tuple[State, int] | None:
     """Judge the first run, which is no rise, by the later ones. Return the state and how many runs are settled."""
-    first, moves, strangers = runs[0], 0, set()
-    increase, outcome = _restart(counter, state, first)
-    level = _take(counter, state, first, increase, outcome, [])
-    is_rateless = counter.rate_per_ms is None
+    first, moves, strangers, has_rate = runs[0], 0, set(), state.counter.rate_per_ms is not None
+    increase, outcome = _restart(state, first)
+    is_expected = outcome == "rollover" or (outcome == "reset" and _is_on_schedule(state, first))
+    level = previous = _take(state, first, increase, outcome, [])
     for at, run in enumerate(runs[1:], 1):
-        onward, (back, way_back) = _onward(counter, level, run)[0], _onward(counter, state, run)
-        if is_rateless and back is not None and outcome != "rollover" and (onward or 0) >= level.total - first.number:
-            onward = None
-        if onward is None and back is not None:
-            return _bridge(counter, state, runs[: at + 1], back, way_back, steps), at + 1
+        onward, sideways, (back, way_back) = _onward(level, run)[0], _onward(previous, run)[0], _onward(state, run)
+        is_false_zero = way_back == "rollover" and run.number == state.counter.zero
+        if back is not None and not is_false_zero and not (is_expected and onward is not None):
+            # Without a rate, a return covers most of the way in one step.
+            if (onward is sideways is None) if has_rate else run.number - level.total >= level.total - first.number:
+                return _bridge(state, runs[: at + 1], back, way_back, steps), at + 1
+            if has_rate and (onward or sideways):  # Two totals lead to this reading, with different increases.
+                for doubted in runs[: at + 1]:
+                    state = _take(state, doubted, None, outcome, steps, is_stuck=doubted is not run)
+                return state, at + 1
+        previous = _take(previous, run, sideways, "rise", [])
         if onward is None:
             strangers.add(run.number)
-            if len(strangers) >= _STRANGERS_MAX:
-                break
-            continue
-        is_expected = outcome == "rollover" or (outcome == "reset" and _is_on_schedule(state, first))
-        if onward and back is not None and run.number >= state.total and not (moves or is_expected or is_rateless):
-            # Both totals lead to this reading, with different increases.
-            for doubted in runs[: at + 1]:
-                state = _take(counter, state, doubted, None, outcome, steps, doubted is not run)
-            return state, at + 1
-        moves += onward > 0
-        level = _take(counter, level, run, onward, "rise", [])
-        if moves >= _MOVES and not is_rateless:
+        else:
+            level, moves = _take(level, run, onward, "rise", []), moves + (onward > 0)
+        if (has_rate and moves >= _MOVES) or len(strangers) >= _STRANGERS_MAX:
             break
     else:
         if not is_due:
             return None
     # A daily counter, or a meter that lost what it had not saved, may well rest after its fall.
-    may_rest = outcome == "rollover" or 0 < state.total - first.number <= _allowed(counter, _DAY_MS)
-    is_trusted = bool(moves) or (may_rest and not strangers)
-    return _take(counter, state, first, increase if is_trusted else None, outcome, steps, not is_trusted), 1
+    may_rest = outcome == "rollover" or 0 < state.total - first.number <= _allowed(state, _DAY_MS)
+    is_trusted = bool(moves) or not has_rate or (may_rest and not strangers)
+    return _take(state, first, increase if is_trusted else None, outcome, steps, is_stuck=not is_trusted), 1
 
 
-def _take(  # noqa: PLR0917
-    counter: Counter,
-    state: State,
-    run: Run,
-    increase: float | None,
-    outcome: Outcome,
-    steps: list[Step],
-    is_stuck: bool = False,
+def _take(
+    state: State, run: Run, increase: float | None, outcome: Outcome, steps: list[Step], *, is_stuck: bool = False
 ) -> State:
     """Add the steps of a run, and count on from its number. Noise does not lower the total."""
-    step = Step(run.first_ms, increase, "unexplained" if increase is None else outcome)
-    steps += [step, *[step if is_stuck else Step(run.first_ms, 0.0, "rise")] * (run.readings - 1)]
-    total = state.total if increase == 0 and outcome == "rise" else run.number
-    length_ms = (
-        run.first_ms - state.time_ms if run.readings == 1 else (run.last_ms - run.first_ms) // (run.readings - 1)
-    )
-    tick = state.tick if is_stuck else math.gcd(state.tick, _digits(counter, run.number))
-    reset_ms = run.first_ms if step.outcome == "reset" else state.reset_ms
-    return State(counter, run.last_ms, total, length_ms, increase or 0.0, tick, reset_ms, is_stuck)
+    first_ms, last_ms, total, readings = run
+    outcome, length_ms = "unexplained" if increase is None else outcome, first_ms - state.time_ms
+    steps.append(Step(first_ms, increase, outcome))
+    if readings > 1:
+        steps += [Step(last_ms, None, outcome) if is_stuck else Step(last_ms, 0.0, "rise")] * (readings - 1)
+        length_ms = (last_ms - first_ms) // (readings - 1)
+    tick = state.tick if is_stuck else math.gcd(state.tick, _digits(state.counter, total))
+    total = state.total if increase == 0 and outcome == "rise" else total
+    reset_ms = first_ms if outcome == "reset" else state.reset_ms
+    return State(state.counter, last_ms, total, length_ms, increase or 0.0, tick, reset_ms, is_stuck)
 
 
-def _bridge(  # noqa: PLR0917
-    counter: Counter, state: State, runs: list[Run], increase: float, outcome: Outcome, steps: list[Step]
-) -> State:
+def _bridge(state: State, runs: list[Run], increase: float, outcome: Outcome, steps: list[Step]) -> State:
     """Leave out all runs but the last, which has returned to the trusted total."""
     *false, end = runs
-    is_idle = increase <= _noise(counter, state, end)
-    span_ms = None if is_idle or (len(false), false[0].readings) == (1, 1) else (false[0].first_ms, end.first_ms)
-    is_known = not state.is_stuck and not _may_have_lapped(counter, state, end, increase)
+    is_idle = increase <= _noise(state, end)
+    span_ms = None if is_idle or sum(run.readings for run in false) == 1 else (false[0].first_ms, end.first_ms)
+    is_known = not state.is_stuck and not _may_have_lapped(state, end, increase)
     for run in false:
         step = Step(run.first_ms, 0.0 if is_idle else None, "left out", span_ms)
         steps += [step if is_known else Step(run.first_ms, None, "unexplained")] * run.readings
-    state = _take(counter, state, end, increase if is_known else None, outcome, steps, state.is_stuck and not increase)
+    after = _take(state, end, increase if is_known else None, outcome, steps, is_stuck=state.is_stuck and not increase)
     steps[-end.readings] = steps[-end.readings]._replace(span_ms=span_ms)
-    return state
+    return after._replace(length_ms=state.length_ms, increase=state.increase)
 
 
-def _onward(counter: Counter, state: State, run: Run) -> tuple[float | None, Outcome]:
+def _onward(state: State, run: Run) -> tuple[float | None, Outcome]:
     """Return the increase if the counter can have counted on from its total to this run."""
-    if (rise := _rise(counter, state, run)) is not None:
+    if (rise := _rise(state, run)) is not None:
         return rise, "rise"
-    increase, outcome = _restart(counter, state, run)
+    increase, outcome = _restart(state, run)
     return increase if outcome == "rollover" else None, outcome
 
 
-def _rise(counter: Counter, state: State, run: Run) -> float | None:
-    rise, allowed = _difference(run.number, state.total), _allowed(counter, run.first_ms - state.time_ms)
-    if 0 <= rise <= allowed or 0 < rise <= allowed + _tick(counter, state, run):
-        return rise
-    return 0.0 if run.number != counter.zero and 0 < -rise <= _noise(counter, state, run) else None
+def _rise(state: State, run: Run) -> float | None:
+    """Return the increase if it is within the rate, or 0 for noise."""
+    rise, allowed = _difference(run.number, state.total), _allowed(state, run.first_ms - state.time_ms)
+    if rise >= 0:
+        return rise if rise <= allowed or rise <= allowed + _tick(state, run) else None
+    return 0.0 if -rise <= min(_noise(state, run), _RESET_SHARE * abs(state.total - state.counter.zero)) else None
 
 
-def _restart(counter: Counter, state: State, run: Run) -> tuple[float | None, Outcome]:
-    """Return the increase if a step that is no rise is clearly a rollover or a reset."""
-    length_ms, (zero, _, low, high, rate) = run.first_ms - state.time_ms, counter
-    allowed = _allowed(counter, length_ms) + _tick(counter, state, run)
+def _restart(state: State, run: Run) -> tuple[float | None, Outcome]:
+    """Return the increase if a step that is no rise is clearly a rollover or a reset.
+
+    The rate alone does not make it clear, because after a gap it would allow almost any fall.
+    """
+    length_ms, tick, (zero, _, low, high, rate) = run.first_ms - state.time_ms, _tick(state, run), state.counter
     if low is not None and high is not None and low <= run.number < state.total <= high:
         wrapped = _difference(high, state.total) + _difference(run.number, low)
-        at_pace = 2 * state.increase * length_ms / max(1, state.length_ms)
-        if wrapped <= min(allowed, max(at_pace, _ROLLOVER_SHARE * (high - low))):
-            return (None, "unexplained") if _may_have_lapped(counter, state, run, wrapped) else (wrapped, "rollover")
-        if wrapped <= allowed and rate is not None:
-            return None, "unexplained"
-    total = _difference(run.number, zero)
-    is_small = total <= _RESET_SHARE * abs(state.total - zero) or _is_on_schedule(state, run)
-    if 0 <= total <= allowed and (total <= _noise(counter, state, run) or (is_small and not _is_gap(state, run))):
+        usual = 2 * state.increase * length_ms / max(1, state.length_ms)
+        if wrapped <= _allowed(state, length_ms) + tick:
+            is_clear = wrapped <= max(usual, _SMALL_SHARE * (high - low) if rate else 0)
+            is_clear = is_clear and not _may_have_lapped(state, run, wrapped)
+            return (wrapped, "rollover") if is_clear else (None, "unexplained")
+    total, before = _difference(run.number, zero), abs(state.total - zero)
+    small = max(_noise(state, run), _SMALL_SHARE * before, min(2 * state.increase, _RESET_SHARE * before))
+    allowed = _allowed(state, state.length_ms if _is_gap(state, run) else length_ms) + tick
+    if rate and 0 <= total <= allowed and (total <= small or _is_on_schedule(state, run)):
         return total, "reset"
     return None, "unexplained"
 
@@ -302,26 +305,31 @@ def _is_gap(state: State, run: Run) -> bool:
     return run.first_ms - state.time_ms > 2 * state.length_ms + NOISE_MS and state.length_ms > 0
 
 
-def _may_have_lapped(counter: Counter, state: State, run: Run, increase: float) -> bool:
+def _may_have_lapped(state: State, run: Run, increase: float) -> bool:
     """Whether a gap was long enough for one more rollover."""
-    if counter.low is None or counter.high is None or counter.rate_per_ms is None or not _is_gap(state, run):
+    if (
+        state.counter.low is None
+        or state.counter.high is None
+        or state.counter.rate_per_ms is None
+        or not _is_gap(state, run)
+    ):
         return False
-    return increase + counter.high - counter.low <= _allowed(counter, run.first_ms - state.time_ms)
+    return increase + state.counter.high - state.counter.low <= _allowed(state, run.first_ms - state.time_ms)
 
 
-def _allowed(counter: Counter, length_ms: int) -> float:
-    return math.inf if counter.rate_per_ms is None else counter.rate_per_ms * (length_ms + NOISE_MS)
+def _allowed(state: State, length_ms: int) -> float:
+    return math.inf if state.counter.rate_per_ms is None else state.counter.rate_per_ms * (length_ms + NOISE_MS)
 
 
-def _noise(counter: Counter, state: State, run: Run) -> float:
-    return 0 if counter.rate_per_ms is None else max(_allowed(counter, 0), _tick(counter, state, run))
+def _noise(state: State, run: Run) -> float:
+    return 0 if state.counter.rate_per_ms is None else max(_allowed(state, 0), _tick(state, run))
 
 
-def _tick(counter: Counter, state: State, run: Run) -> float:
+def _tick(state: State, run: Run) -> float:
     """Return the step of the last digit, and a little more for the errors of floating-point numbers."""
-    digits = math.gcd(state.tick, _digits(counter, run.number))
-    tick = digits / _DIGITS * counter.one
-    return 1.001 * tick if digits > 1 and tick <= max(counter.one, _allowed(counter, _HOUR_MS)) else 0
+    digits = math.gcd(state.tick, _digits(state.counter, run.number))
+    tick = digits / _DIGITS * state.counter.one
+    return 1.001 * tick if digits > 1 and tick <= max(state.counter.one, _allowed(state, _HOUR_MS)) else 0
 
 
 def _digits(counter: Counter, number: float) -> int:
