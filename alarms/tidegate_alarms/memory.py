@@ -87,7 +87,7 @@ class RuleMemory:
 
         self.steps = [one._replace(time_ms=moved(one.time_ms)) for one in self.steps]
         if self.rise:
-            self.rise.totals = [(moved(time_ms), total) for time_ms, total in self.rise.totals]
+            self.rise.shift(moved)
 
     def trim(self, until_ms: int) -> None:
         """Forget the steps that another one has replaced by this time."""

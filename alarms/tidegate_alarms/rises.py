@@ -1,51 +1,54 @@
-"""Computes how much a counter has risen within a time. It does no I/O.
+"""Computes how much a counter has risen within a time, from the steps of `tidegate_values.counters`. It does no I/O.
 
 Nobody knows when the counter rose between two readings, so the increase is spread evenly over that time. A backlog that
 a meter reports after an outage therefore counts only with its share.
 """
 
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
-from tidegate_values.counters import increases
+from tidegate_values.counters import Counter, State, Step, count, counter_of, provisional
 from tidegate_values.mapping_fields import Meaning
 
 _POINTS_MAX: Final = 128
 """The totals of one period are thinned out to about so many."""
+_UNDECLARED: Final = Counter()
+_START: Final = State()
 
 
 @dataclass(slots=True)
 class Rise:
     """The recent past of one counter."""
 
-    readings: list[tuple[int, float]] = field(default_factory=list)
-    """The last two, with their times."""
-    top: float | None = None
-    """The reading before a fall, until the counter next changes."""
+    state: State = _START
     is_too_fast: bool = False
-    """Whether the last step was left out because of a mapping's `max_rate`."""
+    """Whether the last reading is higher than a mapping's `max_rate` allows."""
     totals: list[tuple[int, float]] = field(default_factory=list)
-    """The sum of all increases up to each time."""
+    """The sum of the settled increases up to each time."""
+    readings: list[tuple[int, float]] = field(default_factory=list)
+    top: float | None = None
+    """A snapshot of 0.6.0 has these in place of the state: the last readings, and the total before a fall."""
 
     def take(self, time_ms: int, number: float, meaning: Meaning | None, within_ms: int) -> None:
         """Take the next reading. `meaning` is what a mapping declares about its field."""
-        totals, self.is_too_fast = self.totals, False
-        if len(self.readings) == 2 and len(totals) > 1 and self.readings[0][1] <= number < self.readings[1][1]:
-            # The last reading was too high, so its increase is taken back.
-            totals[-1] = totals[-1][0], max(totals[-2][1], totals[-1][1] - (self.readings[1][1] - number))
-            self.readings[1] = self.readings[1][0], number
-        last_ms, total = totals[-1] if totals else (time_ms, 0.0)
-        time_ms, increase = max(time_ms, last_ms), self._increase(time_ms, number, meaning)
-        if len(totals) > 2 and _POINTS_MAX * (last_ms - totals[-3][0]) < 2 * within_ms:
-            del totals[-2]
-        totals.append((time_ms, total + increase))
+        counter, state, totals = counter_of(meaning) or _UNDECLARED, self.state, self.totals
+        if self.readings:
+            last_ms, last = self.readings[-1]
+            state, self.readings, self.top = State(counter, last_ms, last if self.top is None else self.top), [], None
+        self.state, steps = count(state, [(time_ms, number, counter)], needs_rate=False)
+        last_step = (provisional(self.state) if counter.rate_per_ms and self.state.waiting else steps)[-1:]
+        self.is_too_fast = bool(counter.rate_per_ms) and number > state.total and last_step[0].outcome == "unexplained"
+        for point in _added(totals, steps):
+            if len(totals) > 2 and _POINTS_MAX * (totals[-1][0] - totals[-3][0]) < 2 * within_ms:
+                del totals[-2]
+            totals.append(point)
         while len(totals) > 1 and totals[1][0] <= time_ms - within_ms:
             del totals[0]
-        self.readings = [*self.readings[-1:], (time_ms, number)]
 
     def within(self, span_ms: int) -> float | None:
         """Return the rise in this time before the last reading, or None if that is unknown."""
-        if self.is_too_fast or not (totals := self.totals):
+        if self.is_too_fast or not (totals := self.totals + _added(self.totals, provisional(self.state))):
             return None
         start_ms, (before_ms, start) = totals[-1][0] - span_ms, totals[0]
         for time_ms, total in totals[1:] if before_ms < start_ms else ():
@@ -55,15 +58,18 @@ class Rise:
             before_ms, start = time_ms, total
         return round(totals[-1][1] - start, 6)
 
-    def _increase(self, time_ms: int, number: float, meaning: Meaning | None) -> float:
-        """A counter that falls and next gets back to where it was, as many do when they start, has not risen."""
-        if not self.readings or number == (last := self.readings[-1][1]):
-            return 0
-        top, self.top = self.top, last if number < last else None
-        if top is not None and number >= top:
-            return number - top
-        if meaning is None or meaning.kind != "counter":
-            return max(0, number - last)
-        increase = increases([(*one, meaning) for one in (*self.readings, (time_ms, number))])[-1]
-        self.is_too_fast = increase is None and number > last and meaning.max_rate_per_s is not None
-        return max(0, increase or 0)
+    def shift(self, moved: Callable[[int], int]) -> None:
+        """Correct the times of a wrong clock."""
+        self.totals = [(moved(time_ms), total) for time_ms, total in self.totals]
+        runs = (run._replace(first_ms=moved(run.first_ms), last_ms=moved(run.last_ms)) for run in self.state.waiting)
+        self.state = self.state._replace(time_ms=moved(self.state.time_ms), waiting=tuple(runs))
+
+
+def _added(totals: list[tuple[int, float]], steps: Iterable[Step]) -> list[tuple[int, float]]:
+    """Return the totals that follow these. An increase is also spread over the readings that it leaves out."""
+    added, (last_ms, total) = [], totals[-1] if totals else (0, 0.0)
+    for step in steps:
+        if step.outcome != "left out":
+            last_ms, total = max(last_ms, step.time_ms), total + (step.increase or 0)
+            added.append((last_ms, total))
+    return added

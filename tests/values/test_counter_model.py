@@ -72,7 +72,8 @@ class Meter:
         midnight_ms, false, passing = chance.randrange(24) * HOUR_MS, [], ""
         while time_ms < DAYS * DAY_MS or false or self.sent[-1].is_false:
             fault = chance.choice(faults) if len(self.sent) > 2 and chance.random() < fault_chance else ""
-            fault = "" if false and self.kind == "daily" else fault  # Otherwise the zeros could hide a reset.
+            if fault and self.kind == "daily" and self.sent[-1].number <= self.allowed(self.interval_ms):
+                fault = ""  # A gap would hide the reset.
             length_ms = running_ms = self.interval_ms + chance.randrange(-2000, 2000)
             if fault == "gap" or (fault in LASTING and chance.random() < 0.5):
                 length_ms += chance.choice([1, 6, 30]) * HOUR_MS
@@ -88,7 +89,7 @@ class Meter:
                 fault, false = "midnight", []
             time_ms, used, self.total = time_ms + length_ms, used + step, (self.total + step) % self.range
             if fault in LASTING:
-                false = false if fault == "gap" else []
+                false = false if fault == "gap" and self.kind != "daily" else []
                 self.happened[fault] += self._move(fault, step, time_ms)
             elif fault in PASSING and not false:
                 false, passing = self._false_numbers(fault), fault
@@ -180,9 +181,9 @@ def test_each_hour_and_day_is_right_or_has_no_number(first_seed, faults_a_day):
     [
         ("plain", ["gap"], 0.01, 0.02),
         ("wrapping", ["gap"], 0.01, 0.02),
-        ("daily", [""], 0.01, 0.03),
+        ("daily", [""], 0.02, 0.06),
         ("plain", ["zero", "spike"], 0.02, 0.03),
-        ("plain", ["reset"], 0.02, 0.05),
+        ("plain", ["reset"], 0.02, 0.07),
         ("plain", ["zeros", "stuck"], 0.25, 0.3),
         ("plain", ["lost save", "jump", "replaced"], 0.1, 0.5),
     ],

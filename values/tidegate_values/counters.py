@@ -27,6 +27,8 @@ _RESET_SHARE: Final = 1 / 4
 """At the counter's usual pace, a reset may leave this share. Noise takes no more than that."""
 _DIGITS: Final = 10_000
 """The finest tick that is recognized, as a fraction of the device's 1."""
+NUMBER_MIN: Final = 1e-100
+"""A smaller number counts as 0, because an underflow is an error in PostgreSQL."""
 _NUMBER_MAX: Final = 1e38
 _HOUR_MS: Final = 3_600_000
 _DAY_MS: Final = 24 * _HOUR_MS
@@ -114,7 +116,7 @@ def counter_of(meaning: Meaning | None) -> Counter | None:
 
     def converted(number: float) -> float:
         result = float(min(max(meaning.converted(number), -_NUMBER_MAX), _NUMBER_MAX))
-        return result if abs(result) >= 1e-100 else 0.0  # PostgreSQL can't store the smallest numbers.
+        return result if abs(result) >= NUMBER_MIN else 0.0
 
     def positive(number: float) -> float:
         return min(max(number, 1 / _NUMBER_MAX), _NUMBER_MAX)
@@ -132,7 +134,8 @@ def count(state: State, readings: Iterable[Reading], *, needs_rate: bool = True)
     """
     steps: list[Step] = []
     for time_ms, given, declared in readings:
-        number, counter, old, waiting = float(given), declared or _NO_COUNTER, state.counter, state.waiting
+        number = float(given) if abs(given) >= NUMBER_MIN else 0.0
+        counter, old, waiting = declared or _NO_COUNTER, state.counter, state.waiting
         if not declared or counter[:2] != old[:2] or (needs_rate and counter.rate_per_ms is None):
             steps += provisional(state)
             steps.append(Step(time_ms, None, "first" if _NO_COUNTER in (counter, old) else "unexplained"))
@@ -188,7 +191,7 @@ def _settle(state: State, runs: list[Run], steps: list[Step], waiting_max: int) 
             state, taken = _bridge(state, runs[:2], _rise(state, runs[1]) or 0.0, "rise", steps), 2
         else:
             is_stuck = state.is_stuck and not rise
-            increase = None if is_stuck or _may_have_lapped(state, run, rise) else rise
+            increase = None if is_stuck or _hides_restart(state, run, rise) else rise
             state = _take(state, run, increase, "rise", steps, is_stuck=is_stuck)
         del runs[:taken]
     return state._replace(waiting=tuple(runs)) if runs or state.waiting else state
@@ -216,6 +219,7 @@ def _look_ahead(state: State, runs: list[Run], steps: list[Step], *, is_due: boo
             strangers.add(run.number)
         else:
             level, moves = _take(level, run, onward, "rise", []), moves + (onward > 0)
+            is_expected |= bool(moves) and first.number == state.counter.zero  # False zeros don't count up.
         if (has_rate and moves >= _MOVES) or len(strangers) >= _STRANGERS_MAX:
             break
     else:
@@ -248,7 +252,7 @@ def _bridge(state: State, runs: list[Run], increase: float, outcome: Outcome, st
     *false, end = runs
     is_idle = increase <= _noise(state, end)
     span_ms = None if is_idle or sum(run.readings for run in false) == 1 else (false[0].first_ms, end.first_ms)
-    is_known = not state.is_stuck and not _may_have_lapped(state, end, increase)
+    is_known = not state.is_stuck and not _hides_restart(state, end, increase)
     for run in false:
         step = Step(run.first_ms, 0.0 if is_idle else None, "left out", span_ms)
         steps += [step if is_known else Step(run.first_ms, None, "unexplained")] * run.readings
@@ -284,12 +288,12 @@ def _restart(state: State, run: Run) -> tuple[float | None, Outcome]:
         usual = 2 * state.increase * length_ms / max(1, state.length_ms)
         if wrapped <= _allowed(state, length_ms) + tick:
             is_clear = wrapped <= max(usual, _SMALL_SHARE * (high - low) if rate else 0)
-            is_clear = is_clear and not _may_have_lapped(state, run, wrapped)
+            is_clear = is_clear and not _hides_restart(state, run, wrapped)
             return (wrapped, "rollover") if is_clear else (None, "unexplained")
     total, before = _difference(run.number, zero), abs(state.total - zero)
     small = max(_noise(state, run), _SMALL_SHARE * before, min(2 * state.increase, _RESET_SHARE * before))
     allowed = _allowed(state, state.length_ms if _is_gap(state, run) else length_ms) + tick
-    if rate and 0 <= total <= allowed and (total <= small or _is_on_schedule(state, run)):
+    if rate and not state.is_stuck and 0 <= total <= allowed and (total <= small or _is_on_schedule(state, run)):
         return total, "reset"
     return None, "unexplained"
 
@@ -305,20 +309,20 @@ def _is_gap(state: State, run: Run) -> bool:
     return run.first_ms - state.time_ms > 2 * state.length_ms + NOISE_MS and state.length_ms > 0
 
 
-def _may_have_lapped(state: State, run: Run, increase: float) -> bool:
-    """Whether a gap was long enough for one more rollover."""
-    if (
-        state.counter.low is None
-        or state.counter.high is None
-        or state.counter.rate_per_ms is None
-        or not _is_gap(state, run)
-    ):
+def _hides_restart(state: State, run: Run, increase: float) -> bool:
+    """Whether a gap was long enough for one more rollover, or spans the time of a daily reset."""
+    zero, _, low, high, rate = state.counter
+    if rate is None or not _is_gap(state, run):
         return False
-    return increase + state.counter.high - state.counter.low <= _allowed(state, run.first_ms - state.time_ms)
+    allowed, reset_ms = _allowed(state, run.first_ms - state.time_ms), state.reset_ms
+    is_due = reset_ms is not None and (state.time_ms - reset_ms) // _DAY_MS < (run.first_ms - reset_ms) // _DAY_MS
+    if is_due and state.total > zero and run.number - zero <= allowed:
+        return True
+    return low is not None and high is not None and increase + high - low <= allowed
 
 
 def _allowed(state: State, length_ms: int) -> float:
-    return math.inf if state.counter.rate_per_ms is None else state.counter.rate_per_ms * (length_ms + NOISE_MS)
+    return math.inf if state.counter.rate_per_ms is None else state.counter.rate_per_ms * (max(0, length_ms) + NOISE_MS)
 
 
 def _noise(state: State, run: Run) -> float:
@@ -344,7 +348,7 @@ def _difference(one: float, other: float) -> float:
 
 # The SQL rules in `marks` still import these.
 SLACK_MS, NOISE_SHARE, PACE_FACTOR, JUMP_FACTOR, TICKS, TICK_ERROR = 1_000, 0.1, 3, 1_000, (1, 0.1, 0.01, 0.001), 1e-6
-NEAR_HOURS, NEAR_FALLS_MAX, NUMBER_MIN = 3, 20, 1e-100
+NEAR_HOURS, NEAR_FALLS_MAX = 3, 20
 Sample = tuple[int, float, Meaning]
 
 

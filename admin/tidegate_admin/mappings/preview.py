@@ -15,9 +15,8 @@ from tidegate.kafka_admin.stream_safety import gateway_streams
 from tidegate.kafka_admin.streams import find_stream
 from tidegate.latest import Arrival
 from tidegate_runtime.kafka_client.login import Login
-from tidegate_values.counters import increases
+from tidegate_values.counters import Reading, counter_of, steps_of
 from tidegate_values.event import Event, StreamPartition, has_protobuf
-from tidegate_values.mapping_fields import Meaning
 from tidegate_values.mappings import TopicMapping, TopicMappings
 from tidegate_values.payloads import Problem, Unread, Value, read_values, unread_numbers
 from tidegate_values.payloads.meanings import InvalidValue, with_device
@@ -77,16 +76,16 @@ def _why_no_number(value: Value) -> str | None:
 def increases_of(previews: Sequence[Preview]) -> list[list[float | None]]:
     """Return for each value of each event how much its counter has risen since the reading before, if that is known."""
     found: list[list[float | None]] = [[None] * len(one.values) for one in previews]
-    counters: defaultdict[object, list[tuple[tuple[int, float, Meaning], int, int]]] = defaultdict(list)
+    counters: defaultdict[object, list[tuple[Reading, int, int]]] = defaultdict(list)
     for event, one in enumerate(previews):
         for index, (value, label) in enumerate(zip(one.judged, one.labels, strict=True)):
             if value.meaning and value.kind == "counter" and value.number is not None:
                 key = one.event.edge, one.event.topic, label, value.name, value.unit
-                counters[key].append(((value.time_ms, value.number, value.meaning), event, index))
+                counters[key].append(((value.time_ms, value.number, counter_of(value.meaning)), event, index))
     for readings in counters.values():
         readings.sort(key=lambda reading: reading[0][0])
-        for (_, event, index), increase in zip(readings, increases([one[0] for one in readings]), strict=True):
-            found[event][index] = increase
+        for (_, event, index), step in zip(readings, steps_of(one[0] for one in readings), strict=True):
+            found[event][index] = step.increase
     return found
 
 
