@@ -66,6 +66,11 @@ class EdgeStatus:
         self._policy_report = policy_report
         self._desired = desired
         self._settings = settings
+        self._deadbands_ms = {
+            stream.name: math.ceil(1000 * (stream.interval_s_max or 0)) or -1
+            for stream in settings.streams
+            if (rule := stream.intake_policy.exception) and rule.compares_fields
+        }
         self.log = log
         """The log that the uplink reads. The agent replaces it when the disk fails."""
         self.is_retired = False
@@ -195,6 +200,7 @@ class EdgeStatus:
                 stored=stream.next_sequence - 1,
                 freed=stream.next_sequence - 1 - stream.events,
                 filtered=self._filtered(stream.name),
+                deadband_ms=self._deadbands_ms.get(stream.name, 0),
             )
             for stream in self.log.stats.streams.values()
         )

@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import AsyncExitStack
 from datetime import datetime
 from functools import partial
@@ -16,6 +16,7 @@ from tidegate.watermarks.report_follower import ReportFollower, as_datetimes
 from tidegate.watermarks.report_requests import PeriodRequests
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_values.event import StreamPartition
+from tidegate_wire.uplink.status_report import StatusReport
 
 _log = logging.getLogger("tidegate.completeness")
 
@@ -109,6 +110,10 @@ class CompletenessTracker:
             return as_datetimes(self._times.in_core())
         may_advance = ends is not None and ends.contains(offsets)
         return as_datetimes(self._times.at(follower.own(offsets), may_advance=may_advance))
+
+    def pass_reports_to(self, listener: Callable[[StatusReport], None]) -> None:
+        """Call a function with each status report, before any time depends on it. Old reports may come again."""
+        self._follower.listeners.append(listener)
 
     def note_loss(self, lost: LostPeriod) -> None:
         """Add a loss that the tracker can't see, such as a stream that was recreated before the tracker started."""

@@ -283,7 +283,7 @@ def modelled_minutes(readings, gaps, complete_s):
     """The word that holds in each minute, by the minute's start."""
     minutes, readings = {}, sorted(readings, key=first)
     for (time_s, word), (next_s, _) in zip(readings, [*readings[1:], (complete_s, None)], strict=True):
-        for start_s in range(time_s, min(next_s, time_s + DAY_S) if word != "error" else 0, 60):
+        for start_s in range(time_s, next_s if word != "error" else 0, 60):
             if not any(from_s < start_s + 60 and to_s > time_s for from_s, to_s in gaps):
                 minutes[start_s] = word
     return minutes

@@ -53,7 +53,7 @@ def modelled_steps(readings, gaps, complete_s):
             last, end_s = [one for one in own if one.time_s <= start_s][-1], start_s + STEP_S
             if (
                 last.number is not None
-                and end_s <= last.time_s + DAY_S
+                and end_s <= last.time_s + (DAY_S if device == "tank" else 2 * HOUR_S)  # a tank sends Sparkplug B
                 and (end_s <= own[-1].time_s or end_s <= complete_s)
                 and not any(from_s < end_s and to_s > last.time_s for from_s, to_s in gaps)
             ):

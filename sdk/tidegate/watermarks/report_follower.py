@@ -45,6 +45,7 @@ class ReportFollower:
         feed: ReportFeed | None = None,
     ) -> None:
         self._feed = feed
+        self.listeners: list[Callable[[StatusReport], None]] = []
         self.restarts = 0
         """How often all reports were read, which is repeated whenever the core may have been rolled back."""
         self.has_all_reports = False
@@ -204,6 +205,8 @@ class ReportFollower:
             written_ms = min(event.event_time_ms, now_ms)
             for times in self._all_times:
                 times.note(report, written_ms, report_offset(event))
+            for listener in self.listeners:
+                listener(report)
             # By the clock of a bridge that is slow, each new report would seem due for renewal.
             self._requests.note(report.edge, report, (now_ms if is_new else written_ms) / 1000)
 

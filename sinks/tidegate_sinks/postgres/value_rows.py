@@ -17,6 +17,7 @@ from tidegate_sinks.postgres.parsed_events import ParsedEvents
 from tidegate_sinks.postgres.rows import NULL, POSTGRES_EPOCH_US, encoded, text_field, time_field
 from tidegate_sinks.postgres.stored_event import StoredEvent
 from tidegate_sinks.values import SEQUENCE_MAX, TIME_MS_MAX, TIME_MS_MIN
+from tidegate_values.holding import is_switch
 from tidegate_values.mapping_fields import ALWAYS_MS, Meaning
 from tidegate_values.mappings import TopicMappings, mapping_for
 from tidegate_values.payloads import PayloadValues, Problem, Value
@@ -163,6 +164,7 @@ class Series:
         "points",
         "repeats",
         "rows",
+        "sends_only_changes",
         "sent",
         "source",
         "unit",
@@ -188,6 +190,7 @@ class Series:
         """If it has a unit or may be new: the time in ms, the id and the receive time in ms of each number."""
         self.meanings: Mapping[Meaning | None, int] = _NO_MEANINGS
         """Those of its values that a mapping has read, each with the latest of their times in ms."""
+        self.sends_only_changes = False
         self.is_only_words = True
         """Whether its values only end earlier ones. It then gets no row of its own in the table of series."""
         self.event: Event | None = None
@@ -368,6 +371,7 @@ class ValueEncoder:
                     series.points.append((time_ms, value_id, receive_ms))
             if hour != series.hour:
                 series.hour = hour
+                series.sends_only_changes |= number is not None and (metric is not None or is_switch(raw))
                 self._by_hour[hour].append(series)
             series.is_only_words &= is_stray
             count += 1

@@ -14,6 +14,7 @@ from tidegate_tui.events.counter_steps import CounterSteps
 from tidegate_tui.events.fields import read_history
 from tidegate_tui.events.sensors import FUTURE_MS_MAX, SensorKey
 from tidegate_values.event import Event
+from tidegate_values.holding import MEASUREMENT_MS, field_hold_ms
 from tidegate_values.mapping_fields import Kind
 from tidegate_values.payloads import Value
 from tidegate_values.sensors.sender import ANY_TOPIC
@@ -25,8 +26,6 @@ SLOT_WIDTHS_MS: Final = (100, 200, 1_000)
 
 At the last width the oldest slots are dropped, which keeps ten minutes.
 """
-HOLD_MS_MAX: Final = 24 * 3_600_000
-"""A state holds until the next value, and at most this long, as in SQL."""
 _WORDS_A_SLOT_MAX: Final = 32
 """More states than a terminal has rows for. It bounds the memory for a field whose every value differs."""
 
@@ -72,6 +71,8 @@ class _Slot:
     """The last state. It is None after a value that is not good."""
     words: dict[str, int] = field(default_factory=dict)
     """When each state was first seen, so that a short one is drawn too."""
+    hold_ms: float = 0.0
+    """How long the last state holds at most."""
     increase: float = 0.0
     uncounted: int = 0
     """The settled steps of a counter."""
@@ -84,7 +85,7 @@ class _Slot:
         else:
             self.numbers = self.numbers or other.numbers
         if is_later:
-            self.last_ms, self.word = other.last_ms, other.word
+            self.last_ms, self.word, self.hold_ms = other.last_ms, other.word, other.hold_ms
         for word, time_ms in other.words.items():
             if word in self.words or len(self.words) < _WORDS_A_SLOT_MAX:
                 self.words[word] = min(time_ms, self.words.get(word, time_ms))
@@ -141,7 +142,8 @@ class SensorSeries:
         number = value.number
         if self.kind == "state":
             numbers, word = None if number is None else (number, number, number), value.word
-            self._put(_Slot(time_ms, numbers, word, {} if word is None else {word: time_ms}))
+            hold_ms = field_hold_ms(value.meaning) or MEASUREMENT_MS
+            self._put(_Slot(time_ms, numbers, word, {} if word is None else {word: time_ms}, hold_ms))
         elif number is not None and self.kind == "counter" and value.meaning is not None:
             if not self._steps.accepts(time_ms):
                 self.too_old += 1
@@ -174,7 +176,7 @@ class SensorSeries:
             periods = [Period(word, time_ms, time_ms) for word, time_ms in slot.words.items() if word != slot.word]
             if slot.word is not None:
                 end_ms = known_to_ms if following is None else min([following.last_ms, *following.words.values()])
-                end_ms = max(slot.last_ms, min(end_ms, slot.last_ms + HOLD_MS_MAX))
+                end_ms = max(slot.last_ms, int(min(end_ms, slot.last_ms + slot.hold_ms)))
                 periods.append(Period(slot.word, slot.words.get(slot.word, slot.last_ms), end_ms))
             yield from (period for period in periods if begin_ms is None or period.to_ms >= begin_ms)
 

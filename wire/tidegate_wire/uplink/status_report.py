@@ -52,6 +52,8 @@ class StreamStatus:
     """If events wait: every event of this stream that was received before this time has left the log."""
     filtered: int = 0
     """Events that report by exception has left out since the log was made. They have no sequence."""
+    deadband_ms: int | None = None
+    """For how long the edge leaves out unchanged events: 0 without a deadband, or -1 without `interval_s_max`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -342,6 +344,7 @@ def _stream(fields: Any) -> StreamStatus:
         stored=get(fields, "stored", int),
         freed=get(fields, "freed", int),
         filtered=get(fields, "filtered", int, 0),
+        deadband_ms=get_optional(fields, "deadband_ms", int),
         complete_ms=get_optional(fields, "complete_ms", int),
     )
 

@@ -30,14 +30,15 @@ _REPLACE_SEEN: Final = f"""
 """
 _FORGET: Final = """
     WITH complete AS (DELETE FROM {complete} WHERE edge = $1::text),
-    progress AS (DELETE FROM {progress} WHERE edge = $1)
+    progress AS (DELETE FROM {progress} WHERE edge = $1),
+    deadbands AS (DELETE FROM {deadbands} WHERE edge = $1)
     DELETE FROM {losses} WHERE edge = $1 OR cause = 'checked' AND id = concat_ws('/', cause, split_part(id, '/', 2), $1)
 """
 _READ_DELIVERING: Final = "SELECT DISTINCT edge FROM {seen} WHERE edge = ANY($1::text[])"
 
 
 async def forget_site(connection: Connection, schema: Schema, site: str) -> None:
-    """Delete a site's complete times and gaps."""
+    """Delete a site's complete times, deadbands and gaps."""
     await connection.execute(schema.statement(LOCK_COMPLETE))
     await connection.execute(schema.statement(_FORGET), [site])
 

@@ -29,6 +29,7 @@ from tidegate_sinks.postgres.database import Connection, Database, fetch, transa
 from tidegate_sinks.postgres.erasing.ledger import Ledger
 from tidegate_sinks.postgres.erasing.site_names import forgotten
 from tidegate_sinks.postgres.losses.core_losses import recreated_streams, store_unknown_periods
+from tidegate_sinks.postgres.losses.deadbands import Deadbands
 from tidegate_sinks.postgres.losses.gaps import LossCopier
 from tidegate_sinks.postgres.losses.pacing import Pacing, StoredTime
 from tidegate_sinks.postgres.settings import PostgresSettings
@@ -119,6 +120,7 @@ class CompleteTable:
         self._tracker: CompletenessTracker | None = None
         self._losses: LossCopier
         self._pacing = Pacing()
+        self._deadbands = Deadbands()
         self._restarts = self._edge_count = 0
         self._tracked: dict[str, Source] = {}
         self._stack = AsyncExitStack()
@@ -149,6 +151,7 @@ class CompleteTable:
             if self._tracker is None:
                 core, login = ",".join(settings.core), settings.login()
                 tracker = CompletenessTracker(*streams, core=core, login=login, passes_unknown=True)
+                tracker.pass_reports_to(self._deadbands.note)
                 admin = KafkaAdmin(core, login=login)
                 self._losses = LossCopier(settings, self._schema, admin, self._selection)
                 await self._stack.enter_async_context(admin)
@@ -212,7 +215,9 @@ class CompleteTable:
                     named = {*times, *(one.edge for one in tracker.unknown_periods())}
                     gone = await forgotten(connection, self._schema, self._ledger.erasures, named)
                     await store_unknown_periods(connection, self._schema, tracker, times, self._streams, erased=gone)
+                    await self._deadbands.store(connection, self._schema, streams, gone)
                     await self._store_progress(connection, {one: known[one] for one in known.keys() - gone}, streams)
+            self._deadbands.unstored.clear()
         self._logged_reason = ""
 
     async def _store_progress(self, connection: Connection, times: Mapping[str, datetime], streams: list[str]) -> None:

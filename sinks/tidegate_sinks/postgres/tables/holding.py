@@ -1,8 +1,8 @@
 """The SQL that decides for how long a value holds, and what the values of one hour add up to. It does no I/O.
 
 A **sensor** is all series with the same names: one for each unit, and Sparkplug's births, data and deaths. A value
-holds until the sensor's next value of any quality, the next known gap, or `HOLD_MS_MAX`. A sensor's newest value holds
-only as far as its edge is complete.
+holds until the sensor's next value of any quality, the next known gap, or the end of its **hold**. A sensor's newest
+value holds only as far as its edge is complete. `tidegate_values.holding` gives the holds, and two tables store them.
 
 A **point** is a value as an array of floats: its time, its receive time, its rank among the events of that millisecond,
 and its number, which is null unless the value is good. Arrays compare by their elements, so `max` finds the last point.
@@ -18,10 +18,9 @@ from typing import Final
 
 from tidegate_sinks.postgres.tables.packs import values_in_hour
 from tidegate_sinks.postgres.value_rows import GOLDEN_RATIO
+from tidegate_values.holding import MEASUREMENT_MS
 
 HOUR_MS: Final = 3_600_000
-HOLD_MS_MAX: Final = 24 * HOUR_MS
-"""A longer silence is more likely a dead sensor than a steady value."""
 HOUR_VALUES_MAX: Final = 1_000_000
 """An hour with more values gets no weighted mean. A stuck clock puts a sensor's whole history into one hour."""
 
@@ -90,13 +89,30 @@ def next_break(names: str, time_ms: str) -> str:
     return f"least({', '.join(lookups)})"
 
 
-def held_until(names: str, time_ms: str, next_ms: str) -> str:
+def hold_of(names: str, series: str, time_ms: str, received_ms: str) -> str:
+    """The stored hold of a value. `series` is its id, and `names` has an edge and a stream."""
+    latest = "ORDER BY since_ms DESC LIMIT 1"
+    return f"""coalesce(
+        (SELECT hold_ms FROM {{holds}} AS o WHERE o.series = {series} AND since_ms <= {time_ms} {latest}),
+        (SELECT hold_ms FROM {{deadbands}} AS d WHERE (d.edge, d.stream) = ({names}.edge, {names}.stream)
+            AND since_ms <= {received_ms} {latest}), {MEASUREMENT_MS})"""
+
+
+def shortest_hold(names: str, ids: str) -> str:
+    """No value of a sensor has a shorter hold. So most values need no lookup of their own."""
+    return f"""(SELECT least(
+        (SELECT min(hold_ms) FROM {{holds}} WHERE series = ANY({ids})),
+        (SELECT min(hold_ms) FROM {{deadbands}} AS d WHERE (d.edge, d.stream) = ({names}.edge, {names}.stream)),
+        {MEASUREMENT_MS}))"""
+
+
+def held_until(names: str, time_ms: str, next_ms: str, hold_ms: str) -> str:
     """The time at which a value stops holding. `next_ms` is the time of the sensor's next point, or null."""
     now_ms = f"(SELECT {ms('now()')})"
     complete_ms = f"(SELECT {ms('min(complete_up_to)')} FROM {{complete}} AS c WHERE c.edge = {names}.edge)"
     return f"""greatest({time_ms}, least(
         CASE WHEN {next_ms} <= {now_ms} THEN {next_ms} ELSE least(coalesce({complete_ms}, {time_ms}), {now_ms}) END,
-        {time_ms} + {HOLD_MS_MAX}, {next_break(names, time_ms)}
+        {time_ms} + {hold_ms}, {next_break(names, time_ms)}
     ))"""
 
 
@@ -130,6 +146,7 @@ def spans_of(sensor: str, hour: str) -> str:
     start_ms, end, point = ms(hour), f"{hour} + interval '1 hour'", point_of("held")
     # Two shortcuts: most hours are past and have no gap, and only the ends of a run of good values need a point.
     is_plain = f"(SELECT {end} <= now() AND ({next_break(sensor, start_ms)} < {ms(end)}) IS NOT TRUE)"
+    hold_ms = hold_of(sensor, "points.series", "time_ms", ms("coalesce(receive_time, event_time)"))
     return f"""
     SELECT series,
         CASE WHEN is_known THEN greatest(had, new.count, 0) ELSE 0 END AS count,
@@ -153,8 +170,8 @@ def spans_of(sensor: str, hour: str) -> str:
             sum(value * held_ms) AS area, sum(held_ms) AS covered_ms
         FROM (
             SELECT *, CASE WHEN ({is_plausible("value")} AND next_ms IS NOT NULL) IS NOT TRUE THEN NULL
-                WHEN {is_plain} THEN next_ms - time_ms
-                ELSE {held_until(sensor, "time_ms", "next_ms")} - time_ms END AS held_ms
+                WHEN {is_plain} AND next_ms - time_ms <= {shortest_hold(sensor, f"{sensor}.ids")} THEN next_ms - time_ms
+                ELSE {held_until(sensor, "time_ms", "next_ms", hold_ms)} - time_ms END AS held_ms
             FROM (
                 SELECT *, lead(time_ms) OVER in_order AS next_ms,
                     lag(run) OVER in_order IS DISTINCT FROM run OR run IS NULL AS starts_run,

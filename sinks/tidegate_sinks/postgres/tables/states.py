@@ -5,7 +5,15 @@ The module `marks` explains where the points come from. Each function returns a 
 
 from typing import Final
 
-from tidegate_sinks.postgres.tables.holding import HOLD_MS_MAX, held_until, is_plausible_time, ms, next_break
+from tidegate_sinks.postgres.tables.holding import (
+    HOUR_MS,
+    held_until,
+    hold_of,
+    is_plausible_time,
+    ms,
+    next_break,
+    shortest_hold,
+)
 from tidegate_sinks.postgres.tables.kind_views import (
     CHANGED,
     END,
@@ -36,11 +44,13 @@ def holds(all_points: str, start: str, end: str) -> str:
 
     `sensor.successors` has the series on other topics that may have taken over the sensor's name.
     """
-    undisturbed_ms = f"(SELECT least({ms('now()')}, {next_break('sensor', f'{ms(start)} - {HOLD_MS_MAX}')}))"
+    undisturbed_ms = f"(SELECT least({ms('now()')}, {next_break('sensor', ms(start))}))"
+    hold_ms = hold_of("sensor", "held.series", "time_ms", ms("received"))
     return f"""
     SELECT word, event_time, received, rank, id, series, time_ms, next_ms,
-        CASE WHEN next_ms <= least(time_ms + {HOLD_MS_MAX}, {undisturbed_ms}) THEN next_ms
-        ELSE {held_until("sensor", "time_ms", "next_ms")} END AS until_ms
+        CASE WHEN event_time >= {start}
+            AND next_ms <= least(time_ms + {shortest_hold("sensor", "sensor.ids")}, {undisturbed_ms}) THEN next_ms
+        ELSE {held_until("sensor", "time_ms", "next_ms", hold_ms)} END AS until_ms
     FROM (
         SELECT *, coalesce(own_next_ms, {_SUCCEEDED_MS}) AS next_ms FROM (
             SELECT *, {WORD} AS word, lead(time_ms) OVER ({IN_ORDER}) AS own_next_ms FROM ({all_points}) AS p
@@ -65,9 +75,16 @@ def points_of(start: str, end: str, *, of_counter: bool) -> str:
     return points(start, end, changed, neighbours(start, end, of_counter=of_counter))
 
 
-# An hour that has only words is not in the table of hours. A word is carried into the next 24 hours.
+_LONGEST_HOLD: Final = f"""(
+        SELECT max({hold_of("sensor", "id", "time_ms", "time_ms")})
+        FROM unnest(sensor.ids) AS id, unnest(ARRAY[{ms("hour")}, {ms("hour")} + {HOUR_MS}]) AS time_ms
+    )"""
+# An hour that has only words is not in the table of hours. Its last word is carried into the silent hours after it.
 _STATE_HOURS: Final = f"""
-    SELECT generate_series(hour, least(hour + interval '24 hours', next_hour - interval '1 hour'), '1 hour') AS hour
+    SELECT generate_series(hour, CASE WHEN next_hour = hour + interval '1 hour' THEN hour ELSE least(
+        coalesce(next_hour - interval '1 hour', greatest(hour, now())),
+        to_timestamp(({ms("hour")} + {HOUR_MS} + {_LONGEST_HOLD}) / 1000)
+    ) END, '1 hour') AS hour
     FROM (
         SELECT hour, lead(hour) OVER (ORDER BY hour) AS next_hour FROM ({hours_in("{hours}")}
         UNION {hours_in("{spans}")}

@@ -12,6 +12,7 @@ from tidegate_sinks.postgres.tables.holding import (
     SPAN_COLUMNS,
     data_topic,
     held_until,
+    hold_of,
     is_plausible,
     is_plausible_time,
     is_sparkplug,
@@ -19,6 +20,7 @@ from tidegate_sinks.postgres.tables.holding import (
     point_of,
     rank_of,
     sensor_of,
+    shortest_hold,
     sibling_ids,
     spans_of,
     without_jit,
@@ -55,6 +57,18 @@ CREATE TABLE IF NOT EXISTS {changes} (
 CREATE TABLE IF NOT EXISTS {breaks} (
     stream text, edge text, from_ms double precision NOT NULL, to_ms double precision, PRIMARY KEY (stream, edge, to_ms)
 )""",
+    # A row is in force until the next one of its series. Without a hold, the value has that of its stream.
+    "holds": """
+CREATE TABLE IF NOT EXISTS {holds} (
+    series bigint, since_ms double precision, declared_ms bigint NOT NULL, hold_ms double precision,
+    PRIMARY KEY (series, since_ms)
+)""",
+    # The holds of the streams. They go by the time at which the edge has received a value.
+    "deadbands": """
+CREATE TABLE IF NOT EXISTS {deadbands} (
+    edge text, stream text, since_ms double precision, hold_ms double precision NOT NULL,
+    PRIMARY KEY (edge, stream, since_ms)
+)""",
 }
 
 IS_NOT_ONLY_TEXT: Final = "(text IS NULL OR value IS NOT NULL)"
@@ -76,10 +90,19 @@ _IS_STORED: Final = """(
             AND n.hour BETWEEN first_hour AND last_hour
         )
     )"""
+
+
+def _with_hold(point: str, series: str) -> str:
+    """A point with its hold as a fifth element. One that is not good, or has another unit, ends after its rank."""
+    hold_ms = hold_of("sensor", series, f"{point}[1]", f"{point}[2]")
+    is_held = f"{series} = ANY(sensor.own_ids) AND {point}[4] IS NOT NULL"
+    return f"CASE WHEN {is_held} THEN {point} || {hold_ms} ELSE {point}[1:3] END"
+
+
 # Values can be deleted before their spans, or never get one. An hour that has neither still ends the value before it.
 # An hour is packed only after it has got its span, so the neighbours need no pack.
 _POINT_BEFORE: Final = f"""
-        SELECT max(CASE WHEN id = ANY(sensor.own_ids) THEN point ELSE point[1:3] END)
+        SELECT max({_with_hold("point", "id.id")})
         FROM unnest(sensor.ids) AS id, LATERAL (SELECT greatest(
             (
                 SELECT max({point_of("v")}) FROM {{values}} AS v WHERE series = id.id
@@ -97,7 +120,7 @@ _NEXT_MS: Final = f"""
 _INSIDE: Final = f"""
         SELECT min(start_ms) AS start_ms, min(first_good) FILTER (WHERE is_own) AS first_good,
             max(last_good) FILTER (WHERE is_own) AS last_good,
-            max(CASE WHEN is_own THEN last_point ELSE last_point[1:3] END) AS last_point,
+            max({_with_hold("last_point", "spans.series")}) AS last_point,
             CASE WHEN count(area) = count(*) THEN sum(area) FILTER (WHERE is_own) END AS area,
             CASE WHEN count(area) = count(*) THEN sum(covered_ms) FILTER (WHERE is_own) END AS covered_ms
         FROM (
@@ -121,10 +144,10 @@ _TOTALS: Final = f"""
     ) AS before, ({_NEXT_MS}
     ) AS next_ms, {ms("n.hour")} AS hour_ms OFFSET 0) AS neighbours,
     LATERAL (
-        SELECT CASE WHEN {is_plausible("before[4]")} THEN {held_until("sensor", "before[1]", "start_ms")} END
-                AS carried_ms,
-            CASE WHEN {is_plausible("last_point[4]")} THEN {held_until("sensor", "last_point[1]", "next_ms")} END
-                AS until_ms
+        SELECT CASE WHEN {is_plausible("before[4]")}
+                THEN {held_until("sensor", "before[1]", "start_ms", "before[5]")} END AS carried_ms,
+            CASE WHEN {is_plausible("last_point[4]")}
+                THEN {held_until("sensor", "last_point[1]", "next_ms", "last_point[5]")} END AS until_ms
         OFFSET 0
     ) AS ends,
     LATERAL (
@@ -199,8 +222,11 @@ _LATER_IN_PACKS: Final = f"""
             UNION ALL SELECT v.next_time WHERE wanted = v.series
             UNION ALL SELECT event_time FROM ({unpacked(packs_of("wanted", "v.event_time", nearest="ASC"))}) AS w
             WHERE (wanted <> v.series OR v.next_time IS NULL) AND {_IS_LATER}"""
+_TIME_MS: Final = ms("v.event_time")
+_HOLD_MS: Final = f"""CASE WHEN next_ms - {_TIME_MS} <= s.shortest_ms THEN s.shortest_ms
+        ELSE {hold_of("s", "s.id", _TIME_MS, ms("coalesce(v.receive_time, v.event_time)"))} END"""
 _NEXT_VALUE: Final = f"""
-    SELECT to_timestamp({held_until("s", ms("v.event_time"), "next_ms")} / 1000) FROM (
+    SELECT to_timestamp({held_until("s", _TIME_MS, "next_ms", _HOLD_MS)} / 1000) FROM (
         SELECT {ms("min(later.event_time)")} AS next_ms FROM unnest(s.ids) AS wanted, LATERAL (
             (SELECT event_time FROM {{values}} AS w WHERE series = wanted AND {_IS_LATER} ORDER BY 1 LIMIT 1)
             {if_packed(_LATER_IN_PACKS)}
@@ -224,7 +250,10 @@ WITH_SENSORS: Final = series_and_values(
     f"{VALUE_COLUMNS}, sent_by, hour, next_time",
     f"""(
     SELECT s.*, sensor.* FROM {{series}} AS s,
-        LATERAL (SELECT {sibling_ids("s")} AS ids, {data_topic("s")} AS data_topic OFFSET 0) AS sensor
+        LATERAL (
+            SELECT {sibling_ids("s")} AS ids, {data_topic("s")} AS data_topic,
+                {shortest_hold("s", "ARRAY[s.id]")} AS shortest_ms OFFSET 0
+        ) AS sensor
 )""",
 )
 _NAMES: Final = "edge, device, topic, field, stream, unit, source, plain_field, is_parallel"

@@ -11,7 +11,6 @@ from tidegate_sinks.postgres.database import Connection, fetch
 from tidegate_sinks.postgres.tables.definitions import VIEWS
 from tidegate_sinks.postgres.tables.holding import (
     ANY_EDGE,
-    HOLD_MS_MAX,
     HOUR_MS,
     SPAN_COLUMNS,
     ms,
@@ -23,6 +22,7 @@ from tidegate_sinks.postgres.tables.packs import values_in_hour, values_of
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.turns import turn
 from tidegate_sinks.postgres.values.changes import GIVEN_HOURS, hour_arrays
+from tidegate_values.durations import DAY_MS
 
 PAGE_HOURS: Final = 1_000
 PAGE_VALUES: Final = 50_000
@@ -63,10 +63,10 @@ def _merged(periods: str) -> str:
 
 # The sink's role may read the tables, but needs no right on the view.
 _GAPS: Final = VIEWS["gaps"].split(" AS\n", 1)[1]
-# A gap without an end only says that losses can't be known. One without a start ends every value that could reach it.
+# A gap without an end only says that losses can't be known. One without a start counts as a day long.
 _KNOWN_GAPS: Final = f"""
     SELECT stream, coalesce(edge, {ANY_EDGE}) AS edge,
-        least(coalesce({ms("from_time")}, {ms("to_time")} - {HOLD_MS_MAX}), {ms("to_time")}) AS from_ms,
+        least(coalesce({ms("from_time")}, {ms("to_time")} - {DAY_MS}), {ms("to_time")}) AS from_ms,
         {ms("to_time")} AS to_ms
     FROM ({_GAPS}) AS gaps WHERE to_time IS NOT NULL AND octet_length(concat(stream, edge)) < 2000
 """

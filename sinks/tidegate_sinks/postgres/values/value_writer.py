@@ -32,6 +32,7 @@ from tidegate_sinks.postgres.value_rows import (
 )
 from tidegate_sinks.postgres.values.changes import COUNT_RETRIED, HOUR_NUMBER, Hours, list_hours, open_hours
 from tidegate_sinks.postgres.values.earlier_values import read_otherwise, remember_mappings
+from tidegate_sinks.postgres.values.holds import store_holds
 from tidegate_sinks.postgres.values.kinds import store_kinds
 from tidegate_sinks.postgres.values.problems import Findings
 from tidegate_sinks.postgres.values.series import SeriesCatalog
@@ -135,6 +136,7 @@ class ValueWriter:
                 admitted.encoder.advice[:0] = encoder.advice
             series = self._merged(admitted)
             await store_kinds(connection, self._schema, series, is_remap=False)
+            await store_holds(connection, self._schema, series, is_remap=False)
             await mark_parallel(connection, self._schema, series)
             if expects_duplicates:
                 had_duplicates |= await self._insert_new(
@@ -152,6 +154,7 @@ class ValueWriter:
         await self._store_remarks(connection, admitted, may_repeat=False)
         series = self._merged(admitted)
         await store_kinds(connection, self._schema, series, is_remap=True)
+        await store_holds(connection, self._schema, series, is_remap=True)
         return series
 
     async def introduce(self, connection: Connection, events: Iterable[Event]) -> None:
@@ -208,6 +211,7 @@ class ValueWriter:
                     first.rows = first.rows or []
                     first.rows += one.rows
                 first.points += one.points
+                first.sends_only_changes |= one.sends_only_changes
                 later = {key: max(ms, first.meanings.get(key, ms)) for key, ms in one.meanings.items()}
                 first.meanings = {**first.meanings, **later}
         return list(merged.values())
