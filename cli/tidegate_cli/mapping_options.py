@@ -13,6 +13,7 @@ ENTRY_HELP: Final = {
     "fields": "What a field means, such as 'temp* error_codes=-1270,ERR scale=0.1 unit=°C min=-40 max=85'. "
     "The error_codes are as the device sends them. Then scale and offset apply, and from_unit=°F converts to unit. "
     "min and max limit the result. kind is state or counter, and a counter may have wraps_at, wraps_to and max_rate. "
+    "without=min,unit switches inherited settings off. "
     "since, site and sensor limit the entry to a period, a site and a named sensor.",
     "sensors": "A sensor's name, such as 'freezer site=shop-1 topic=rtl/events source=TH,58'. "
     "`tidegate mapping name` adds one and checks it.",
@@ -44,23 +45,26 @@ def _entry_of(name: str = "", *words: str) -> dict[str, Any]:
     for key, is_pair, value in (word.partition("=") for word in words):
         if not is_pair or key in entry:
             raise ValueError(f"{key!r} is given twice" if is_pair else f"{key!r} is not KEY=VALUE")
-        entry[key] = next(csv.reader([value])) if key == "error_codes" else value
+        entry[key] = next(csv.reader([value])) if key in {"error_codes", "without"} else value
     return entry
 
 
-def as_options(mapping: TopicMapping) -> str:
+def as_options(mapping: TopicMapping, inherited: Collection[TopicMapping] = ()) -> str:
     """Return the settings as they are typed after `tidegate mapping set FILTER`. Many names are only counted."""
     if len(mapping.sensors) > _LISTED_NAMES_MAX:
         names = [f"# {len(mapping.sensors):,} names of sensors, which --toml lists"]
     else:
         names = [name_option(one) for one in mapping.sensors]
-    return " ".join([*options_of(mapping).values(), *names])
+    broader = [f"# inherits from the {', the '.join(map(label_of, inherited))}"] if inherited else []
+    return " ".join([*options_of(mapping).values(), *names, *broader])
 
 
-def options_of(mapping: TopicMapping) -> dict[object, str]:
+def options_of(mapping: TopicMapping, left_out: Collection[str] = ()) -> dict[object, str]:
     """Return the options for each setting and each field, without the names of sensors."""
     options: dict[object, str] = {}
-    for setting, given in mapping.model_dump(mode="json", exclude_defaults=True, exclude={"topic", "sensors"}).items():
+    for setting, given in mapping.model_dump(
+        mode="json", exclude_defaults=True, exclude={"topic", "sensors", *left_out}
+    ).items():
         flag = flag_of(setting)
         if setting == "fields":
             options |= {
@@ -72,6 +76,22 @@ def options_of(mapping: TopicMapping) -> dict[object, str]:
             values = given if isinstance(given, list) else [given]
             options[setting] = " ".join(f"{flag} {_quoted(value)}" for value in values)
     return options
+
+
+def label_of(mapping: TopicMapping) -> str:
+    """Return the words by which a message calls a mapping."""
+    return f"{'shipped ' if mapping.is_shipped else ''}mapping {mapping.topic}"
+
+
+def inherited_lines(mapping: TopicMapping | None) -> Iterator[str]:
+    """Describe what each broader or shipped mapping gives a topic. Names of sensors are left out."""
+    if mapping is None:
+        return
+    for layer in mapping.layers if mapping.is_shipped else mapping.layers[1:]:
+        givers = {name: mapping.givers(name)[: None if name == "fields" else 1] for name in layer.settings_used}
+        overridden = [name for name, some in givers.items() if layer not in some]
+        if options := options_of(layer, left_out={*overridden, "inherit", "without"}):
+            yield f"from the {label_of(layer)}: {' '.join(options.values())}"
 
 
 def name_option(sensor: NamedSensor) -> str:

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from tidegate_cli.commands.terminal import iso_time, printable, table
+from tidegate_cli.mapping_options import inherited_lines, label_of
 lazy from tidegate_admin.mappings.preview import Preview
 lazy from tidegate_values.payloads import Value
 
@@ -27,7 +28,7 @@ def _lines(preview: Preview, increases: Increases) -> list[str]:
     event, values = preview.event, preview.values
     origin = f"{event.topic} at {event.edge or '-'}, {event.stream} {event.partition}:{event.offset}"
     what = origin if event.stream else event.topic or "the payload"
-    how = "built-in rules" if preview.mapping is None else f"mapping {preview.mapping.topic}"
+    how = "built-in rules" if preview.mapping is None else label_of(preview.mapping)
     lines = [printable(f"{what} ({how})" + (f", from the sensor {preview.source}" if preview.source else ""))]
     rows: list[tuple[str | None, ...]] = [
         (
@@ -51,6 +52,7 @@ def _lines(preview: Preview, increases: Increases) -> list[str]:
     lines += _without_number(preview)
     if preview.doubt:
         lines.append(printable(f"note: If {preview.doubt} names a sensor, give that field as --source."))
+    lines += (printable(f"note: {one}") for one in inherited_lines(preview.mapping))
     return lines + [
         printable(f"{'problem' if problem.needs_attention else 'note'}: {problem.detail}")
         for problem in preview.problems
@@ -107,6 +109,7 @@ def _event_fields(preview: Preview, increases: Increases) -> dict[str, Any]:
         **(position if event.stream else dict.fromkeys(position)),
         "topic": event.topic or None,
         "mapping": None if preview.mapping is None else preview.mapping.topic,
+        "inherited": list(inherited_lines(preview.mapping)),
         "source": preview.source or None,
         "doubt": preview.doubt or None,
         "values": [

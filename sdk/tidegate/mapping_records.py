@@ -1,11 +1,14 @@
 """Encodes and decodes the records of `tidegate.mappings`. It does no I/O.
 
-A record's key is a topic filter. Its value is `{"version": 3, "mapping": {...}}`, and a tombstone removes the mapping.
-Records of the versions 1 and 2 have the same form, with fewer settings.
+A record's key is a topic filter. Its value is `{"version": 4, "inherit": true, "mapping": {...}}`, and a tombstone
+removes the mapping. A record without `inherit` does not inherit. The versions 1 to 3 have fewer settings.
+
+Version 0.6.0 ignores `inherit`, and reports a record of version 4 as unreadable. So a record has version 3 whenever
+0.6.0 reads it right.
 """
 
 import shlex
-from functools import cached_property
+from itertools import chain
 from typing import Any, Final
 
 from tidegate.errors import ConfigError, RefusedError
@@ -21,17 +24,18 @@ RECORD_BYTES_MAX: Final = 4_000_000
 SIZE_HINT: Final = "use * to match many fields, or divide the topics among mappings with narrower filters"
 _SHOWN_CHARS_MAX: Final = 200
 _UNPARSED_MAX: Final = 16
+_NEW_IN_VERSION_4: Final = {"without", "not_source", "time_field", "holds_for"}
 
 
-def encode_mapping(mapping: TopicMapping) -> bytes:
-    """Return the value of a mapping's record.
+def encode_mapping(mapping: TopicMapping, *, takes_settings: bool = False) -> bytes:
+    """Return the value of a mapping's record. `takes_settings` says that a broader mapping has something for it.
 
     Raises:
         ConfigError: the mapping is too large.
     """
-    settings = mapping.to_dict()
-    del settings["topic"]
-    value = to_json({"version": 3, "mapping": settings})
+    settings = {name: one for name, one in mapping.to_dict().items() if name not in {"topic", "inherit"}}
+    is_new = takes_settings or _NEW_IN_VERSION_4 & {*settings, *chain(*settings.get("fields", ()))}
+    value = to_json({"version": 4 if is_new else 3, "inherit": mapping.inherit, "mapping": settings})
     if len(value) > RECORD_BYTES_MAX:
         raise ConfigError(
             f"the mapping for {mapping.topic!r} has {len(value):,} bytes, and the limit is {RECORD_BYTES_MAX:,}",
@@ -40,23 +44,15 @@ def encode_mapping(mapping: TopicMapping) -> bytes:
     return value
 
 
-class _Trimmed(TopicMapping):
-    """A mapping in a reader's copy. If all its entries are for other sites, it still changes no rule of reading."""
-
-    @cached_property
-    def only_describes(self) -> bool:
-        return not self.settings_used or super().only_describes
-
-
 def _decode_mapping(topic: str, record: bytes | dict[str, Any]) -> TopicMapping:
     value, fields = (record, from_json(record, "record")) if isinstance(record, bytes) else (b"", record)
-    if fields.get("version") not in (1, 2, 3):
-        raise ConfigError("its format is not version 1, 2 or 3, so it may be from a newer Tidegate")
+    if fields.get("version") not in (1, 2, 3, 4):
+        raise ConfigError("its format is not version 1 to 4, so it may be from a newer Tidegate")
     if len(value) > RECORD_BYTES_MAX:
         raise ConfigError(f"it has more than {RECORD_BYTES_MAX:,} bytes")
     if not isinstance(settings := fields.get("mapping"), dict):
         raise ConfigError("it has no object `mapping`")
-    return (_Trimmed if fields.get("has_entries") else TopicMapping).parse(settings | {"topic": topic})
+    return TopicMapping.parse(settings | {"topic": topic, "inherit": fields.get("inherit", False)})
 
 
 class CopiedMappings(TopicMappings):

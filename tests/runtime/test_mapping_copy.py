@@ -36,9 +36,11 @@ def some_mapping(chance, topic_filter):
     ]
     places = [{}, *({"site": one} for one in (*OWN_SITES, OTHER_SITE))]
     places += [{"sensor": one["name"]} | chance.choice([{}, {"site": one["site"]}]) for one in sensors]
+    places += [{"sensor": f"{site} {number}"} for site in (*OWN_SITES, OTHER_SITE) for number in range(2)]
     unique = {str(one): one for one in places if chance.random() < 0.4}.values()
-    fields = [{"name": "c", "scale": chance.randint(2, 999)} | one for one in unique]
-    rules = chance.choice([{}, {}, {"ignore": "rssi"}, {"per_client": False}])
+    fields = [{"name": "c", chance.choice(["scale", "offset"]): chance.randint(2, 999)} | one for one in unique]
+    rules = chance.choice([{}, {}, {"ignore": "rssi"}, {"per_client": False}, {"without": "fields"}])
+    rules |= {"inherit": chance.random() < 0.8}
     return TopicMapping.parse({"topic": topic_filter, "sensors": sensors, "fields": fields} | rules)
 
 
@@ -46,7 +48,7 @@ def reading(mappings, site, topic):
     event = replace(Event.of({"c": 1, "rssi": -60}, edge=site, topic=topic), mappings=mappings)
     mapping = mappings.find(topic)
     name = mapping and mapping.sensor_name(site, topic, event.device, ())
-    return name, mappings.per_client(topic), [(one.name, one.number) for one in values_of(event)]
+    return name, mapping and mapping.per_client, [(one.name, one.number) for one in values_of(event)]
 
 
 @pytest.mark.parametrize("site_bytes_max", [1, 10_000])

@@ -137,7 +137,7 @@ def test_the_most_specific_name_wins_in_any_order():
 
 def test_a_record_has_version_3_and_only_the_settings_that_differ_from_their_defaults():
     mapping = TopicMapping.parse({"topic": "t", "device": "id", "guess": True, "sensors": []})
-    assert json.loads(encode_mapping(mapping)) == {"version": 3, "mapping": {"device": "id"}}
+    assert json.loads(encode_mapping(mapping)) == {"version": 3, "inherit": True, "mapping": {"device": "id"}}
 
 
 def test_the_two_highest_bits_of_its_low_byte_decide_an_opc_da_quality():
@@ -172,9 +172,8 @@ def test_the_most_specific_filter_wins():
         ({"records": "$topic"}, "is not a path in the payload"),
         ({"time_zone": "../Berlin"}, "is not a time zone"),
         ({"name": "$event"}, "only the setting time"),
-        ({"time_step": "n"}, "time_step needs records"),
-        ({"good": [2, 3]}, "good needs quality"),
-        ({"separator": ";"}, "separator needs columns"),
+        ({"good": [2, 3], "quality_codes": "opc-da"}, "good replaces quality_codes"),
+        ({"separator": '"'}, "separator can't be a quote"),
         ({"source": ["$none", "id"]}, "can't stand beside"),
         ({"source": "$topic[1]"}, "is not a path in the payload"),
         ({"sensors": [{"name": name, "site": "s"} for name in "xy"]}, "both 'x' and 'y'"),

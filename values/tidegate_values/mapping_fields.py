@@ -123,9 +123,11 @@ class FieldMeaning(BaseModel):
     site: _Name | None = None
     sensor: _Name | None = None
     """The entry applies only at this site, and only to the sensor that has this name."""
-    without: tuple[str, ...] = Field((), max_length=100)
+    without: tuple[str, ...] = Field(default=(), max_length=100)
     """The settings that it does not take from weaker entries, such as those of a broader mapping."""
-    error_codes: tuple[Annotated[int | float | str, BeforeValidator(_error_code)], ...] = Field((), max_length=100)
+    error_codes: tuple[Annotated[int | float | str, BeforeValidator(_error_code)], ...] = Field(
+        default=(), max_length=100
+    )
     """What the device sends in place of a reading."""
     scale: Annotated[int | float | str, BeforeValidator(_scale)] | None = None
     """A number, or a fraction such as 1/60."""

@@ -1,25 +1,23 @@
 """Defines mappings, with which an operator says how the payloads of some topics are read. It does no I/O."""
 
 import difflib
-import fnmatch
 import hashlib
 import re
-from collections.abc import Collection, Iterable, Iterator, Mapping
-from functools import cached_property, lru_cache
+import tomllib
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from functools import cache, cached_property
 from operator import itemgetter
-from typing import Annotated, Any, Final, Literal, NamedTuple, Self
+from pathlib import Path
+from typing import Annotated, Any, ClassVar, Final, Literal, Self
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, ValidationInfo, field_validator, model_validator
-lazy import jsonpath
-lazy from jsonpath import JSONPath
 
-from tidegate_values.mapping_fields import ALWAYS_MS, FieldMeaning, Meanings, Since, period_of, start_ms
+from tidegate_values.mapping_fields import ALWAYS_MS, FieldMeaning, Meanings, Since, check_without, period_of, start_ms
+from tidegate_values.mapping_paths import reference
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.mqtt.errors import MalformedPacketError
-from tidegate_wire.mqtt.topics import SHARE_PREFIX, check_topic_filter, filter_matches
-
-type _JSONPath = JSONPath  # without this alias, a field of that type would load the lazy import
+from tidegate_wire.mqtt.topics import SHARE_PREFIX, TopicTree, check_topic_filter, filter_matches
 
 EVENT_TIME: Final = "$event"
 """As the setting `time`, it makes the values take the event's time, whatever the payload says."""
@@ -29,68 +27,20 @@ HARDWARE_ADDRESS: Final = re.compile(r"[0-9a-f]{2}(?:[:-][0-9a-f]{2}){5,7}", re.
 WITH_ADDRESS: Final = "\0"
 """Before an address, it asks `sensor_name` for any source with that address, whatever stands beside it."""
 WHOLE_GATEWAY: Final = "#"
-"""The `per_client` of the mapping with this filter also holds under each mapping that leaves it unset."""
 LATEST_MS: Final = 2**63
 
-_APPLIED_AFTER_READING: Final = frozenset({"source", "per_client", "fields", "sensors"})
+_KEEPING_THE_RULES: Final = frozenset({"per_client", "sensors", "not_source", "time_field"})
+_APPLIED_AFTER_READING: Final = _KEEPING_THE_RULES | {"source", "fields"}
+_SCOPE: Final = frozenset({"topic", "inherit", "without"})
+"""The settings that say where a mapping stands among the others. They are never inherited."""
 _REMEMBERED_TOPICS_MAX: Final = 100_000
 _REMEMBERED_TOPIC_CHARS_MAX: Final = 256
-_CONSTANT: Final = re.compile(r"'(.*)'|\"(.*)\"", re.DOTALL)
-_OUTSIDE: Final = re.compile(r"\$(topic|key)(\[.*\])?")
-_PLAIN_PATH: Final = re.compile(r"[^.\[\]$@*'\"]+(?:\.[^.\[\]$@*'\"]+)*")
 
 _Text = Annotated[str, Field(min_length=1, max_length=1_000)]
 _Texts = Annotated[tuple[_Text, ...], Field(max_length=1_000)]
 Selector = tuple[str, str | None, str | None, str | None]
 _NamesOfSource = dict[tuple[str | None, str | None], list[tuple[int, str]]]
 """The start and the name of each entry, by its device and topic."""
-
-
-class Reference(NamedTuple):
-    """Where a mapping finds one part of a record, such as its name."""
-
-    origin: Literal["record", "payload", "topic", "key", "constant"]
-    query: _JSONPath | None
-    text: str
-    """The constant, or else the reference as the operator wrote it."""
-
-
-@lru_cache(maxsize=10_000)
-def reference(text: str) -> Reference:
-    """Parse a reference, or raise `ValueError`."""
-    if constant := _CONSTANT.fullmatch(text):
-        return Reference("constant", None, constant[1] or constant[2] or "")
-    if outside := _OUTSIDE.fullmatch(text):
-        if outside[1] == "topic":
-            return Reference("topic", _compiled(f"${outside[2] or '[*]'}", text), text)
-        return Reference("key", _compiled(f"${outside[2] or '[-1]'}", text), text)
-    if text.startswith("$"):
-        return Reference("payload", _compiled(text, text), text)
-    if _PLAIN_PATH.fullmatch(text):  # its names may have characters that JSONPath allows only in brackets
-        escaped = [name.replace("\\", "\\\\") for name in text.split(".")]
-        query = "".join(f"['{name}',{int(name)}]" if name.isdecimal() else f"['{name}']" for name in escaped)
-    else:
-        query = text[1:] if text.startswith("@") else text if text.startswith("[") else f".{text}"
-    return Reference("record", _compiled(f"${query}", text), text)
-
-
-def _compiled(query: str, written: str) -> JSONPath:
-    try:
-        compiled = jsonpath.compile(query, strict=True)
-    except (jsonpath.JSONPathError, RecursionError) as error:
-        reason = str(error).partition("\n")[0]
-        raise ValueError(
-            f"{written!r} is not a JSONPath ({reason}). Examples are $.items[*], tags.name and ['a-b'].c"
-        ) from None
-    assert isinstance(compiled, jsonpath.JSONPath), "RFC 9535 has no compound queries"
-    return compiled
-
-
-@lru_cache(maxsize=10_000)
-def name_pattern(patterns: tuple[str, ...]) -> re.Pattern[str]:
-    """Compile `keep` or `ignore`. A pattern matches a field's name, and all the fields inside that field."""
-    literal = [pattern.replace("[", "[[]") for pattern in patterns]
-    return re.compile("|".join(fnmatch.translate(one + end) for one in literal for end in ("", "[./]*")) or "(?!)")
 
 
 class NamedSensor(BaseModel):
@@ -130,11 +80,21 @@ class NamedSensor(BaseModel):
 
 
 class TopicMapping(BaseModel):
-    """How to read the payloads of the topics that match one filter. The built-in rules decide what is unset."""
+    """How to read the payloads of the topics that match one filter.
+
+    What it leaves unset comes from the broader mappings, and else from the built-in rules.
+    """
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
+    is_shipped: ClassVar[bool] = False
+    """Whether it is one of Tidegate's own."""
+
     topic: _Text = Field(examples=["plant/+/data"], description="The MQTT topic filter.")
+    inherit: bool = Field(default=True, description="Whether it takes what it leaves unset from your broader mappings.")
+    without: _Texts = Field(
+        default=(), examples=[["time"]], description="The settings that it takes from no broader or shipped mapping."
+    )
     records: _Text | None = Field(
         default=None, examples=["$.items[*]"], description="A JSONPath that selects the records. Unset: the payload."
     )
@@ -163,10 +123,12 @@ class TopicMapping(BaseModel):
         examples=[["id"]],
         description="Where the fields are that tell the sensors of a topic apart. $none: no field does.",
     )
+    not_source: _Texts = Field(
+        default=(), examples=[["job_id"]], description="The fields that tell no sensors apart, and so raise no doubt."
+    )
     per_client: bool | None = Field(
         default=None,
-        description="Whether each MQTT client id on a topic is a sensor. Unset: as in the mapping for #, or else yes, "
-        "except for a library's random ids.",
+        description="Whether each MQTT client id on a topic is a sensor. Unset: yes, except for random ids.",
     )
     name: _Texts = Field(
         default=(),
@@ -181,6 +143,9 @@ class TopicMapping(BaseModel):
     )
     time: _Text | None = Field(
         default=None, examples=["measured"], description="Where a record's time is. $event: use the event's time."
+    )
+    time_field: _Text | None = Field(
+        default=None, examples=["last_seen"], description="A key that has the time, if the payload has no usual one."
     )
     time_zone: _Text | None = Field(
         default=None, examples=["Europe/Berlin"], description="The time zone of times that state none."
@@ -219,6 +184,15 @@ class TopicMapping(BaseModel):
     fields: tuple[FieldMeaning, ...] = Field(default=(), max_length=1_000, description="What fields mean.")
     sensors: tuple[NamedSensor, ...] = Field(default=(), description="The names of sensors.")
 
+    @property
+    def layers(self) -> tuple[TopicMapping, ...]:
+        """The mappings from which it has its settings, the narrowest first."""
+        return (self,)
+
+    def givers(self, setting: str) -> list[TopicMapping]:
+        """Return the layers that give a setting, the narrowest first. Unless it is a table, only the first counts."""
+        return _givers(self.layers, setting)
+
     @cached_property
     def has_device_in_payload(self) -> bool:
         """Whether the device comes from the payload, which leaves nothing to guess about its source."""
@@ -227,53 +201,68 @@ class TopicMapping(BaseModel):
     @cached_property
     def only_describes(self) -> bool:
         """Whether all its settings apply after reading, so that a payload is read as if it had no mapping."""
-        return bool(self.settings_used) and self.settings_used <= _APPLIED_AFTER_READING
+        return self.settings_used <= _APPLIED_AFTER_READING
 
     @cached_property
     def only_names(self) -> bool:
-        """Whether it only says which sensor a value belongs to, and changes no value."""
-        return self.only_describes and self.settings_used <= {"per_client", "sensors"}
+        """Whether it only says which sensor a value belongs to, or which field is a time. The shortcuts then apply."""
+        return self.settings_used <= _KEEPING_THE_RULES
 
     @cached_property
     def settings_used(self) -> frozenset[str]:
-        """The settings that differ from their defaults, apart from `topic`."""
+        """The settings that differ from their defaults, apart from `topic`, `inherit` and `without`."""
         known = TopicMapping.model_fields
-        return frozenset(name for name, field in known.items() if getattr(self, name) != field.default) - {"topic"}
+        return frozenset(name for name, field in known.items() if getattr(self, name) != field.default) - _SCOPE
 
     @cached_property
     def settles_clients(self) -> bool:
-        """Whether client ids on its topics need no doubt. `per_client = false` for `#` is only a default."""
-        return bool(self.per_client) or (self.per_client is not None and self.topic != WHOLE_GATEWAY)
+        """Whether client ids on its topics need no doubt. `per_client = false` for `#` is only a default.
+
+        The same goes for a shipped filter that ends in `#`.
+        """
+        return any(
+            one.per_client or (one.topic[-1] if one.is_shipped else one.topic) != WHOLE_GATEWAY
+            for one in self.givers("per_client")[:1]
+        )
 
     @cached_property
     def meanings(self) -> Meanings:
-        """The index of `fields`."""
-        return Meanings(self.fields)
+        """The index of the `fields` of all layers."""
+        return Meanings(*(one.fields for one in self.givers("fields")))
 
     def sensor_name(
         self, site: str, topic: str, device: str, sources: Collection[str], time_ms: int = LATEST_MS
     ) -> str | None:
         """Return the name that a sensor has at a time. `sources` has its source with and without words.
 
-        Of the entries that have started, the most specific wins, and then the latest. A source counts more than a
-        device, and a device more than a topic.
+        Of the entries that have started, one of a narrower mapping wins, then the most specific, and then the latest.
+        A source counts more than a device, and a device more than a topic.
         """
-        if (by_source := self._names.get(site)) is None:
-            return None
-        for source in (*sorted(sources, key=len, reverse=True), None):
-            if names := by_source.get(source):
-                for key in ((device, topic), (device, None), (None, topic), (None, None)):
-                    if started := [one for one in names.get(key, ()) if one[0] <= time_ms]:
+        keys = (device, topic), (device, None), (None, topic), (None, None)
+        for by_source in (one._names[site] for one in self._naming if site in one._names):
+            for source in (*sorted(sources, key=len, reverse=True), None):
+                for key in keys if source in by_source else ():
+                    if started := [one for one in by_source[source].get(key, ()) if one[0] <= time_ms]:
                         return max(started, key=itemgetter(0))[1]
         return None
 
     def names_start_ms(self, site: str, time_ms: int) -> int:
         """Return the time since which the names at a site have been those of `time_ms`."""
-        return period_of(starts_ms, time_ms) if (starts_ms := self.name_starts_ms.get(site)) else ALWAYS_MS
+        if not self.name_starts_ms:
+            return ALWAYS_MS
+        return max(period_of(by_site.get(site, [ALWAYS_MS]), time_ms) for by_site in self.name_starts_ms)
 
     @cached_property
-    def name_starts_ms(self) -> dict[str, list[int]]:
-        """The sorted starts of the names at each site that has a dated one."""
+    def name_starts_ms(self) -> list[dict[str, list[int]]]:
+        """For each layer with a dated name, the sorted starts of its names by site."""
+        return [one._name_starts_ms for one in self._naming if one._name_starts_ms]
+
+    @cached_property
+    def _naming(self) -> list[TopicMapping]:
+        return self.givers("sensors")
+
+    @cached_property
+    def _name_starts_ms(self) -> dict[str, list[int]]:
         starts_ms: dict[str, set[int]] = {}
         for one in (one for one in self.sensors if one.since):
             starts_ms.setdefault(one.site, {ALWAYS_MS}).add(start_ms(one.since))
@@ -292,7 +281,7 @@ class TopicMapping(BaseModel):
     @cached_property
     def _digest(self) -> bytes:
         """Readers hash and compare a mapping for each batch, and it may have tens of thousands of names."""
-        return hashlib.sha256(self.model_dump_json().encode()).digest()
+        return hashlib.sha256(self.model_dump_json().encode()).digest() + bytes(self.is_shipped)
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, TopicMapping) and self._digest == other._digest
@@ -324,7 +313,7 @@ class TopicMapping(BaseModel):
             for name, one in settings.items()
         }
 
-    @field_validator("columns", "device", "source", "name", "keep", "ignore", mode="before")
+    @field_validator("without", "columns", "device", "source", "not_source", "name", "keep", "ignore", mode="before")
     @classmethod
     def _allow_one(cls, given: object) -> object:
         return (given,) if isinstance(given, str) else given
@@ -420,20 +409,53 @@ class TopicMapping(BaseModel):
             self.quality,
         ):
             raise ValueError(f"only the setting time can be {EVENT_TIME}")
-        if self.time_step is not None and self.records is None:
-            raise ValueError("time_step needs records, which selects the elements of a list, such as $.values[*]")
-        if self.value_names is not None and self.value is None:
-            raise ValueError("value_names needs value, which selects the list")
-        if self.good and (self.quality is None or self.quality_codes is not None):
-            raise ValueError("good needs quality, and replaces quality_codes")
-        if self.separator is not None and (not self.columns or self.separator in '"\r\n'):
-            raise ValueError("separator needs columns, and can't be a quote or a line break")
+        check_without(self.without, TopicMapping.model_fields.keys() - _SCOPE)
+        if self.good and self.quality_codes:
+            raise ValueError("good replaces quality_codes, so give only one of them")
+        if self.separator and self.separator in '"\r\n':
+            raise ValueError("separator can't be a quote or a line break")
         return self
 
 
 FIELDS: Final = tuple(TopicMapping.model_fields)
 TABLES: Final[dict[str, type[BaseModel]]] = {"fields": FieldMeaning, "sensors": NamedSensor}
 """The settings that are lists of entries, each with a name and settings of its own."""
+
+
+class _Shipped(TopicMapping):
+    is_shipped = True
+
+
+class _Combined(TopicMapping):
+    """The settings of several mappings. Its `fields` and `sensors` are only the narrowest, so that none is copied."""
+
+    combined: tuple[TopicMapping, ...]
+
+    @property
+    def layers(self) -> tuple[TopicMapping, ...]:
+        return self.combined
+
+    @cached_property
+    def _digest(self) -> bytes:
+        return b"".join(one._digest for one in self.layers)
+
+
+def _givers(layers: Iterable[TopicMapping], setting: str) -> list[TopicMapping]:
+    givers = []
+    for one in layers:
+        givers += [one] if setting in one.settings_used else []
+        if setting in one.without or (setting == "good" and one.quality_codes):  # each replaces the other
+            break
+    return givers
+
+
+def _combined(layers: Sequence[TopicMapping]) -> TopicMapping | None:
+    """The result is not checked. A setting that lacks its companion has no effect, or gives a problem for an event."""
+    if len(layers) < 2:
+        return next(iter(layers), None)
+    used = {name for one in layers for name in one.settings_used}
+    settings = {name: getattr(one, name) for name in used for one in _givers(layers, name)[:1]}
+    return _Combined.model_construct(topic=layers[0].topic, combined=tuple(layers), **settings)
 
 
 def _explained(error: ValidationError, settings: Mapping[str, Any]) -> ConfigError:
@@ -461,9 +483,11 @@ class TopicMappings:
         """The filters whose mapping the reader can't get, each with the reason and the next step."""
         by_filter = {mapping.topic: mapping for mapping in mappings}
         self._mappings = tuple(by_filter[topic] for topic in sorted(by_filter))
-        self._by_precedence = [(one.topic.split("/"), one) for one in sorted(self._mappings, key=precedence)]
+        self._tree = TopicTree[TopicMapping]()
+        for one in self._mappings:
+            self._tree.set(one.topic, one)
         self._found: dict[str, TopicMapping | None] = {}
-        self._per_client = by_filter[WHOLE_GATEWAY].per_client if WHOLE_GATEWAY in by_filter else None
+        self._by_layers: dict[tuple[TopicMapping, ...], TopicMapping | None] = {}
 
     def per_client(self, topic: str) -> bool | None:
         """Return whether each client id on a topic is a sensor, or None if that is not declared."""
@@ -475,20 +499,31 @@ class TopicMappings:
         return self.unknown.get(WHOLE_GATEWAY) or next(matching, None)
 
     def find(self, topic: str) -> TopicMapping | None:
-        """Return the mapping with the most specific filter that matches a topic."""
+        """Return the settings for a topic: those of all mappings that match it, of which the narrowest wins."""
         try:
             return self._found[topic]
         except KeyError:
-            levels = topic.split("/")
-        found = next((one for wanted, one in self._by_precedence if filter_matches(wanted, levels)), None)
-        if (not found or found.per_client is None) and self._per_client is not None:
-            found = (found or TopicMapping(topic=WHOLE_GATEWAY)).with_settings(per_client=self._per_client)
-            found.__dict__["settles_clients"] = self._per_client
-        if len(self._found) >= _REMEMBERED_TOPICS_MAX:
-            self._found.clear()
+            layers = self._layers(topic)
+        if max(len(self._found), len(self._by_layers)) >= _REMEMBERED_TOPICS_MAX:
+            self._found, self._by_layers = {}, {}
+        found = self._by_layers[layers] = self._by_layers.get(layers) or _combined(layers)
         if len(topic) <= _REMEMBERED_TOPIC_CHARS_MAX:
             self._found[topic] = found
         return found
+
+    def _layers(self, topic: str) -> tuple[TopicMapping, ...]:
+        """The `per_client` of `#` reaches every topic, also below a mapping that does not inherit, and `$SYS/load`."""
+        layers = []
+        for one in self._matching(topic):
+            layers.append(one)
+            if not one.inherit:
+                break
+        if (widest := self._tree.get(WHOLE_GATEWAY)) and widest.per_client is not None and widest not in layers:
+            layers.append(TopicMapping(topic=WHOLE_GATEWAY, per_client=widest.per_client))
+        return *layers, *shipped_mappings()._matching(topic)
+
+    def _matching(self, topic: str) -> list[TopicMapping]:
+        return sorted(self._tree.matching(topic), key=precedence)
 
     @cached_property
     def named_sources(self) -> dict[tuple[str, str], tuple[str, ...]]:
@@ -520,9 +555,19 @@ class TopicMappings:
         return f"TopicMappings({list(self._mappings)!r})"
 
 
+_NO_MAPPINGS: Final = TopicMappings()
+
+
+@cache
+def shipped_mappings() -> TopicMappings:
+    """Return the mappings for the default topics of common devices. They lie below all those of a gateway."""
+    document = tomllib.loads(Path(__file__).with_name("shipped_mappings.toml").read_text())
+    return TopicMappings(map(_Shipped.parse, document["mapping"]))
+
+
 def mapping_for(topic: str, mappings: TopicMappings | None) -> TopicMapping | None:
     """Return the settings that apply to a topic, also on a gateway without mappings."""
-    return mappings.find(topic) if mappings else None
+    return (_NO_MAPPINGS if mappings is None else mappings).find(topic)
 
 
 def precedence(mapping: TopicMapping) -> list[int]:

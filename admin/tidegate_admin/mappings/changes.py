@@ -59,7 +59,7 @@ class MappingRegistry:
         changed.sort(key=_loses_names)
         if len(records.mappings()) + sum(one.before is None for one in changed) > MAPPINGS_MAX:
             changed += [one for one in changed if one.before is None]  # readers skip these until others are removed
-        batches = [_batch_of(one) for one in changed]
+        batches = [_batch_of(one, plan) for one in (*plan.heirs(), *changed)]
         is_first = False
         if any(one.after for one in changes):
             # This comes first, because a reader that sees the stream without having its copy stops.
@@ -104,8 +104,8 @@ def _loses_names(change: Change) -> bool:
     return not before <= after
 
 
-def _batch_of(change: Change) -> bytes:
-    value = None if change.after is None else encode_mapping(change.after)
+def _batch_of(change: Change, plan: Plan) -> bytes:
+    value = encode_mapping(change.after, takes_settings=plan.takes_settings(change.topic)) if change.after else None
     is_large = len(value or b"") > _PLAIN_BYTES_MAX
     batch = RecordBatchBuilder(compression=Compression.ZSTD if is_large else Compression.NONE)
     batch.append(time.time_ns() // 1_000_000, change.topic.encode(), value)

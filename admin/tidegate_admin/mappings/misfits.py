@@ -4,12 +4,14 @@ import difflib
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 from typing import Final, NamedTuple
 
 from tidegate_admin.mappings.entries import field_label, settings_of
 from tidegate_values.event import Event
 from tidegate_values.mapping_fields import FieldMeaning, Meanings, Place, start_ms
-from tidegate_values.mappings import LATEST_MS, NamedSensor, TopicMapping, TopicMappings, name_pattern
+from tidegate_values.mapping_paths import name_pattern
+from tidegate_values.mappings import LATEST_MS, NamedSensor, TopicMapping, TopicMappings
 from tidegate_values.payloads import read_values
 from tidegate_values.payloads.model import Source, Value
 
@@ -65,12 +67,19 @@ class _Check:
         """By field: its sensors, each with the latest time."""
         self._beyond_wrap: dict[FieldMeaning, str] = {}
         for event in evidence.events if mapping.fields else ():
-            if (found := mappings.find(event.topic)) and found.topic == mapping.topic:
+            if self._applies_to(event.topic):
                 found = read_values(replace(event, mappings=mappings))
                 for value in found.values:
                     seen = _Seen(event.edge, event.topic, value.device or event.device, found.source_fields)
                     self._seen[value.name][seen] = max(value.time_ms, self._seen[value.name].get(seen, 0))
                     self._beyond_wrap.update(_beyond_wrap(value))
+
+    @cached_property
+    def _names(self) -> list[NamedSensor]:
+        return [one for each in self._mappings for one in each.sensors if not one.topic or self._applies_to(one.topic)]
+
+    def _applies_to(self, topic: str) -> bool:
+        return (found := self._mappings.find(topic)) is not None and self._mapping in found.layers
 
     def field(self, entry: FieldMeaning) -> str:
         """Return the first thing that is wrong with a field's entry."""
@@ -107,7 +116,7 @@ class _Check:
     def _unknown_sensor(self, entry: FieldMeaning) -> str:
         if entry.sensor is None:
             return ""
-        names = self._mapping.sensors
+        names = self._names
         named = [one for one in names if one.name == entry.sensor]
         if not named:
             for other in self._mappings:
@@ -135,7 +144,7 @@ class _Check:
 
     def _hits(self, name: str) -> list[tuple[str, _Seen]]:
         """Return the fields that have this name, at any site and time."""
-        pattern = Meanings([FieldMeaning(name=name, error_codes=(), scale=1)])
+        pattern = Meanings([FieldMeaning(name=name, scale=1)])
         return [
             (field, one)
             for field, sensors in self._seen.items()
@@ -168,12 +177,13 @@ class _Check:
         return entry.site in (None, seen.site) and (entry.sensor is None or entry.sensor in names)
 
     def _name(self, seen: _Seen, time_ms: int) -> str | None:
-        return self._mapping.sensor_name(seen.site, seen.topic, seen.device, seen.source.spellings, time_ms)
+        mapping = self._mappings.find(seen.topic) or self._mapping
+        return mapping.sensor_name(seen.site, seen.topic, seen.device, seen.source.spellings, time_ms)
 
     def _not_a_source(self, name: str) -> str:
         """Alarm rules choose a sensor by `NAME/FIELD` or `DEVICE/FIELD`. A mapping takes only a source there."""
         prefix, _, field = name.rpartition("/")
-        names = self._mapping.sensors
+        names = self._names
         if not prefix or any(one.source == prefix for one in names):
             return ""
         start = "never applies, because only a source can stand before the slash"

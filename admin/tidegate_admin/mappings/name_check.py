@@ -30,8 +30,8 @@ def count_devices(client_ids: Iterable[str], *, per_client: bool | None) -> int:
 
 
 def _misfit(events: Sequence[Event], mappings: TopicMappings, sensor: NamedSensor) -> str:
-    mapping, per_client = mappings.find(events[0].topic), mappings.per_client(events[0].topic)
-    has_device = bool(mapping and mapping.device)
+    mapping = mappings.find(events[0].topic)
+    has_device, per_client = (bool(mapping.device), mapping.per_client) if mapping else (False, None)
     read = [(event, read_values(replace(event, mappings=mappings))) for event in reversed(events)]
     seen = dict.fromkeys(
         (value.device, event.device, found.source_fields) for event, found in read for value in found.values

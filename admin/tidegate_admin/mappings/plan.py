@@ -1,9 +1,6 @@
-"""Works out what a command does to a gateway's mappings. It does no I/O.
+"""Works out what a command does to a gateway's mappings. It does no I/O."""
 
-Only one mapping applies to a topic. So that no change hides a sensor's name, each name moves to that mapping.
-"""
-
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import zip_longest
@@ -11,10 +8,20 @@ from typing import Any, Final
 
 from tidegate_admin.mappings.entries import Entry, merged_fields, merged_sensors
 from tidegate_admin.notices import Notice
-from tidegate_values.mappings import WHOLE_GATEWAY, NamedSensor, Selector, TopicMapping, TopicMappings, precedence
-from tidegate_wire.errors import RefusedError
+from tidegate_values.mappings import (
+    TABLES,
+    WHOLE_GATEWAY,
+    NamedSensor,
+    Selector,
+    TopicMapping,
+    precedence,
+    shipped_mappings,
+)
+from tidegate_wire.errors import ConfigError, RefusedError
 
 _SHOWN_FILTERS_MAX: Final = 5
+_NEEDED: Final = {"time_step": "records", "value_names": "value", "good": "quality", "separator": "columns"}
+"""The settings that have no effect without another one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,55 +65,58 @@ class Plan:
         ]
 
     def replace(self, given: Sequence[TopicMapping]) -> None:
-        """Put each mapping in place of the one with the same filter. It keeps the names unless it states `sensors`."""
-        stated = {one.topic for one in given if "sensors" in one.model_fields_set}
+        """Put each mapping in place of the one with the same filter.
+
+        It keeps the saved `sensors` and `inherit` unless it states them, which a file from version 0.6.0 can't.
+        """
         for one in given:
-            names = one.sensors if one.topic in stated else self._names_for(one.topic)
-            self._put(one.with_settings(sensors=names))
-        earlier = {one.topic for one in _hiding_ones(self._saved.values())}
-        new = [one.topic for one in _hiding_ones(self.mappings[one.topic] for one in given) if one.topic not in earlier]
-        # `mapping name` has created these. They would hide a broader mapping from the very sensors that have names.
-        absorbed = [
-            self.mappings.pop(topic)
+            saved, unstated = self._saved.get(one.topic, one), {"sensors", "inherit"} - one.model_fields_set
+            self._put(one.with_settings(**{name: getattr(saved, name) for name in unstated}))
+        # `mapping name` has created these. The names join a new broader mapping, whose settings then reach them.
+        earlier = {topic for topic, one in self._saved.items() if _offered(one)}
+        new = [one.topic for one in given if _offered(one) and one.topic not in earlier]
+        self._pass_names_on(
+            topic
             for topic, one in self._saved.items()
             if one.settings_used == {"sensors"}
             and topic not in self._asked
+            and not one.without
             and all(sensor.topic == topic for sensor in one.sensors)
             and any(_covers(broader, topic) for broader in new)
-        ]
-        self._move_names(absorbed, stated)
-        for one in _hiding_ones(self.mappings[one.topic] for one in given):
+        )
+        for one in (self.mappings[one.topic] for one in given):
             if one != self._saved.get(one.topic):
-                self._report_overlaps(one)
+                self._check(one)
 
     def merge(
         self, topic: str, settings: Mapping[str, Any], dropped: Sequence[Entry] = (), *, replace_undated: bool = False
     ) -> None:
-        """Set a mapping that keeps the other settings of the one that now applies, also those of each field.
+        """Set a mapping that keeps the other settings of the one with the same filter, also those of each field.
 
         `dropped` has the field entries to remove first. With `replace_undated`, each given entry also removes the
         saved one that has no date and otherwise the same scope.
         """
         self._check_readable(topic)
-        base = self._applying(topic) or TopicMapping.parse({"topic": topic})
-        inherited = {"per_client": None} if base.topic == WHOLE_GATEWAY != topic else {}
-        fields = merged_fields(base.fields, settings.get("fields", ()), dropped, replace_undated=replace_undated)
-        sensors = merged_sensors(self._names_for(topic), settings.get("sensors", ()), replace_undated=replace_undated)
-        merged = {**inherited, **settings, "topic": topic, "fields": fields, "sensors": sensors}
-        self.replace([base.with_settings(**merged)])
+        base = self._saved.get(topic) or TopicMapping.parse({"topic": topic})
+        inherited = [one.fields for one in _givers(base, self._saved) if base.inherit]
+        fields = merged_fields(
+            base.fields, settings.get("fields", ()), dropped, *inherited, replace_undated=replace_undated
+        )
+        sensors = merged_sensors(base.sensors, settings.get("sensors", ()), replace_undated=replace_undated)
+        self.replace([base.with_settings(**{**settings, "fields": fields, "sensors": sensors})])
 
     def remove(self, topic: str) -> None:
         """Remove the mapping with exactly this filter, even if its record can't be parsed."""
         if topic not in self._saved and topic not in self._skipped:
             raise RefusedError(f"there is no mapping for {topic!r}", hint="`tidegate mapping list` shows the filters")
         self._asked.append(topic)
-        self._move_names([self.mappings.pop(topic)] if topic in self.mappings else [])
+        self._pass_names_on([topic] if topic in self.mappings else [])
 
     def name(self, sensor: NamedSensor, *, replace_undated: bool = False) -> None:
-        """Add a name to the mapping that applies to the sensor's topic, or to a new one."""
+        """Add a name to the narrowest mapping for the sensor's topic, or to a new one."""
         assert sensor.topic is not None
         self._check_readable(sensor.topic)
-        mapping = self._applying(sensor.topic) or TopicMapping.parse({"topic": sensor.topic})
+        mapping = applying_to(sensor.topic, self._saved.values()) or TopicMapping.parse({"topic": sensor.topic})
         kept = [one for one in mapping.sensors if not replace_undated or one.scope != (sensor.selector, None)]
         for other in kept:
             if other.scope == sensor.scope and other != sensor:
@@ -120,7 +130,6 @@ class Plan:
     def unname(self, name: str, selector: Selector, since: str | None = None) -> None:
         """Remove the entries of a name that fit. None, in the selector or as `since`, fits anything."""
         wanted = (name, since, *selector)
-        hiding = {one.topic for one in _hiding_ones(self._saved.values())}
         for topic, mapping in self._saved.items():
             kept = [
                 one
@@ -129,7 +138,7 @@ class Plan:
             ]
             if len(kept) < len(mapping.sensors):
                 self._put(rest := mapping.with_settings(sensors=kept))
-                if not rest.settings_used and not any(_covers(one, topic) for one in hiding - {topic}):
+                if not (rest.settings_used or rest.without) and (rest.inherit or not _givers(rest, self._saved)):
                     del self.mappings[topic]
         if not self._asked and since:
             raise RefusedError(
@@ -143,6 +152,27 @@ class Plan:
                 hint="`tidegate mapping list --toml` shows the names",
             )
 
+    def inherited(self, topic: str) -> list[TopicMapping]:
+        """Return the broader and the shipped mappings that have a setting for some topics of a mapping."""
+        mapping = self.mappings[topic]
+        shipped = [one for one in shipped_mappings() if _covers(one.topic, topic)]
+        return [*(_givers(mapping, self.mappings) if mapping.inherit else ()), *shipped]
+
+    def takes_settings(self, topic: str) -> bool:
+        """Whether a mapping will inherit anything."""
+        return _takes_settings(topic, self.mappings)
+
+    def heirs(self) -> list[Change]:
+        """Return the unchanged mappings that begin or cease to inherit anything, because their records show that."""
+        changed = [one.topic for one in self.changes() if one.before != one.after]
+        return [
+            Change(topic, one, one)
+            for topic, one in self._saved.items()
+            if topic not in changed
+            and any(_overlap(topic, other) for other in changed)
+            and _takes_settings(topic, self._saved) != self.takes_settings(topic)
+        ]
+
     def _put(self, mapping: TopicMapping) -> None:
         self._asked.append(mapping.topic)
         self.mappings[mapping.topic] = mapping
@@ -155,72 +185,69 @@ class Plan:
                     hint="`tidegate mapping list` shows why",
                 )
 
-    def _applying(self, topic: str) -> TopicMapping | None:
-        return applying_to(topic, self._saved.values())
-
-    def _names_for(self, topic: str) -> Sequence[NamedSensor]:
-        """A name without a topic can't move out of a broader mapping, so it is copied."""
-        base = self._applying(topic)
-        return [one for one in base.sensors if base.topic == topic or one.topic is None] if base else []
-
-    def _move_names(self, removed: Sequence[TopicMapping], stated: Collection[str] = ()) -> None:
-        """If a sensor then has two names, the one from a mapping in `stated` wins."""
-        applying = TopicMappings(_hiding_ones(self.mappings.values()))
-        names: dict[str, dict[object, NamedSensor]] = {topic: {} for topic in self.mappings}
-        moved: Counter[str] = Counter()
-        for mapping in sorted([*self.mappings.values(), *removed], key=lambda one: one.topic in stated):
-            for sensor in mapping.sensors:
-                if target := applying.find(sensor.topic) if sensor.topic else self.mappings.get(mapping.topic):
-                    names[target.topic][sensor.scope] = sensor
-                    moved[target.topic] += target is not mapping
-        for topic, sensors in names.items():
-            if set(sensors.values()) != set(self.mappings[topic].sensors):
-                self.mappings[topic] = self.mappings[topic].with_settings(sensors=list(sensors.values()))
-        for topic in +moved:
+    def _pass_names_on(self, removed: Iterable[str]) -> None:
+        """Remove some mappings. If another one matches a named sensor's topic, the name moves there."""
+        moved = defaultdict(list)
+        for sensor in [one for topic in list(removed) for one in self.mappings.pop(topic).sensors]:
+            if sensor.topic and (target := applying_to(sensor.topic, self.mappings.values())):
+                moved[target.topic].append(sensor)
+        for topic, names in moved.items():
+            target = self.mappings[topic]
+            sensors = {one.scope: one for one in (*target.sensors, *names)}
+            sensors |= {one.scope: one for one in target.sensors if topic in self._asked}
+            self.mappings[topic] = target.with_settings(sensors=list(sensors.values()))
             self.notices.append(Notice("note", f"names of sensors moved to {topic}, which applies to their topics"))
 
-    def _report_overlaps(self, mapping: TopicMapping) -> None:
-        hiding = _hiding_ones(self.mappings.values())
-        others = [one for one in hiding if one is not mapping and _overlap(one.topic, mapping.topic)]
-        others.sort(key=precedence)
-        if winners := [one.topic for one in others if precedence(one) < precedence(mapping)]:
-            more = len(winners) - _SHOWN_FILTERS_MAX
-            shown = ", ".join(winners[:_SHOWN_FILTERS_MAX]) + (f" and {more:,} more" if more > 0 else "")
-            is_default = mapping.topic == WHOLE_GATEWAY and mapping.per_client is not None
-            what = f"apart from per_client, {mapping.topic}" if is_default else mapping.topic
-            text = f"{what} does not apply to the topics that have a more specific mapping: {shown}"
+    def _check(self, mapping: TopicMapping) -> None:
+        """Refuse a setting that lacks its companion, and report what the mapping takes from others or gives them."""
+        topic, broader = mapping.topic, _givers(mapping, self.mappings)
+        inherited = {name for one in broader if mapping.inherit for name in one.settings_used} - set(mapping.without)
+        for setting, needed in _NEEDED.items():
+            if setting in mapping.settings_used and needed not in mapping.settings_used | inherited:
+                raise ConfigError(f"{topic}: {setting} needs {needed}", hint="set it here or in a broader mapping")
+        if givers := _listed(broader):
+            text = (
+                "takes what it leaves unset from" if mapping.inherit else "has --no-inherit, so it takes nothing from"
+            )
+            self.notices.append(Notice("note" if mapping.inherit else "warning", f"{topic} {text} {givers}"))
+        if closed := _listed(one for one in self.mappings.values() if not one.inherit and _gives(mapping, one)):
+            text = (
+                f"{topic} does not reach the topics of {closed}; `tidegate mapping set FILTER --inherit` changes that"
+            )
             self.notices.append(Notice("warning", text))
-        for hidden in others[len(winners) :][:_SHOWN_FILTERS_MAX]:
-            self.notices.append(_hiding(mapping, hidden))
-            if _covers(hidden.topic, mapping.topic):  # it already hides the rest
-                break
 
 
 def applying_to(topic: str, mappings: Collection[TopicMapping]) -> TopicMapping | None:
-    """Return the mapping with this filter, or else the most specific one with a broader filter."""
-    own = next((one for one in mappings if one.topic == topic), None)
-    return own or min(
-        (one for one in _hiding_ones(mappings) if _covers(one.topic, topic)), key=precedence, default=None
-    )
+    """Return the mapping with this filter, or else the narrowest one that covers it and has settings to offer."""
+    covering = (one for one in mappings if one.topic == topic or (_offered(one) and _covers(one.topic, topic)))
+    return min(covering, key=precedence, default=None)
 
 
-def _hiding_ones(mappings: Iterable[TopicMapping]) -> list[TopicMapping]:
-    """Leave out a mapping that only has the gateway's `per_client`, which neither hides another nor can be hidden."""
-    return [one for one in mappings if one.topic != WHOLE_GATEWAY or one.settings_used != {"per_client"}]
+def _offered(mapping: TopicMapping) -> frozenset[str]:
+    """Leave out the `per_client` of `#`, which every mapping gets."""
+    return mapping.settings_used - {"per_client"} if mapping.topic == WHOLE_GATEWAY else mapping.settings_used
 
 
-def _hiding(mapping: TopicMapping, hidden: TopicMapping) -> Notice:
-    inherited = {"per_client"} if hidden.topic == WHOLE_GATEWAY else set()
-    lost = sorted(hidden.settings_used - mapping.settings_used - inherited - {"sensors", "fields"})
-    declared = {one.scope for one in mapping.fields}
-    lost += dict.fromkeys(f"field {one.name}" for one in hidden.fields if one.scope not in declared)
-    if {one for one in hidden.sensors if one.topic is None} - set(mapping.sensors):
-        lost.append("sensors")
-    text = f"{mapping.topic} hides the mapping {hidden.topic} from its topics"
-    if lost:
-        return Notice("warning", f"{text}, which lose these settings: {', '.join(lost)}")
-    but = ", apart from per_client" if inherited & hidden.settings_used and mapping.per_client is None else ""
-    return Notice("note", f"{text}, so later changes to {hidden.topic} don't reach them{but}")
+def _gives(broad: TopicMapping, narrow: TopicMapping) -> bool:
+    """Whether the first mapping has a setting that the second can inherit for some topic."""
+    if "+" not in broad.topic and "#" not in broad.topic:
+        return False
+    is_broader = _overlap(broad.topic, narrow.topic) and precedence(broad) > precedence(narrow)
+    return is_broader and not _offered(broad) <= narrow.settings_used - TABLES.keys()
+
+
+def _givers(mapping: TopicMapping, mappings: Mapping[str, TopicMapping]) -> list[TopicMapping]:
+    return sorted((one for one in mappings.values() if _gives(one, mapping)), key=precedence)
+
+
+def _takes_settings(topic: str, mappings: Mapping[str, TopicMapping]) -> bool:
+    return mappings[topic].inherit and bool(_givers(mappings[topic], mappings))
+
+
+def _listed(mappings: Iterable[TopicMapping]) -> str:
+    topics = [one.topic for one in mappings]
+    more = len(topics) - _SHOWN_FILTERS_MAX
+    return ", ".join(topics[:_SHOWN_FILTERS_MAX]) + (f" and {more:,} more" if more > 0 else "")
 
 
 def _covers(broad: str, narrow: str) -> bool:

@@ -41,7 +41,7 @@ lazy from tidegate_admin.mappings.toml_file import read_toml, to_toml
 lazy from tidegate_cli.mapping_report import json_report, text_report
 lazy from tidegate_values.event import Event
 lazy from tidegate_values.mapping_fields import start_ms
-lazy from tidegate_values.mappings import NamedSensor, TopicMapping, TopicMappings
+lazy from tidegate_values.mappings import NamedSensor, TopicMapping, TopicMappings, shipped_mappings
 lazy from tidegate_values.payloads import PAYLOAD_BYTES_MAX
 
 HELP = """\b
@@ -60,8 +60,10 @@ LIST_HELP = """\b
 Examples:
   tidegate mapping list
   tidegate mapping list --toml > mappings.toml
+  tidegate mapping list --shipped
 
-List the gateway's mappings. If several filters match a topic, the most specific one applies.
+List the gateway's mappings. If several filters match a topic, the narrowest wins, and inherits from the others.
+`tidegate mapping try --topic TOPIC` shows the settings that a topic inherits.
 """
 
 SET_HELP = """\b
@@ -275,18 +277,21 @@ def _list(
     *,
     as_toml: Annotated[bool, typer.Option("--toml", help="Print the file that `set --toml` reads.")] = False,
     as_json: AsJson = False,
+    shipped: Annotated[bool, typer.Option("--shipped", help="List Tidegate's own mappings for common hubs.")] = False,
     core: Core,
     login: LoginOptions,
 ) -> None:
     if as_toml and as_json:
         raise USAGE_ERROR("give either --toml or --json")
-    mappings = _ask(core, login, lambda registry: registry.mappings())
+    mappings = list(shipped_mappings()) if shipped else _ask(core, login, lambda registry: registry.mappings())
     if as_json:
         typer.echo(json.dumps({"mappings": [mapping.to_dict() for mapping in mappings]}))
     elif as_toml:
         typer.echo(to_toml(mappings), nl=False)
     elif mappings:
-        typer.echo(table(("topic filter", "settings"), [(one.topic, as_options(one)) for one in mappings]))
+        plan = Plan(mappings)
+        rows = [(one.topic, as_options(one, [] if shipped else plan.inherited(one.topic))) for one in mappings]
+        typer.echo(table(("topic filter", "settings"), rows))
     else:
         say("the gateway has no mappings; `tidegate mapping try --topic FILTER` shows how events are read without one")
 
@@ -501,7 +506,7 @@ def _try(
     previews = preview(events, mappings := TopicMappings(plan.mappings.values()))
     warnings, increases = warnings_about(previews), increases_of(previews)
     evidence = Evidence(events=events, sites=sites, now_ms=start_ms(dates.now), is_trial=True)
-    for mapping in dict.fromkeys(one.mapping for one in previews if one.mapping is not None):
+    for mapping in dict.fromkeys(layer for one in previews if one.mapping for layer in one.mapping.layers):
         earlier = applying_to(mapping.topic, saved)
         warnings += shortened(misfits(mapping, mappings, evidence, earlier.fields if earlier else ()))
     typer.echo(json_report(previews, increases, warnings) if as_json else text_report(previews, increases))

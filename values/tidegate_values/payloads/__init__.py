@@ -87,7 +87,7 @@ def read_values(event: Event, *, values_max: int = VALUES_MAX) -> PayloadValues:
         except ValueError:
             pass
         else:
-            found = read_flat(event, document, values_max)
+            found = read_flat(event, document, values_max, mapping.time_field if mapping else None)
     found = found or read_by_rules(event, rules, values_max, document)
-    found.is_mapped = mapping is not None
+    found.is_mapped = mapping is not None and not mapping.is_shipped
     return found

@@ -7,7 +7,8 @@ from zoneinfo import ZoneInfo
 
 from tidegate_values.event import Event
 from tidegate_values.mapping_fields import Meaning, Place
-from tidegate_values.mappings import EVENT_TIME, TopicMapping, name_pattern
+from tidegate_values.mapping_paths import name_pattern
+from tidegate_values.mappings import EVENT_TIME, TopicMapping
 from tidegate_values.payloads.keys import LAYOUTS, spelling_of
 from tidegate_values.payloads.model import (
     LAG_MS_MIN,

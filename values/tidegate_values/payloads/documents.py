@@ -23,7 +23,16 @@ from tidegate_values.payloads.identity import (
     labels_of,
     possible_names,
 )
-from tidegate_values.payloads.keys import LAYOUTS, NO_ROLES, Layout, cleaned, ends_in_place, ends_in_remark, spelling_of
+from tidegate_values.payloads.keys import (
+    LAYOUTS,
+    NO_ROLES,
+    Layout,
+    cleaned,
+    ends_in_place,
+    ends_in_remark,
+    spelling_of,
+    with_time,
+)
 from tidegate_values.payloads.line_protocol import is_point
 from tidegate_values.payloads.model import LEVELS_MAX, NAME_CHARS_MAX, WHOLE_PAYLOAD, Value
 from tidegate_values.payloads.scalars import NUMBER_END, NUMBER_START, NUMBER_TINY, is_local_time, number_of, time_ms_of
@@ -70,6 +79,8 @@ class Reader(Collector):
         layout = LAYOUTS[tuple(document)]
         if layout.tags or not (layout.is_clean and self.guesses):
             document, layout = self.usable(document)
+        if (mapping := self.event.mapping) and mapping.time_field in document and mapping.time is None:
+            layout = with_time(layout, mapping.time_field)
         if layout.has_names:
             self.source_fields, self.doubt = source_and_doubt(document, layout)
         self._read_object(document, layout, "", 1, scope)

@@ -54,7 +54,7 @@ class FlatValues(PayloadValues):
         return zip(members, self.numbers, repeat(self.time_ms), _ALL_GOOD, members.values(), none, none, strict=False)
 
 
-def read_flat(event: Event, document: Any, values_max: int) -> FlatValues | None:
+def read_flat(event: Event, document: Any, values_max: int, time_field: str | None = None) -> FlatValues | None:
     """Return the values of a strict JSON payload that no mapping changes, or None if it needs the general rules."""
     members = document if document.__class__ is dict else {WHOLE_PAYLOAD: document}
     layout, time_ms = LAYOUTS[tuple(members)], event.event_time_ms
@@ -73,7 +73,7 @@ def read_flat(event: Event, document: Any, values_max: int) -> FlatValues | None
             numbers.append(number_of(raw))
         else:
             return None
-    for key in layout.times:
+    for key in (*layout.times, time_field) if time_field in members else layout.times:
         if (own_ms := time_ms_of(members[key])) is not None:
             if own_ms != time_ms and not (
                 -SKEW_MS_MAX <= time_ms - own_ms < LAG_MS_MIN and event.receive_time_ms in (None, time_ms)

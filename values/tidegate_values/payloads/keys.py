@@ -4,6 +4,7 @@ Devices repeat the same keys in every message, so the roles of an object's keys 
 """
 
 import re
+from copy import copy
 from functools import lru_cache
 from operator import itemgetter
 from typing import Any, Final
@@ -249,6 +250,14 @@ LAYOUTS: Final = _Layouts()
 """`LAYOUTS[tuple(members)]` is the layout of an object."""
 NO_ROLES: Final = Layout(())
 """The layout of any object if guessing is turned off."""
+
+
+@lru_cache(maxsize=1_000)
+def with_time(layout: Layout, key: str) -> Layout:
+    """Return a layout in which a further key is a time, after the usual ones."""
+    own = copy(layout)
+    own.times, own.sure_times = (*layout.times, key), (*layout.sure_times, key)
+    return own
 
 
 def cleaned(members: dict[Any, Any]) -> dict[str, Any]:

@@ -5,7 +5,8 @@ from collections.abc import Sequence
 from itertools import islice
 from typing import Any, Final
 
-from tidegate_values.mappings import EVENT_TIME, NO_PLACE, Reference, TopicMapping, reference
+from tidegate_values.mapping_paths import Reference, reference
+from tidegate_values.mappings import EVENT_TIME, NO_PLACE, TopicMapping
 from tidegate_values.payloads.collector import Scope, quoted
 from tidegate_values.payloads.descriptions import rated, timed, unit_in
 from tidegate_values.payloads.documents import Reader

@@ -5,7 +5,8 @@ from typing import Any, NamedTuple
 
 lazy from jsonpath import JSONPathError
 
-from tidegate_values.mappings import Reference, TopicMapping, reference
+from tidegate_values.mapping_paths import Reference, reference
+from tidegate_values.mappings import TopicMapping
 from tidegate_values.payloads.identity import text_of
 from tidegate_values.payloads.model import LEVELS_MAX
 

@@ -13,7 +13,8 @@ from typing import Any, Final, NamedTuple
 lazy from jsonpath import JSONPathError
 
 from tidegate_values.event import Event
-from tidegate_values.mappings import EVENT_TIME, NO_PLACE, TopicMapping, reference
+from tidegate_values.mapping_paths import reference
+from tidegate_values.mappings import EVENT_TIME, NO_PLACE, TopicMapping
 from tidegate_values.payloads.collector import Scope
 from tidegate_values.payloads.documents import Reader
 from tidegate_values.payloads.model import NAME_CHARS_MAX, TEXT_CHARS_MAX, VALUES_MAX, WHOLE_PAYLOAD

@@ -22,9 +22,9 @@ from tidegate_sinks.postgres.rows import as_arrays, as_lists, storable_text, tim
 from tidegate_sinks.postgres.tables.packs import values_of
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.value_rows import REPEATS_END, VALUE_COLUMNS, Origin, event_key
-from tidegate_sinks.postgres.values.problems import mapping_key
+from tidegate_sinks.postgres.values.problems import layers_json, mapping_key
 from tidegate_sinks.values import TIME_MS_MAX
-from tidegate_values.mappings import TopicMapping, TopicMappings
+from tidegate_values.mappings import TopicMapping, TopicMappings, mapping_for
 from tidegate_values.payloads import read_values
 from tidegate_values.payloads.scalars import time_ms_of
 from tidegate_values.sensors.sender import Sender, runs_of
@@ -77,7 +77,7 @@ async def remember_mappings(connection: Connection, schema: Schema, events: Iter
     mappings = {event.mapping for event in {event.topic: event for event in events}.values()}
     by_key = {mapping_key(one): one for one in mappings if one is not None}
     new = await fetch(connection, schema.statement(_FIND_NEW_MAPPINGS), list(by_key)) if by_key else []
-    if rows := [(key, json.dumps(by_key[key].to_dict())) for (key,) in new]:
+    if rows := [(key, layers_json(by_key[key])) for (key,) in new]:
         await connection.execute(schema.statement(_STORE_MAPPINGS), as_lists(rows))
 
 
@@ -97,7 +97,8 @@ async def read_otherwise(
     matching: dict[str, list[TopicMappings]] = {}
     for event in events:
         if event.topic not in matching:
-            matching[event.topic] = [one for one in used if one.find(event.topic)][:_MAPPINGS_PER_TOPIC_MAX]
+            shipped = mapping_for(event.topic, None)
+            matching[event.topic] = [one for one in used if one.find(event.topic) != shipped][:_MAPPINGS_PER_TOPIC_MAX]
         for device, time_ms in _places(event, matching[event.topic]):
             times_ms[event.edge, event.stream, device, event.topic].add(time_ms)
     for (edge, stream, device, topic), host in hosts:
@@ -145,7 +146,8 @@ async def _used_mappings(connection: Connection, schema: Schema) -> list[TopicMa
     used = []
     for (settings,) in await fetch(connection, schema.statement(_READ_MAPPINGS)):
         with suppress(ConfigError):  # a later version has stored it
-            used.append(TopicMappings([TopicMapping.parse(json.loads(settings))]))
+            layers = json.loads(settings)
+            used.append(TopicMappings(map(TopicMapping.parse, layers if isinstance(layers, list) else [layers])))
     return used
 
 

@@ -199,7 +199,12 @@ def quoted(name: str) -> str:
 @lru_cache(maxsize=1_000)
 def mapping_key(mapping: TopicMapping | None) -> int:
     """A number that stands for the settings of a mapping."""
-    return 0 if mapping is None else digest(json.dumps(mapping.to_dict(), sort_keys=True))
+    return 0 if mapping is None else digest(layers_json(mapping))
+
+
+def layers_json(mapping: TopicMapping) -> str:
+    """The operator's mappings from which one has its settings, as a JSON list."""
+    return json.dumps([one.to_dict() for one in mapping.layers if not one.is_shipped], sort_keys=True)
 
 
 def _limits(settings: PostgresSettings) -> str:
