@@ -29,6 +29,7 @@ from tidegate_sinks.postgres.tables.kind_views import (
     sensors_of,
 )
 from tidegate_sinks.postgres.tables.marks import IN_ORDER, MARKS, WORD, neighbours, points
+from tidegate_sinks.postgres.tables.mixes import unless_mixed
 from tidegate_sinks.postgres.tables.packs import values_of
 from tidegate_sinks.postgres.tables.summary_definitions import newest_of
 
@@ -81,10 +82,11 @@ _LONGEST_HOLD: Final = f"""(
     )"""
 # An hour that has only words is not in the table of hours. Its last word is carried into the silent hours after it.
 _STATE_HOURS: Final = f"""
-    SELECT generate_series(hour, CASE WHEN next_hour = hour + interval '1 hour' THEN hour ELSE least(
-        coalesce(next_hour - interval '1 hour', greatest(hour, now())),
-        to_timestamp(({ms("hour")} + {HOUR_MS} + {_LONGEST_HOLD}) / 1000)
-    ) END, '1 hour') AS hour
+    SELECT generate_series(hour, CASE WHEN next_hour = hour + interval '1 hour' THEN hour ELSE greatest(hour, least(
+        next_hour - interval '1 hour', to_timestamp(({ms("hour")} + {HOUR_MS} + {_LONGEST_HOLD}) / 1000), now(),
+        CASE WHEN next_hour <= now() OR cardinality(sensor.successors) > 0 THEN NULL
+            ELSE coalesce(complete_up_to, hour) END
+    )) END, '1 hour') AS hour
     FROM (
         SELECT hour, lead(hour) OVER (ORDER BY hour) AS next_hour FROM ({hours_in("{hours}")}
         UNION {hours_in("{spans}")}
@@ -101,7 +103,7 @@ def _states(view: str, period: Period) -> str:
     WHERE held_ms > 0 GROUP BY 1"""
     return f"""
 CREATE OR REPLACE VIEW {{{view}}} AS
-SELECT {LABELS[period]}, {NAMES}, word, duration_s,
+SELECT {LABELS[period]}, {NAMES}, word, {unless_mixed("duration_s", START, END)} AS duration_s,
     {is_final(f"{END} <= complete_up_to", START, END)}, {MORE_NAMES}
 FROM {sensors_of("state")},
 {periods_of(period, _STATE_HOURS)},
@@ -126,7 +128,8 @@ FROM {{series}} AS s, {newest_of(_IS_STATE, "{marks}")}
 WHERE s.id IN (SELECT series FROM {{kinds}} WHERE kind = 'state')""",
     "state_periods": f"""
 CREATE OR REPLACE VIEW {{state_periods}} AS
-SELECT from_time, to_time, {NAMES}, word,
+SELECT from_time, {unless_mixed("to_time", "least(from_time + interval '1 ms', to_time)", "to_time")} AS to_time,
+    {NAMES}, word,
     {is_final("to_time < complete_up_to", "from_time", "to_time")}, {MORE_NAMES}
 FROM {sensors_of("state")},
 {rows_of("held", {"word": "text", "from_ms": "float8", "to_ms": "float8"}, _ALL_PERIODS)},

@@ -26,6 +26,7 @@ from tidegate_sinks.postgres.tables.holding import (
     without_jit,
 )
 from tidegate_sinks.postgres.tables.hourly import SUMMARY_COLUMNS, summary_of
+from tidegate_sinks.postgres.tables.mixes import join_mixes, unless_mixed
 from tidegate_sinks.postgres.tables.packs import VALUE_COLUMNS, if_packed, packs_of, unpacked, values_of
 
 SUMMARY_TABLES: Final = {
@@ -273,20 +274,28 @@ def _hours_of(condition: str) -> str:
     ) AS h ({SUMMARY_COLUMNS}) WHERE {condition}"""
 
 
+def _unmixed(column: str, figure: str = "", *, is_weighted: bool = False) -> str:
+    shown = unless_mixed(figure or column, "hour", "hour + interval '1 hour'", only_own_values=not is_weighted)
+    return f"{shown} AS {column}"
+
+
+# The CASE keeps a mean that is too small for a float from failing the whole query.
+_MEAN: Final = f"CASE WHEN abs(sum) < 1e-290 THEN 0 WHEN {_IS_PLAUSIBLE} THEN (sum / count)::double precision END"
+
 SUMMARY_VIEWS: Final = {
     # A Sparkplug metric has one series for births and one for data, which the second SELECT adds up.
-    # The CASE keeps a mean that is too small for a float from failing the whole query.
     "hourly": f"""
 CREATE OR REPLACE VIEW {{hourly}} AS
 SELECT hour, edge, device, topic, field, count,
-    CASE WHEN {is_plausible("minimum")} THEN minimum END AS minimum,
-    CASE WHEN {is_plausible("maximum")} THEN maximum END AS maximum,
-    CASE WHEN abs(sum) < 1e-290 THEN 0 WHEN {_IS_PLAUSIBLE} THEN (sum / count)::double precision END AS mean,
-    CASE WHEN {_IS_PLAUSIBLE} THEN sum END AS sum,
+    {_unmixed("minimum", f"CASE WHEN {is_plausible('minimum')} THEN minimum END")},
+    {_unmixed("maximum", f"CASE WHEN {is_plausible('maximum')} THEN maximum END")},
+    {_unmixed("mean", _MEAN)}, {_unmixed("sum", f"CASE WHEN {_IS_PLAUSIBLE} THEN sum END")},
     coalesce(hour <= complete_up_to - interval '1 hour', false)
         AND {IS_UP_TO_DATE}
         AND set_aside.edge IS NULL AS final,
-    stream, unit, first_value, last_value, time_weighted_mean, covered_s, held_until, source, plain_field
+    stream, unit, {_unmixed("first_value")}, {_unmixed("last_value")},
+    {_unmixed("time_weighted_mean", is_weighted=True)}, {_unmixed("covered_s", is_weighted=True)},
+    held_until, source, plain_field
 FROM ({_hours_of("topic NOT LIKE 'spBv1.0/%'")}
     UNION ALL
     SELECT hour, edge, device, {data_topic("s")}, field, stream,
@@ -300,7 +309,7 @@ LEFT JOIN LATERAL ({_WEIGHTED}
 LEFT JOIN (SELECT DISTINCT edge, date_trunc('hour', event_time, 'UTC') AS hour FROM {{rejected}}) AS set_aside
     USING (edge, hour)
 LEFT JOIN (SELECT edge, min(complete_up_to) AS complete_up_to FROM {{complete}} GROUP BY 1) AS complete USING (edge)
-WHERE {is_plausible_time("hour")}""",
+{join_mixes("n")}WHERE {is_plausible_time("hour")}""",
     # The series with the sensor's newest value gives the row its topic and unit. A Sparkplug death has a time from
     # another clock, so it counts if it was received last.
     "current": f"""
