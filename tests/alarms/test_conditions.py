@@ -1,14 +1,16 @@
 """Guards, stuck values and rising counters. Times are in minutes."""
 
+import json
 import random
 from itertools import groupby, pairwise
 
 import pytest
-from pydantic import ValidationError
+from pydantic import TypeAdapter, ValidationError
 
 from tests.alarms.rig import Rig, at
 from tests.values.sensor_events import mappings_of
 from tidegate_alarms.mutes import Retirement
+from tidegate_alarms.rises import Rise
 from tidegate_alarms.rules import Rule
 from tidegate_alarms.wording import describe
 from tidegate_alarms.words_seen import WordsSeen
@@ -227,8 +229,20 @@ def test_a_burst_is_alarming_while_it_is_within_the_time():
         [(0, 0), (2880, 4000)],
         [(minute, 5000 - minute % 2 * 9) for minute in range(60)],
         [(0, 0), (59.9, 90), (119.8, 180), (180, 270)],
+        [(5 * at, 0 if at % 2 else 500 + at / 100) for at in range(48)],
+        [(minute, 0 if 0 < minute < 600 else 5000 + minute) for minute in range(620)],
+        [(0, 5000), (1, 4000), (2, 4001), (3, 4002), (4, 4003), (5, 5005)],
     ],
-    ids=["a 0 at the start", "a reset", "an outage", "noise", "hourly readings"],
+    ids=[
+        "a 0 at the start",
+        "a reset",
+        "an outage",
+        "noise",
+        "hourly readings",
+        "every other a 0",
+        "long zeros",
+        "low",
+    ],
 )
 def test_what_is_no_fast_rise(readings):
     rig = Rig(BURST)
@@ -258,6 +272,23 @@ def test_a_counter_that_keeps_exceeding_its_declared_rate_is_not_judged():
     for minute in range(3):
         rig.send(minute, 1000 + 500 * minute, mappings=declared)
     assert ["it rises faster than the max_rate" in text for text in rig.notices().values()] == [True]
+
+
+def test_a_burst_after_a_long_rest_at_0_is_alarming():
+    rig = Rig(BURST)
+    for minute in range(0, 600, 10):
+        rig.send(minute, 5000 if minute == 0 else 150 * (minute == 590))
+        rig.restart()
+    assert rig.alarms() == [(590, 590, None)]
+
+
+@pytest.mark.parametrize("stored", [{"readings": [[0, 490], [60_000, 500]]}, {"top": 500}])
+def test_a_rise_goes_on_from_a_snapshot_of_0_6_0(stored):
+    stored = {"readings": [[30_000, 0], [60_000, 0]], "totals": [[0, 0], [60_000, 10]]} | stored
+    counter = TypeAdapter(Rise).validate_json(json.dumps(stored))
+    for minute, number in ((2, 0), (3, 502)):
+        counter.take(minute * 60_000, number, None, 3_600_000)
+    assert counter.within(3_600_000) == 12
 
 
 def test_a_fast_counter_needs_little_memory():

@@ -56,16 +56,23 @@ def _periods(samples):
 
 
 def rises(readings, within):
-    """Replace each reading of a counter by its rise."""
-    totals, last, top = [], None, None
+    """Replace each reading of a counter by its rise. What a return adds is spread over the time since the fall."""
+    totals, last, falls, changes = [], None, [], 0
     for time, number in readings:
         if number is None:
             yield time, None
             continue
         increase = 0
         if last not in (None, number):
-            increase = number - top if top is not None and number >= top else max(0, number - last)
-            top = last if number < last else None
+            changes, increase = changes + 1, max(0, number - last)
+            falls = [fall for fall in falls if changes - fall[0] <= 48]
+            for index, (_, top, count, highest) in enumerate(falls):
+                if number >= max(top, 2 * max(highest)):
+                    increase, totals, falls = number - top, totals[:count], falls[:index]
+                    break
+                highest.append(number)
+            if number < last:
+                falls.append((changes, last, len(totals), [number]))
         totals.append((time, increase + (totals[-1][1] if totals else 0)))
         last, at = number, bisect_right(totals, (time - within, inf))
         start = totals[0][1]
