@@ -34,7 +34,7 @@ OUTAGE_S = 900
 """Longer than the rest of the run, so that the outage is in the pictures however slow the machine is."""
 OUTAGE_SHOWN_S = 20.0
 PATIENCE_S = 180.0
-PUMP_FIELDS = ("level unit=%", "pumped kind=counter wraps_at=100 unit=m³", "state kind=state")
+PUMP_FIELDS = ("level unit=%", "pumped kind=counter wraps_at=100 max_rate=20/h unit=m³", "state kind=state")
 
 
 def main() -> None:

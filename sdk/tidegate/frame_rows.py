@@ -10,7 +10,7 @@ from itertools import compress
 from typing import Final
 
 from tidegate.errors import ConfigError
-from tidegate_values.counters import increases
+from tidegate_values.counters import counter_of, steps_of
 from tidegate_values.event import Event, event_id, origin_and_position
 from tidegate_values.mapping_fields import ALWAYS_MS, Meaning
 from tidegate_values.payloads import PayloadValues, Value, read_values
@@ -224,12 +224,12 @@ class ValueRows(_Rows):
             self._counters.setdefault(key, []).append(sample)
 
     def increases(self) -> dict[int, float | None]:
-        """Return by row how much a counter has grown since its previous sample."""
+        """Return by row how much a counter has grown since its last trusted total."""
         found: dict[int, float | None] = {}
         for samples in self._counters.values():
             samples.sort()
-            steps = increases([(time_ms, number, meaning) for time_ms, _, _, number, meaning in samples])
-            found |= zip((sample[2] for sample in samples), steps, strict=True)
+            steps = steps_of((time_ms, number, counter_of(meaning)) for time_ms, _, _, number, meaning in samples)
+            found |= {sample[2]: step.increase for sample, step in zip(samples, steps, strict=True)}
         return found
 
 

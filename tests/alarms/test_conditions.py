@@ -239,7 +239,7 @@ def test_a_burst_is_alarming_while_it_is_within_the_time():
         "an outage",
         "noise",
         "hourly readings",
-        "every other a 0",
+        "false zeros",
         "long zeros",
         "low",
     ],

@@ -17,7 +17,6 @@ from tests.sinks.dashboard import QUERIES, ask, choose
 from tests.sinks.postgres_rig import keep_up, message, opened
 from tests.sinks.readings import add_gap
 from tests.sinks.rig import batch_of
-from tests.support.commits import CHECKOUT
 from tests.support.machines import is_quoted, steps_of
 from tests.support.markdown import manual, programs_of
 from tests.support.postgres import PASSWORD, query
@@ -180,17 +179,14 @@ async def test_the_export_has_one_local_month_of_one_site(postgres, tmp_path):
     assert len((tmp_path / "shop-7.csv").read_text().splitlines()) == 1 + count
 
 
-async def test_a_counters_steps_count_as_the_page_and_its_picture_say(postgres):
-    steps = re.findall(r"^\| (\d+) to (\d+) \|.*\| (\w+) \|$", manual("data/states-and-counters"), re.MULTILINE)
-    picture = (CHECKOUT / "docs/images/counter-steps.dot").read_text("utf-8")
-    drawn = re.findall(r"(\d+) -> (\d+) (?:.*\+(\d+))?", picture)
-    assert [(start, end, added or "nothing") for start, end, added in drawn] == steps
-    at, readings = datetime.fromisoformat("2026-03-02T00:10Z"), [steps[0][0], *(end for _, end, _ in steps)]
-    rows = [("plant-7", "m", "t", at + timedelta(hours=n), {"energy": int(one)}) for n, one in enumerate(readings)]
+async def test_a_counters_steps_count_as_the_page_says(postgres):
+    steps = re.findall(r"^\| (\d+) \|.*\| (\w+) \|$", manual("data/states-and-counters"), re.MULTILINE)
+    at = datetime.fromisoformat("2026-03-02T00:10Z")
+    rows = [("plant-7", "m", "t", at + timedelta(hours=n), {"energy": int(one)}) for n, (one, _) in enumerate(steps)]
     dsn = await database_with(postgres, rows, [KINDS[0] | {"wraps_at": 65536}])
-    _, *hours = query(dsn, "SELECT increase FROM readings_hourly_counters ORDER BY hour")
-    assert ["nothing" if added is None else f"{added:g}" for (added,) in hours] == [added for *_, added in steps]
-    assert query(dsn, "SELECT increase, rollovers, resets, left_out FROM readings_daily_counters") == [(71, 1, 1, 1)]
+    hours = query(dsn, "SELECT increase FROM readings_hourly_counters ORDER BY hour")
+    assert ["nothing" if added is None else f"{added:g}" for (added,) in hours] == [added for _, added in steps]
+    assert query(dsn, "SELECT increase, rollovers, resets, left_out FROM readings_daily_counters") == [(102, 1, 1, 1)]
 
 
 @pytest.mark.parametrize("is_compact", [False, True])

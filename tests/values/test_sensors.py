@@ -9,7 +9,7 @@ from tests.support.commits import CHECKOUT
 from tests.values.sensor_events import START_MS, EventFactory, mappings_of
 from tidegate import Event
 from tidegate.errors import ConfigError
-from tidegate.frames import to_arrow
+from tidegate.frames import to_arrow, to_pandas
 from tidegate_values.mappings import TopicMapping, TopicMappings
 from tidegate_values.payloads import read_values, values_of
 from tidegate_values.sensors import Sensors
@@ -157,7 +157,12 @@ def test_a_counter_beyond_its_wrap_is_a_problem_and_keeps_its_number():
 
 
 def test_a_frame_knows_states_and_counters():
-    site = EventFactory(fields=[{"name": "mode", "kind": "state"}, {"name": "n", "kind": "counter", "wraps_at": 1000}])
+    site = EventFactory(
+        fields=[
+            {"name": "mode", "kind": "state"},
+            {"name": "n", "kind": "counter", "wraps_at": 1000, "max_rate": "2/s"},
+        ]
+    )
     messages = [(3, 800), ("ON", 900), ("TRIPPED", 0), (True, 100)]
     events = [site.send(name, mode=mode, n=n, c=1, after_s=60) for mode, n in messages for name in "ab"]
     rows = [one for one in to_arrow(events[::-1], rows="values").to_pylist()[::-1] if one["sensor"] == "a"]
@@ -165,3 +170,10 @@ def test_a_frame_knows_states_and_counters():
     assert [one["text"] for one in columns["mode"]] == ["3", "ON", "TRIPPED", "true"]
     assert [one["increase"] for one in columns["n"]] == [None, 100, 100, 100]
     assert [some[0]["kind"] for some in columns.values()] == ["state", "counter", "measurement"]
+
+
+def test_a_frames_period_with_an_unknown_step_has_no_sum():
+    site = EventFactory(fields=[{"name": "n", "kind": "counter", "max_rate": "1/min"}])
+    frame = to_pandas([site.send(n=n, after_s=600) for n in (500, 501, 502, 480, 481, 483, 486)], rows="values")[1:]
+    sums = frame.groupby((frame.index - 1) // 2)["increase"].sum(skipna=False)
+    assert sums.fillna(-1).tolist() == [2, -1, 5]

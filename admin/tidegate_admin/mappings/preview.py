@@ -15,7 +15,7 @@ from tidegate.kafka_admin.stream_safety import gateway_streams
 from tidegate.kafka_admin.streams import find_stream
 from tidegate.latest import Arrival
 from tidegate_runtime.kafka_client.login import Login
-from tidegate_values.counters import Reading, counter_of, steps_of
+from tidegate_values.counters import counter_of, steps_of
 from tidegate_values.event import Event, StreamPartition, has_protobuf
 from tidegate_values.mappings import TopicMapping, TopicMappings
 from tidegate_values.payloads import Problem, Unread, Value, read_values, unread_numbers
@@ -73,18 +73,22 @@ def _why_no_number(value: Value) -> str | None:
     )
 
 
+def counter_readings(previews: Sequence[Preview]) -> list[list[tuple[Value, int, int]]]:
+    """Return each counter's readings by time, each with the position of its event and its position in that event."""
+    counters: defaultdict[object, list[tuple[Value, int, int]]] = defaultdict(list)
+    for event, one in enumerate(previews):
+        for index, (value, label) in enumerate(zip(one.judged, one.labels, strict=True)):
+            if value.kind == "counter" and value.number is not None:
+                counters[one.event.edge, one.event.topic, label, value.name, value.unit].append((value, event, index))
+    return [sorted(readings, key=lambda reading: reading[0].time_ms) for readings in counters.values()]
+
+
 def increases_of(previews: Sequence[Preview]) -> list[list[float | None]]:
     """Return for each value of each event how much its counter has risen since the reading before, if that is known."""
     found: list[list[float | None]] = [[None] * len(one.values) for one in previews]
-    counters: defaultdict[object, list[tuple[Reading, int, int]]] = defaultdict(list)
-    for event, one in enumerate(previews):
-        for index, (value, label) in enumerate(zip(one.judged, one.labels, strict=True)):
-            if value.meaning and value.kind == "counter" and value.number is not None:
-                key = one.event.edge, one.event.topic, label, value.name, value.unit
-                counters[key].append(((value.time_ms, value.number, counter_of(value.meaning)), event, index))
-    for readings in counters.values():
-        readings.sort(key=lambda reading: reading[0][0])
-        for (_, event, index), step in zip(readings, steps_of(one[0] for one in readings), strict=True):
+    for readings in counter_readings(previews):
+        steps = steps_of((value.time_ms, value.number or 0, counter_of(value.meaning)) for value, *_ in readings)
+        for (_, event, index), step in zip(readings, steps, strict=True):
             found[event][index] = step.increase
     return found
 
