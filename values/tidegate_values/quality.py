@@ -21,7 +21,7 @@ ENDED: Final = "ended"
 
 _ERROR_CODES: Final = frozenset({-127, -196.6, -327.68, -999, -999.9, -3276.8, -9999, -32768})
 """What a DS18B20 and other probes send when they fail. To an upper limit, these look like a very cold freezer."""
-_ERROR_CODE_MAX: Final = max(_ERROR_CODES)
+_ABOVE_CODES: Final = max(_ERROR_CODES) + 1.0
 _STEP_MAX: Final = 40
 """Such a number is a measurement if the measurement just before it was at most this far away."""
 _PLACEHOLDER: Final = re.compile(
@@ -42,6 +42,8 @@ def judge(value: Value, past: Past) -> tuple[Value, Past]:
     number, raw = value.number, value.raw
     if is_plain(raw, number):
         return value, number
+    if type(value) is Value and not value.metric and value.quality == "good" and changes_nothing(raw, number, past):
+        return value, past
     if value.quality != "good" or (value.kind == "state" and value.word) or (value.metric and isinstance(raw, str)):
         return value, ENDED if has_numbers(past) or _as_sent(raw) is not None else SWITCH
     if number is not None and not is_word(raw):
@@ -57,12 +59,12 @@ def judge(value: Value, past: Past) -> tuple[Value, Past]:
 
 def is_plain(raw: Raw, number: float | None) -> bool:
     """Whether a value is a measurement after any past, which its number then replaces. Hot loops ask this first."""
-    return (type(raw) is float or type(raw) is int) and number is not None and raw > _ERROR_CODE_MAX + 1 < number
+    return (type(raw) is float or type(raw) is int) and number is not None and raw > _ABOVE_CODES < number
 
 
 def changes_nothing(raw: Raw, number: float | None, past: Past) -> bool:
     """Whether a good value that no mapping describes stands, and leaves the past as it is. This is a shortcut too."""
-    return past is None if number is None else past == SWITCH and is_word(raw)
+    return past is None if number is None else past == SWITCH and (type(raw) is bool or is_word(raw))
 
 
 def has_numbers(past: Past) -> bool:
