@@ -177,7 +177,10 @@ async def test_an_event_keeps_its_values_when_another_site_has_one_with_its_sequ
 
 
 async def test_earlier_tables_are_upgraded_beside_other_writers_and_through_a_crash(postgres, dsn, monkeypatch):
-    events = [one for one in hostile_events() if one.payload not in NOT_JSONB]
+    # The scan takes the events of one time in the order of their ids, so none may depend on the past of its field.
+    events = [
+        replace(one, device=f"{one.device}{one.offset}") for one in hostile_events() if one.payload not in NOT_JSONB
+    ]
     events += [data(90, Metric(None, "Int16", -12, 2_000, alias=1))]
     events += [replace(event(91), headers=()), event(92, b"2"), event(93, b"3")]
     create_earlier_tables(dsn)

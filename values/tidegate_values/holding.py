@@ -16,11 +16,6 @@ MEASUREMENT_MS: Final = 2 * _HOUR_MS
 """A longer silence is more likely a dead sensor than a steady value."""
 
 
-def is_switch(raw: object) -> bool:
-    """Return whether a value that has a number was sent as a boolean, or as a word such as `ON`."""
-    return isinstance(raw, bool) or (isinstance(raw, str) and raw.strip().isalpha())
-
-
 def field_hold_ms(meaning: Meaning | None, *, sends_only_changes: bool = False) -> float | None:
     """Return the hold that a field has whatever its stream does, if it has one. It may be infinite.
 

@@ -5,8 +5,8 @@ import math
 import struct
 import time
 from collections import defaultdict
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
 from itertools import repeat
 from operator import itemgetter
 from typing import Final, NamedTuple
@@ -17,14 +17,15 @@ from tidegate_sinks.postgres.parsed_events import ParsedEvents
 from tidegate_sinks.postgres.rows import NULL, POSTGRES_EPOCH_US, encoded, text_field, time_field
 from tidegate_sinks.postgres.stored_event import StoredEvent
 from tidegate_sinks.values import SEQUENCE_MAX, TIME_MS_MAX, TIME_MS_MIN
-from tidegate_values.holding import is_switch
 from tidegate_values.mapping_fields import ALWAYS_MS, Meaning
 from tidegate_values.mappings import TopicMappings, mapping_for
 from tidegate_values.payloads import PayloadValues, Problem, Value
 from tidegate_values.payloads.clocks import Clocks
 from tidegate_values.payloads.model import Elements, Source
+from tidegate_values.quality import Past, changes_nothing, has_numbers, is_plain, is_word, judge
 from tidegate_values.sensors import Doubt
 from tidegate_values.sensors.advisor import Advisor
+from tidegate_values.sensors.pasts import key_of
 from tidegate_values.sensors.sender import Sender, Sensor, runs_of
 from tidegate_wire.fleet_size import SITES_MAX
 
@@ -46,6 +47,7 @@ ANY_UNIT: Final = "\0"
 """Stands for the unit of values that have neither a number nor a unit. Any series of their field may hold them."""
 REPEATS_END: Final = 2**16
 """A value's id is its event's key, plus the number of earlier values that have its name. That is less than this."""
+NEVER_MS: Final = 2**63 - 1
 
 _SENDERS_MAX: Final = SITES_MAX
 _SENDER_CHARS_MAX: Final = 500
@@ -77,6 +79,7 @@ class Known:
     doubts: tuple[Doubt, ...] = ()
     """The advice if the row is the series' only because version 0.5.0 has joined its sender."""
     is_declared: bool = False
+    numbers_since_ms: int = NEVER_MS
 
 
 class Sent:
@@ -89,6 +92,7 @@ class Sent:
         "is_stored",
         "key",
         "origin",
+        "pasts_key",
         "sender",
         "sensor",
         "source",
@@ -111,6 +115,7 @@ class Sent:
         """The same for all senders whose values go into the same series. A declaration ends what 0.5.0 has joined."""
         self.key = hash((self.identity, sender))
         """It stands for the sender within this process."""
+        self.pasts_key = key_of(sensor)
 
     def declare(self) -> None:
         """Take from its series that the device is more than a client id."""
@@ -154,11 +159,12 @@ class Series:
         "event",
         "hour",
         "id",
-        "is_only_words",
+        "is_question",
         "key",
         "known",
         "meanings",
         "name",
+        "numbers_since_ms",
         "origin",
         "other_units",
         "points",
@@ -191,8 +197,10 @@ class Series:
         self.meanings: Mapping[Meaning | None, int] = _NO_MEANINGS
         """Those of its values that a mapping has read, each with the latest of their times in ms."""
         self.sends_only_changes = False
-        self.is_only_words = True
-        """Whether its values only end earlier ones. It then gets no row of its own in the table of series."""
+        self.numbers_since_ms = NEVER_MS
+        """The first receive time among its values at which its field had sent a number."""
+        self.is_question = False
+        """Whether it only looks for a row. It then gets none of its own in the table of series."""
         self.event: Event | None = None
         self.repeats = 0
         """How many earlier values `event` has with this name. Only the first series of a name counts them."""
@@ -229,13 +237,43 @@ class Series:
         return [start + row[len(start) :] + end for row in self.rows]
 
 
+_Stamp = tuple[int, int, bytes]
+"""The id of an event's first value of each name, and its receive time in ms and as a field."""
+
+
+class _Sending(NamedTuple):
+    """What an encoder keeps for a sender."""
+
+    sent: Sent
+    fields: dict[str, Series]
+    pasts: dict[str, Past]
+    """Those that the statement's values have shown. All senders of a sensor share them."""
+    is_known: bool
+    """Whether the advisor can take its events at once."""
+
+
+@dataclass(eq=False)
+class Question:
+    """The first values of a field in a statement, which can't be judged without its stored past."""
+
+    series: Series
+    value: Value
+    place: tuple[int, int]
+    """The first of them, with its receive time in ms and its id."""
+    waiting: list[tuple[_Sending, Event, Value, _Stamp, bool, Callable[[int], bool] | None]] = field(
+        default_factory=list
+    )
+    past: Past = None
+    """The answer."""
+
+
 class Memory(NamedTuple):
     """What a writer remembers from earlier statements."""
 
     known: Mapping[int, Known]
     """By the key of a series."""
-    only_words: Container[int]
-    """The keys of the fields that have no series to end."""
+    without_numbers: Mapping[int, Past]
+    """The pasts of the fields that have sent no number, by their `field_key`."""
     senders: Senders
     clocks: Clocks
     advisor: Advisor
@@ -260,11 +298,12 @@ class ValueEncoder:
         self._unadvised: list[tuple[Sent, Event, PayloadValues, tuple[int, int]]] = []
         """The advisor gets these events only after it has seen the series of their topics."""
         self._by_hour: defaultdict[int, list[Series]] = defaultdict(list)
-        self._known, self._only_words, self._senders, self._clocks, self._advisor, self._erasures = memory
+        self._known, self._without_numbers, self._senders, self._clocks, self._advisor, self._erasures = memory
         self._streams = streams
-        self._by_event: dict[SenderKey, tuple[Sent, dict[str, Series], bool]] = {}
-        """A sender, its series by name, and whether the advisor can take its events at once."""
-        self._by_sender: dict[int, tuple[Sent, dict[str, Series], bool]] = {}
+        self._by_event: dict[SenderKey, _Sending] = {}
+        self._by_sender: dict[int, _Sending] = {}
+        self._pasts: defaultdict[object, dict[str, Past]] = defaultdict(dict)
+        self.questions: dict[object, Question] = {}
 
     def add(
         self, events: Iterable[Event], parsed: ParsedEvents, step_values: int, values_max: float = math.inf
@@ -280,16 +319,14 @@ class ValueEncoder:
             runs = runs_of(event, read.values) if read.is_mapped else ((None, ALWAYS_MS, read.elements()),)
             for device, since_ms, values in runs:
                 key = origin, read.source_fields[0], device, since_ms, id(event.mappings)
-                sent, fields, is_known = self._by_event.get(key) or self._add_sender(key, event, read)
+                sent, _, _, is_known = sending = self._by_event.get(key) or self._add_sender(key, event, read)
                 if not is_known:
                     self._unadvised.append((sent, event, read, (receive_ms, sequence or 0)))
                 elif doubts := self._advisor.note(sent.sensor, event, read, (receive_ms, sequence or 0)):
                     self.advice += [(event, one) for one in doubts]
                 stamp = _key(event, sent.origin[0], receive_ms, sequence), receive_ms, receive_field
                 is_erased = erased_of and erased_of(event, sent.sender, sent.origin[3])
-                count += self._add_values(
-                    sent, fields, event, values, stamp, is_mapped=read.is_mapped, is_erased=is_erased
-                )
+                count += self._add_values(sending, event, values, stamp, read.is_mapped, is_erased)
             if sent.origin[3].startswith("spBv1.0/"):
                 self.sparkplug_keys.append(b"\0\2" + time_field(event.event_time_ms) + text_field(event.id))
             clock = self._clocks.note(event, read) if read.lag_ms else None
@@ -300,6 +337,16 @@ class ValueEncoder:
             if count >= step_end:
                 step_end = count + step_values
                 yield
+
+    def add_answered(self) -> None:
+        """Encode the values of the questions, once those have their answers. Then drop the series without values."""
+        for question in self.questions.values():
+            name = question.value.name
+            pasts = {name: question.past}
+            for sending, event, value, stamp, is_mapped, is_erased in question.waiting:
+                sending.fields[name].event = None  # the value has its id already
+                self._add_values(sending._replace(pasts=pasts), event, [value], stamp, is_mapped, is_erased)
+        self.series = [one for one in self.series if one.hour >= 0]
 
     def hours(self) -> list[tuple[int, int]]:
         """Return each pair of a series' id and an hour that has values, once the series are admitted."""
@@ -315,36 +362,49 @@ class ValueEncoder:
         joined = {one.sent: one.event for one in self.series if one.sent in doubts} if doubts else {}
         return self.advice + [(event, one) for sent, event in joined.items() if event for one in doubts[sent]]
 
-    def _add_values(  # noqa: C901, PLR0912 # hot loop
+    def _add_values(  # noqa: C901, PLR0912, PLR0915, PLR0917 # hot loop
         self,
-        sent: Sent,
-        fields: dict[str, Series],
+        sending: _Sending,
         event: Event,
         values: Iterable[Elements],
-        stamp: tuple[int, int, bytes],
-        *,
+        stamp: _Stamp,
         is_mapped: bool,
         is_erased: Callable[[int], bool] | None,
     ) -> int:
+        sent, fields, pasts, _ = sending
         event_id, receive_ms, receive_field = stamp
         good_end, count, last_ms = receive_field + _NO_QUALITY_OR_TEXT, 0, None
         for value in values:
             name, number, time_ms, quality, raw, unit, metric = value
-            meaning, word, is_state, is_stray = None, None, False, False
+            meaning, word, waiting, is_numeric = None, None, None, True
             if is_mapped and isinstance(value, Value):
-                meaning, is_state = value.meaning, value.kind == "state"
-                word = value.word if is_state else None
+                meaning, word = value.meaning, value.word if value.kind == "state" else None
             if metric is not None and metric.is_transient:
                 continue
-            if number is None and quality == "good" and word is None:
-                if metric is not None and isinstance(raw, str):
+            if is_plain(raw, number):
+                pasts[name] = number
+            else:
+                if name not in pasts and (key := field_key(sent, name)) in self._without_numbers:
+                    pasts[name] = self._without_numbers[key]
+                past, is_stored = pasts.get(name), name not in pasts
+                is_numeric = False
+                if is_stored or meaning or metric or quality != "good" or not changes_nothing(raw, number, past):
+                    given = value if isinstance(value, Value) else Value(*value)
+                    judged, past = judge(given, past)
+                    if is_stored and not isinstance(past, float):  # a measurement is one after any past
+                        waiting = given
+                    else:
+                        number, quality, pasts[name], is_numeric = (
+                            judged.number,
+                            judged.quality,
+                            past,
+                            has_numbers(past),
+                        )
+                        unit = unit if judged is given or given.number is not None else None
+                if number is None and quality == "good" and word is None and waiting is None:
+                    if metric is None or not isinstance(raw, str):
+                        continue
                     word = raw[:TEXT_CHARS_MAX]
-                elif (_is_word(raw) or is_state) and (
-                    name in fields or hash((sent.identity, name)) not in self._only_words
-                ):
-                    quality, unit, is_stray = "uncertain", None, True
-                else:
-                    continue
             unit = unit or (ANY_UNIT if number is None else None)
             if (series := fields.get(name)) is None:
                 series = fields[name] = self._add_series(Series(sent, name, unit))
@@ -353,6 +413,11 @@ class ValueEncoder:
                 value_id = (event_id + series.repeats) & _ID_MASK
             else:
                 series.event, series.repeats, value_id = event, 0, event_id
+            if waiting:
+                question = self._question(sent, event, waiting, (receive_ms, value_id))
+                question.waiting.append((sending, event, waiting, (value_id, *stamp[1:]), is_mapped, is_erased))
+                count += 1
+                continue
             if is_erased and is_erased(time_ms):  # only now, so that the event's other values keep their ids
                 continue
             if unit != series.unit:
@@ -371,19 +436,27 @@ class ValueEncoder:
                     series.points.append((time_ms, value_id, receive_ms))
             if hour != series.hour:
                 series.hour = hour
-                series.sends_only_changes |= number is not None and (metric is not None or is_switch(raw))
+                series.sends_only_changes |= number is not None and (metric is not None or is_word(raw))
                 self._by_hour[hour].append(series)
-            series.is_only_words &= is_stray
+            if is_numeric and receive_ms < series.numbers_since_ms:
+                series.numbers_since_ms = receive_ms
             count += 1
         return count
 
-    def _add_sender(self, key: SenderKey, event: Event, read: PayloadValues) -> tuple[Sent, dict[str, Series], bool]:
+    def _question(self, sent: Sent, event: Event, value: Value, place: tuple[int, int]) -> Question:
+        if (key := (sent.pasts_key, value.name)) not in self.questions:
+            series = Series(sent, value.name, ANY_UNIT)
+            series.event, series.is_question, series.known = event, True, self._known.get(series.key)
+            self.questions[key] = Question(series, value, place)
+        return self.questions[key]
+
+    def _add_sender(self, key: SenderKey, event: Event, read: PayloadValues) -> _Sending:
         """Several keys may lead to one sender, such as two probes that a mapping gives one name."""
         sent = self._senders.of(key, event, read)
-        fields: dict[str, Series] = {}
-        entry = sent, fields, not sent.is_stored and self._advisor.knows(sent.origin[0], sent.origin[3])
-        entry = self._by_event[key] = self._by_sender.setdefault(sent.key, entry)
-        return entry
+        is_known = not sent.is_stored and self._advisor.knows(sent.origin[0], sent.origin[3])
+        sending = _Sending(sent, {}, self._pasts[sent.pasts_key], is_known)
+        sending = self._by_event[key] = self._by_sender.setdefault(sent.key, sending)
+        return sending
 
     def _with_unit(self, first: Series, unit: str | None, event: Event) -> Series:
         others = first.other_units = first.other_units or {}
@@ -417,9 +490,9 @@ def _key(event: Event, edge: str, receive_ms: int, sequence: int | None) -> int:
     return digest(event.id)
 
 
-def _is_word(raw: object) -> bool:
-    """A probe that fails sends `error` or `nan`. A null or an empty text often only means that nothing is new."""
-    return bool(raw) if isinstance(raw, str) else isinstance(raw, float) and not math.isfinite(raw)
+def field_key(sent: Sent, name: str) -> int:
+    """The number that stands for a sensor's field within this process, whatever its unit."""
+    return hash((sent.identity, name))
 
 
 def _clamped(time_ms: int) -> int:

@@ -17,6 +17,7 @@ from tidegate_values.event import Event
 from tidegate_values.holding import MEASUREMENT_MS, field_hold_ms
 from tidegate_values.mapping_fields import Kind
 from tidegate_values.payloads import Value
+from tidegate_values.quality import Past, judge
 from tidegate_values.sensors.sender import ANY_TOPIC
 
 SLOTS_MAX: Final = 600
@@ -114,6 +115,7 @@ class SensorSeries:
         self._widths_ms = list(slot_widths_ms)
         self._oldest: int | None = None
         self._newest: int | None = None
+        self._past: Past = None
         self._steps = CounterSteps()
 
     def __len__(self) -> int:
@@ -134,8 +136,10 @@ class SensorSeries:
             return
         found = read_history(event)
         for value in found.values:
-            if value.name == key.field and SensorKey.of(event, found, value) == key:
-                yield Arrival.of(event).time_ms if value.time_ms == event.receive_time_ms else value.time_ms, value
+            if value.name == key.field and SensorKey.of(event, found, value)._replace(unit=key.unit) == key:
+                judged, self._past = judge(value, self._past)
+                if (value.unit or "") == key.unit:
+                    yield Arrival.of(event).time_ms if value.time_ms == event.receive_time_ms else value.time_ms, judged
 
     def add_reading(self, time_ms: int, value: Value) -> None:
         """Take a value in. One without a number counts only for a state."""

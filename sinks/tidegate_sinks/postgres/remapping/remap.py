@@ -43,6 +43,7 @@ from tidegate_sinks.postgres.values.value_writer import ValueWriter
 from tidegate_values.mappings import TopicMappings
 from tidegate_values.payloads import read_values
 from tidegate_values.sensors.sender import Sender
+from tidegate_values.sensors.tracker import position_of
 
 PAGE_EVENTS: Final = 2_000
 _PAGE_BYTES: Final = 256 * 1024
@@ -267,6 +268,7 @@ class _Round:
         connection, statement, index, counts = self._connection, self._schema.statement, self._index, self._counts
         found = await self._read(page.entries)
         events = [self._as_published(event, page.stored[number]) for number, event in found.items()]
+        events.sort(key=position_of)  # a sink has judged them in the order of their arrival
         stored = {key: content for number in found for key, content in page.stored[number].items()}
         places = {page.entries[number].place: (event.edge, event.topic) for number, event in found.items()}
         keys = [key for origin in {entry.origin for entry in page.entries} for key in index.two_sources(origin)]

@@ -71,7 +71,8 @@ class RemapIndex:
 
     def events(self) -> Iterator[EventEntry]:
         """All events, by topic and device. So a page of them touches few hours, which are cheap to compute again."""
-        return map(EventEntry._make, self._file.execute("SELECT * FROM events ORDER BY place, origin, time_us, id"))
+        order = "place, origin, time_us, receive_ms, length(id), id"  # an id ends in its sequence number
+        return map(EventEntry._make, self._file.execute(f"SELECT * FROM events ORDER BY {order}"))
 
     def add_readable(self, event: EventEntry, source: str) -> None:
         """Note that an event can give its values again, and which source they have."""

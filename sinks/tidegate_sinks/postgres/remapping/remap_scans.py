@@ -17,6 +17,7 @@ from tidegate_sinks.postgres.tables.packs import VALUE_COLUMNS, if_packed, packs
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.value_rows import digest, event_key
 from tidegate_values.mappings import TopicMappings
+from tidegate_values.sensors.sender import device_of
 from tidegate_wire.mqtt.errors import MalformedPacketError
 from tidegate_wire.mqtt.topics import check_topic_filter, filter_matches
 
@@ -239,7 +240,7 @@ def _entry(row: tuple[Any, ...]) -> EventEntry:
     receive_ms = event.receive_time_ms
     return EventEntry(
         place=_digest(edge, topic),
-        origin=_digest(edge, stream, device, topic),
+        origin=_digest(edge, stream, device_of(device), topic),
         time_us=_microseconds(time),
         id=event_id,
         topic=_digest(edge, stream, topic),

@@ -7,6 +7,7 @@ last. The steps also run on new tables, and whenever the owner runs the script, 
 from typing import Final
 
 from tidegate_sinks.postgres.tables.holding import ms
+from tidegate_sinks.postgres.value_rows import NEVER_MS
 from tidegate_values.durations import DAY_MS
 from tidegate_values.mapping_fields import ALWAYS_MS
 
@@ -24,5 +25,8 @@ INSERT INTO {{holds}} SELECT id, kept.* FROM {{series}} AS s, LATERAL (
     )
 ) AS kept WHERE NOT current_setting('tidegate.relations')::jsonb ? {{holds_name}} ON CONFLICT DO NOTHING"""
 
-MIGRATION: Final[list[str]] = [_KEEP_HOLDS]
+_ADD_NUMBERS_SINCE: Final = f"""
+ALTER TABLE {{series}} ADD COLUMN IF NOT EXISTS numbers_since_ms bigint NOT NULL DEFAULT {NEVER_MS}"""
+
+MIGRATION: Final[list[str]] = [_KEEP_HOLDS, _ADD_NUMBERS_SINCE]
 """These run after all tables exist, and before the functions and views are replaced."""

@@ -27,29 +27,31 @@ from tidegate_sinks.postgres.database import Connection, fetch
 from tidegate_sinks.postgres.rows import as_lists, bigint_array, storable_text
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.schema import Schema
-from tidegate_sinks.postgres.value_rows import ANY_UNIT, Known, Origin, Sent, Series, received_ms
+from tidegate_sinks.postgres.value_rows import ANY_UNIT, NEVER_MS, Known, Origin, Sent, Series, field_key, received_ms
 from tidegate_sinks.postgres.values.hosts import Host, find_hosts
 from tidegate_sinks.postgres.values.problems import MIXED, SHARED, Findings, quoted
 from tidegate_sinks.postgres.values.series_limits import SeriesLimits
 from tidegate_values.mappings import NO_PLACE
+from tidegate_values.quality import Past
 from tidegate_values.sensors import Doubt
 from tidegate_values.sensors.advisor import Advisor
 from tidegate_values.sensors.doubts import about_joined_to_id
 from tidegate_values.sensors.sender import WITHOUT_SOURCE
 
 _REMEMBERED_MAX: Final = 500_000
-_ONLY_WORDS_S: Final = 300.0
-"""For this long, a field that had no series is taken to have none. Only another sink or a remap can add one unseen."""
+_WITHOUT_NUMBERS_S: Final = 300.0
+"""For this long, a field without numbers is taken to have none. Only another sink or a remap can add one unseen."""
 
-_COLUMNS: Final = (
-    "id, field, nullif(unit, ''), source, is_shared, is_unit_open, source_id, is_declared, is_named, may_be_mixed"
-)
+_COLUMNS: Final = """
+    id, field, nullif(unit, ''), source, is_shared, is_unit_open, source_id, is_declared, is_named, numbers_since_ms,
+    may_be_mixed
+"""
 """What a statement selects for a `_Row`."""
 _CHECKSUM: Final = """hashtextextended(
     coalesce(source_id, ''),
     hashtextextended(
         source,
-        hashtextextended(coalesce(unit, ''), hashtextextended(field, id))
+        hashtextextended(coalesce(unit, ''), hashtextextended(field, id) # numbers_since_ms)
         # (is_shared::int + 2 * is_unit_open::int + 4 * may_be_mixed::int)
     ) # (is_declared::int + 2 * is_named::int + 4 * (source_id IS NULL)::int)
 )"""
@@ -90,14 +92,15 @@ _LOCK_EDGES: Final = """
 _STORE: Final = f"""
     INSERT INTO {{series}} (
         edge, stream, device, topic, id, field, unit, source, is_shared, is_unit_open, source_id, is_declared, is_named,
-        may_be_mixed
+        numbers_since_ms, may_be_mixed
     )
     SELECT *, false FROM unnest(
         $1::text[], $2::text[], $3::text[], $4::text[], $5::bigint[], $6::text[], $7::text[], $8::text[],
-        $9::boolean[], $10::boolean[], $11::text[], $12::boolean[], $13::boolean[]
+        $9::boolean[], $10::boolean[], $11::text[], $12::boolean[], $13::boolean[], $14::bigint[]
     ) AS given (edge, stream, device, topic, id) ORDER BY id
     ON CONFLICT (id) DO UPDATE SET unit = excluded.unit, source = excluded.source, is_unit_open = excluded.is_unit_open,
-        source_id = excluded.source_id, is_declared = excluded.is_declared, is_named = excluded.is_named
+        source_id = excluded.source_id, is_declared = excluded.is_declared, is_named = excluded.is_named,
+        numbers_since_ms = excluded.numbers_since_ms
     RETURNING {_COLUMNS}, {_CHECKSUM}
 """
 
@@ -114,6 +117,7 @@ class _Row:
     is_declared: bool = False
     """Whether the device is more than a client id, so that no other client id continues the series."""
     is_named: bool = False
+    numbers_since_ms: int = NEVER_MS
     may_be_mixed: bool = False
     checksum: int = 0
 
@@ -124,7 +128,7 @@ class _Row:
 
     def columns(self) -> tuple[Any, ...]:
         first = self.id, self.field, self.unit, self.source, self.is_shared, self.is_unit_open
-        return *first, self.source_id, self.is_declared, self.is_named, self.may_be_mixed
+        return *first, self.source_id, self.is_declared, self.is_named, self.numbers_since_ms, self.may_be_mixed
 
 
 class _Wanted:
@@ -160,11 +164,12 @@ class _Wanted:
         return min(rows, key=lambda row: (row.unit != self.unit, row.id), default=None)
 
     def changes(self, row: _Row) -> bool:
-        """Whether the values tell the row its source, its unit, or that its device is declared."""
+        """Whether the values tell the row its source, its unit, its first number, or that its device is declared."""
         is_unit_new = row.is_unit_open and row.unit is None and not self.takes_any_unit
         is_id_new = bool(self.source) and row.source_id is None
         is_role_new = self.is_declared > row.is_declared or self.is_named > row.is_named
-        return is_unit_new or is_id_new or is_role_new or self.source not in {"", row.source}
+        is_number_new = self.series.numbers_since_ms < row.numbers_since_ms
+        return is_unit_new or is_id_new or is_number_new or is_role_new or self.source not in {"", row.source}
 
     def field(self, *, is_shared: bool) -> str:
         """The name for a new row. It is that of the same field in another unit, and of no other source."""
@@ -180,9 +185,9 @@ class SeriesCatalog:
     def __init__(self, schema: Schema, settings: PostgresSettings, advisor: Advisor) -> None:
         self.known: dict[int, Known] = {}
         """By the key of a series."""
-        self.only_words: set[int] = set()
-        """The fields of sensors that have had words and no series."""
-        self._only_words_s = time.monotonic()
+        self.without_numbers: dict[int, Past] = {}
+        """The pasts of the fields that have sent no number, by their `field_key`."""
+        self._cleared_s = time.monotonic()
         self._schema = schema
         self._limits = SeriesLimits(schema, settings)
         self._advisor = advisor
@@ -191,6 +196,9 @@ class SeriesCatalog:
         """Add the series that the table lacks, within the limits. Then `known` is set in each series that it has."""
         remembered = [one.known for one in all_series if one.known]
         stale = await self._stale_checksums(connection, remembered) if remembered else set()
+        stale.update(
+            one.known.checksum for one in all_series if one.known and one.numbers_since_ms < one.known.numbers_since_ms
+        )
         if stale or len(remembered) < len(all_series):
             found = {one.key: one.known for one in all_series if one.known and one.known.checksum not in stale}
             await self._look_up(connection, all_series, found, findings)
@@ -202,8 +210,8 @@ class SeriesCatalog:
                     one.rename(known.device, known.source)
                 if known.is_declared and one.sent.is_stored and not one.sent.is_declared:
                     one.sent.declare()
-        if time.monotonic() - self._only_words_s > _ONLY_WORDS_S or len(self.only_words) > _REMEMBERED_MAX:
-            self.only_words, self._only_words_s = set(), time.monotonic()
+        if time.monotonic() - self._cleared_s > _WITHOUT_NUMBERS_S or len(self.without_numbers) > _REMEMBERED_MAX:
+            self.without_numbers, self._cleared_s = {}, time.monotonic()
 
     async def _stale_checksums(self, connection: Connection, remembered: Sequence[Known]) -> set[int]:
         arrays = (bigint_array(map(attrgetter(name), remembered)) for name in ("id", "checksum"))
@@ -223,7 +231,7 @@ class SeriesCatalog:
         wanted, doubts = await self._wanted(connection, [one for one in all_series if one.key not in found], hosts)
         await self._load_rows(connection, wanted)
         rows = {one: row for one in wanted if (row := one.best_row()) and not one.changes(row)}
-        if topics := {_topic_of(one.series) for one in wanted if one not in rows and not one.series.is_only_words}:
+        if topics := {_topic_of(one.series) for one in wanted if one not in rows and not one.series.is_question}:
             await connection.execute(self._schema.statement(_LOCK_EDGES), [[storable_text(one[0]) for one in topics]])
             # A second source also affects the series that were found.
             affected = [one for one in all_series if _topic_of(one) in topics]
@@ -234,16 +242,15 @@ class SeriesCatalog:
         for one in wanted:
             found.pop(one.series.key, None)
             self.known.pop(one.series.key, None)
-            self.only_words.add(hash((one.series.sent.identity, one.series.name)))
+            self.without_numbers.pop(field_key(one.series.sent, one.series.name), None)
         for one, row in rows.items():
             series = one.series
             advice = doubts.get(series.sent, ())
             if row.source and not (one.source or series.sent.declared_source):
                 advice = (*advice, about_joined_to_id(series.sent.sender, row.source))
             host = series.origin[2], series.source, advice
-            known = Known(row.id, row.checksum, *host, is_declared=row.is_declared)
+            known = Known(row.id, row.checksum, *host, row.is_declared, row.numbers_since_ms)
             found[series.key] = self.known[series.key] = known
-            self.only_words.discard(hash((series.sent.identity, series.name)))
 
     async def _wanted(
         self, connection: Connection, some: Sequence[Series], hosts: dict[Sent, Host]
@@ -284,15 +291,12 @@ class SeriesCatalog:
                 askers[number].rows.append(row)
 
     async def _change(self, connection: Connection, wanted: list[_Wanted], findings: Findings) -> dict[_Wanted, _Row]:
-        words = [one for one in wanted if one.series.is_only_words]
-        wanted = [
-            one for one in wanted if not one.series.is_only_words and self._limits.allows_names(one.series, findings)
-        ]
+        wanted = [one for one in wanted if self._limits.allows_names(one.series, findings)]
         if not wanted:
             return {}
-        await self._load_rows(connection, wanted + words)
+        await self._load_rows(connection, wanted)
         shared = await self._share(connection, wanted, findings)
-        await self._load_rows(connection, [one for one in wanted + words if one.origin in shared])
+        await self._load_rows(connection, [one for one in wanted if one.origin in shared])
         # An earlier value may close the unit of a row that a later one counted on, so any of them may need a new row.
         unsettled = [one.series for one in wanted if (row := one.best_row()) is None or one.changes(row)]
         taken = {row[0] for row in await self._select(connection, _READ_TAKEN, [one.plain_id for one in unsettled])}
@@ -313,13 +317,13 @@ class SeriesCatalog:
             if one.changes(row):
                 row.is_declared |= one.is_declared
                 row.is_named |= one.is_named
+                row.numbers_since_ms = min(row.numbers_since_ms, one.series.numbers_since_ms)
                 if one.source:
                     row.source, row.source_id = one.source, one.source_id
                 if not one.takes_any_unit:
                     row.unit, row.is_unit_open = one.unit, False
                 changed[row.id] = one.origin, row
             found[one] = row
-        found |= {one: row for one in words if (row := one.best_row()) and not one.changes(row)}
         if rows := [(*origin, *row.columns()[:-1]) for origin, row in changed.values()]:
             stored = await self._select(connection, _STORE, *as_lists(rows))
             checksums = {one[:-1]: one[-1] for one in stored}

@@ -34,6 +34,7 @@ from tidegate_sinks.postgres.values.changes import COUNT_RETRIED, HOUR_NUMBER, H
 from tidegate_sinks.postgres.values.earlier_values import read_otherwise, remember_mappings
 from tidegate_sinks.postgres.values.holds import store_holds
 from tidegate_sinks.postgres.values.kinds import store_kinds
+from tidegate_sinks.postgres.values.pasts import answer
 from tidegate_sinks.postgres.values.problems import Findings
 from tidegate_sinks.postgres.values.series import SeriesCatalog
 from tidegate_sinks.postgres.values.summaries import mark_parallel
@@ -170,7 +171,7 @@ class ValueWriter:
     def _encoder(self, *, streams: bool) -> ValueEncoder:
         catalog = self._catalog
         memory = Memory(
-            catalog.known, catalog.only_words, self._senders, self._clocks, self._advisor, self._ledger.erasures
+            catalog.known, catalog.without_numbers, self._senders, self._clocks, self._advisor, self._ledger.erasures
         )
         return ValueEncoder(memory, streams=streams)
 
@@ -180,6 +181,11 @@ class ValueWriter:
         return encoder
 
     async def _admit(self, connection: Connection, encoder: ValueEncoder) -> _Admitted:
+        if encoder.questions:
+            await answer(connection, self._schema, self._catalog, list(encoder.questions.values()))
+        encoder.add_answered()
+        if encoder.ready:
+            await self._copy_while_encoding(connection, encoder.ready, iter(()))
         findings = Findings()
         await self._catalog.admit(connection, encoder.series, findings)
         return _Admitted(encoder, findings)
