@@ -98,7 +98,6 @@ def things_stack(number, time_ms):
             ],
             "settings": {"data_rate": {"lora": {"spreading_factor": 7}}, "frequency": "868300000", "timestamp": 24634},
             "received_at": iso(time_ms),
-            "consumed_airtime": "0.056576s",
             "locations": {"user": {"latitude": 52.3, "longitude": 4.9, "source": "SOURCE_REGISTRY"}},
             "version_ids": {"brand_id": "dragino", "model_id": "lht65" + "n" * later, "band_id": "EU_863_870"},
             "network_ids": {"net_id": "000013", "ns_id": "EC656E0000000181", "cluster_id": f"eu{1 + number % 2}"},
@@ -191,3 +190,5 @@ MESSAGES = {
     "zigbee2mqtt-device": ("zigbee2mqtt/freezer", zigbee_with_device),
 }
 """A topic, and the function that makes its payloads."""
+HUBS = ["chirpstack", "chirpstack-3", "things-stack", "zigbee2mqtt", "zigbee2mqtt-device", "shelly-1"]
+"""Their topics identify the sensor, whatever the client id is."""
