@@ -192,6 +192,8 @@ asyncio.run(main())
 
 def write_as_released(python_path, dsn, events):
     names = ("stream", "partition", "offset", "device", "event_time_ms", "payload")
-    fields = pickle.dumps([{name: getattr(one, name) for name in names} | {"headers": [*one.headers]} for one in events])
+    fields = pickle.dumps(
+        [{name: getattr(one, name) for name in names} | {"headers": [*one.headers]} for one in events]
+    )
     command = [sys.executable, "-c", WRITE_AS_RELEASED, dsn]
     subprocess.run(command, input=fields, env=os.environ | {"PYTHONPATH": python_path}, check=True, timeout=90)
