@@ -26,6 +26,8 @@ class Rise:
     """Whether the last reading is higher than a mapping's `max_rate` allows."""
     totals: list[tuple[int, float]] = field(default_factory=list)
     """The sum of the settled increases up to each time."""
+    unsettled: list[tuple[int, float]] = field(default_factory=list)
+    """The totals that follow, which a later reading can still change."""
     readings: list[tuple[int, float]] = field(default_factory=list)
     top: float | None = None
     """A snapshot of 0.6.0 has these in place of the state: the last readings, and the total before a fall."""
@@ -37,18 +39,20 @@ class Rise:
             last_ms, last = self.readings[-1]
             state, self.readings, self.top = State(counter, last_ms, last if self.top is None else self.top), [], None
         self.state, steps = count(state, [(time_ms, number, counter)], needs_rate=False)
-        last_step = (provisional(self.state) if counter.rate_per_ms and self.state.waiting else steps)[-1:]
-        self.is_too_fast = bool(counter.rate_per_ms) and number > state.total and last_step[0].outcome == "unexplained"
+        waiting = provisional(self.state) if self.state.waiting else []
+        is_unexplained = (waiting or steps)[-1].outcome == "unexplained"
+        self.is_too_fast = is_unexplained and number > state.total and counter.rate_per_ms is not None
         for point in _added(totals, steps):
             if len(totals) > 2 and _POINTS_MAX * (totals[-1][0] - totals[-3][0]) < 2 * within_ms:
                 del totals[-2]
             totals.append(point)
         while len(totals) > 1 and totals[1][0] <= time_ms - within_ms:
             del totals[0]
+        self.unsettled = _added(totals, waiting)
 
     def within(self, span_ms: int) -> float | None:
         """Return the rise in this time before the last reading, or None if that is unknown."""
-        if self.is_too_fast or not (totals := self.totals + _added(self.totals, provisional(self.state))):
+        if self.is_too_fast or not (totals := self.totals + self.unsettled):
             return None
         start_ms, (before_ms, start) = totals[-1][0] - span_ms, totals[0]
         for time_ms, total in totals[1:] if before_ms < start_ms else ():
@@ -60,7 +64,8 @@ class Rise:
 
     def shift(self, moved: Callable[[int], int]) -> None:
         """Correct the times of a wrong clock."""
-        self.totals = [(moved(time_ms), total) for time_ms, total in self.totals]
+        for points in (self.totals, self.unsettled):
+            points[:] = [(moved(time_ms), total) for time_ms, total in points]
         runs = (run._replace(first_ms=moved(run.first_ms), last_ms=moved(run.last_ms)) for run in self.state.waiting)
         self.state = self.state._replace(time_ms=moved(self.state.time_ms), waiting=tuple(runs))
 
