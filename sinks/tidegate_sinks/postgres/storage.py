@@ -24,7 +24,11 @@ from tidegate_sinks.postgres.tables.schema import Schema
 DEBIAN_CLUSTERS: Final = Path("/etc/postgresql")
 """Every user may read a cluster's settings there, in the folder that its `cluster_name` names."""
 
-_RELATIONS: Final = {"events": ("events", "times"), "values": ("values",), "hourly": ("hours", "spans", "marks")}
+_RELATIONS: Final = {
+    "events": ("events", "times"),
+    "values": ("values",),
+    "hourly": ("hours", "spans", "marks", "increases"),
+}
 _PACKING_CYCLE_S: Final = 3600
 _ROW_BYTES_MAX: Final = 200
 """The most that a number takes as a row, with its index entry."""

@@ -4,6 +4,7 @@ Each step is a transaction that stores its own progress, so ingestion continues,
 """
 
 import asyncio
+import math
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
@@ -35,6 +36,7 @@ from tidegate_sinks.postgres.turns import turn
 from tidegate_sinks.postgres.values.deferral import defer_withheld
 from tidegate_sinks.postgres.values.earlier_values import DELETE_OLD_MAPPINGS
 from tidegate_sinks.postgres.values.hosts import DELETE_UNUSED_HISTORIES
+from tidegate_sinks.postgres.values.increases import count_queued
 from tidegate_sinks.postgres.values.packing import Packing
 from tidegate_sinks.postgres.values.problems import expire_problems
 from tidegate_sinks.postgres.values.spans import DESCRIBE_GAPS, close_hours, copy_gaps
@@ -44,6 +46,8 @@ from tidegate_values.mappings import TopicMappings
 INTERVAL_S: Final = 2.0
 SLOW_INTERVAL_S: Final = 60.0
 """The least time between two rounds of retention, and between two attempts to change a table that is in use."""
+_COUNTING_S: Final = 10.0
+"""After this time, a backlog of counters gives way to the other steps."""
 _SHRINK_INTERVAL_S: Final = 86_400.0
 _MAPPINGS_AGE_S_MAX: Final = 2.0
 PAGE_EVENTS: Final = 2_000
@@ -124,7 +128,7 @@ class Upkeep:
         self._disk = disk or DiskWatch()
         self._expiring = {name for name, limit in days.items() if limit}
         days |= {"times": days["events"], "packed": days["values"]}
-        days |= dict.fromkeys(("hours", "spans", "marks"), settings.hourly_retention_days)
+        days |= dict.fromkeys(("hours", "spans", "marks", "increases"), settings.hourly_retention_days)
         self._compactions = {
             name: Compaction(self._schema, name, self._disk, has_retention=bool(days[name])) for name in days
         }
@@ -144,13 +148,14 @@ class Upkeep:
             if (began_s := time.monotonic()) < full_round_s:
                 await self._attempt(self._add_values)
                 await self._attempt(self._follow_gaps)
-            elif await self.run_once(summarizes=summarizes):
+                await self._count(_COUNTING_S)
+            elif await self.run_once(summarizes=summarizes, counting_s=_COUNTING_S):
                 ended_s, summarizes = time.monotonic(), True
                 full_round_s = ended_s + min(max(SLOW_INTERVAL_S, 9 * (ended_s - began_s)), 3600)
                 if self._partitioner.unfinished or self._packing.is_unfinished:  # a writer or the disk may wait for it
                     full_round_s = ended_s + 2 * INTERVAL_S
 
-    async def run_once(self, *, summarizes: bool = True) -> bool:
+    async def run_once(self, *, summarizes: bool = True, counting_s: float = math.inf) -> bool:
         """Do all that is due. Return False if the tables can't be used yet."""
         if await self._attempt(self._add_trigger) is None:
             return False
@@ -159,6 +164,7 @@ class Upkeep:
         steps.append(self._summarize if summarizes else self._follow_gaps)
         for step in (*steps, self._replace_views, self._review_problems):
             await self._attempt(step)
+        await self._count(counting_s)
         for name in retention_days_of(self._settings):
             await self._attempt(partial(self._partitioner.maintain, relation=name), f"partition_{name}")
         await self._retention.apply(self._attempt, self._schema)
@@ -260,6 +266,9 @@ class Upkeep:
         await self._follow_gaps(connection)
         async for _ in close_hours(connection, self._schema):
             await self._follow_gaps(connection)
+
+    async def _count(self, duration_s: float) -> None:
+        await self._attempt(partial(count_queued, schema=self._schema, duration_s=duration_s), "count")
 
     async def _refresh_mappings(self) -> None:
         """Call this outside any transaction. If the core does not answer, no event is read without its mapping."""

@@ -37,11 +37,13 @@ from tidegate_sinks.postgres.erasing.survey import (
 from tidegate_sinks.postgres.remapping.remap_scans import chunks
 from tidegate_sinks.postgres.retention.rows import referring_keys
 from tidegate_sinks.postgres.settings import PostgresSettings
+from tidegate_sinks.postgres.tables.counters import Extent
 from tidegate_sinks.postgres.tables.marker import CHOOSE_ANOTHER
 from tidegate_sinks.postgres.tables.packs import if_packed
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.turns import TAKE_ALL_TURNS
 from tidegate_sinks.postgres.values.changes import open_hours
+from tidegate_sinks.postgres.values.increases import count_queued
 from tidegate_sinks.postgres.values.spans import copy_gaps
 from tidegate_sinks.postgres.values.summaries import delete_empty_series, rebuild_hours
 
@@ -130,6 +132,11 @@ _DELETE_WHOLE_HOURS: Final = {
     ) SELECT coalesce(sum(size), 0) FROM gone"""
     for table in _TIME_COLUMNS
 }
+# The next step of a counter began at an erased reading.
+_QUEUE_COUNTERS: Final = f"""
+    INSERT INTO {{uncounted}} SELECT series, max(hour), {Extent.HOUR} FROM {{increases}}
+    WHERE series = ANY($1::bigint[]) AND {_in_whole_hours("hours")} GROUP BY 1
+"""
 _DELETE_IN_HOUR: Final = """
     DELETE FROM {values} WHERE series = ANY($1::bigint[]) AND event_time >= $2 AND event_time < $3
     AND event_time >= to_timestamp($4::bigint * 3600) AND event_time < to_timestamp($4 * 3600 + 3600)
@@ -235,6 +242,7 @@ class _Eraser:
             ids = [one for field in page for one in field]
             await self._delete_partial_hours(ids)
             await self._delete_whole_hours(ids)
+        await count_queued(self._connection, self._schema)
         async with self.turn():
             await self._change(_DELETE_PROBLEMS, *parameters)
         return self._erased
@@ -308,6 +316,7 @@ class _Eraser:
         while start:
             async with self.turn():
                 ((page_end,),) = await self._fetch(_PAGE_END, ids, start, end, PAGE_ROWS)
+                await self._change(_QUEUE_COUNTERS, ids, start, page_end or end)
                 for table, template in _DELETE_WHOLE_HOURS.items():
                     if table != "packed" or self._schema.is_packed:
                         self._erased.values += (await self._fetch(template, ids, start, page_end or end))[0][0]

@@ -30,7 +30,7 @@ _IN_HOURS: Final = f"{IN_SERIES} AND hour > {START} - interval '1 hour' AND hour
 _CHANGED_ROWS: Final = {
     **dict.fromkeys(("events", "last", "rejected"), IS_EVENT),
     **dict.fromkeys(("values", "marks"), f"{IN_SERIES} AND {IN_PERIOD}"),
-    **dict.fromkeys(("hours", "spans"), _IN_HOURS),
+    **dict.fromkeys(("hours", "spans", "increases"), _IN_HOURS),
     "findings": IS_PROBLEM,
 }
 _READ_MISSING_RIGHTS: Final = """

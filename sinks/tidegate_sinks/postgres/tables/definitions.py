@@ -3,6 +3,7 @@
 from typing import Final
 
 from tidegate_sinks.postgres.tables.conversion_functions import CONVERSION_FUNCTIONS
+from tidegate_sinks.postgres.tables.former_figures import FORMER_LITERALS
 from tidegate_sinks.postgres.tables.hourly import HOUR_FUNCTIONS
 from tidegate_sinks.postgres.tables.kind_definitions import KIND_FUNCTIONS, KIND_TABLES, KIND_VIEWS
 from tidegate_sinks.postgres.tables.layouts import LAYOUT_LITERALS
@@ -339,6 +340,7 @@ END"""
 LITERALS: Final = {
     **SUMMARY_LITERALS,
     **LAYOUT_LITERALS,
+    **FORMER_LITERALS,
     "is_value_kept": f"{IS_NOT_DUE} OR {IS_NOT_SUMMARIZED}",
     **{f"{name}_body": body for name, (_, body) in FUNCTIONS.items()},
     # If a superuser runs the script, the functions must not get that role's rights.

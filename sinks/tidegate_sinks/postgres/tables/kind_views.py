@@ -25,7 +25,8 @@ def _declares(series: str, kind: str) -> str:
     )
 
 
-def _one_row(name: str, columns: dict[str, str], query: str) -> str:
+def one_row(name: str, columns: dict[str, str], query: str) -> str:
+    """The only row of a query that has these columns and types, in a form that the planner takes for cheap."""
     nulls = ", ".join(f"NULL::{kind}" for kind in columns.values())
     return f"LATERAL ({without_jit(query, nulls, 'now()')}\n) AS {name} ({', '.join(columns)})"
 
@@ -34,7 +35,7 @@ def rows_of(name: str, columns: dict[str, str], query: str) -> str:
     """The rows of a query that has these columns and types, in a form that the planner takes for cheap."""
     gathered = f"SELECT {', '.join(f'array_agg({column})' for column in columns)} FROM ({query}\n) AS found"
     arrays = {f"{name}_{column}s": f"{kind}[]" for column, kind in columns.items()}
-    return f"{_one_row(f'{name}s', arrays, gathered)},\nunnest({', '.join(arrays)}) AS {name} ({', '.join(columns)})"
+    return f"{one_row(f'{name}s', arrays, gathered)},\nunnest({', '.join(arrays)}) AS {name} ({', '.join(columns)})"
 
 
 def sensors_of(kind: str) -> str:
@@ -50,7 +51,7 @@ LEFT JOIN (
     SELECT edge, array_agg(DISTINCT date_trunc('hour', event_time, 'UTC')) AS hours FROM {{rejected}} GROUP BY 1
 ) AS set_aside USING (edge)
 {join_mixes("s")},
-{_one_row("sensor", columns, query)}"""
+{one_row("sensor", columns, query)}"""
 
 
 def is_final(is_complete: str, start: str, end: str) -> str:

@@ -14,7 +14,8 @@ MOVED_BYTES_MAX: Final = 1024**2
 """The most rows that are copied out of a partition. Queries wait for the copy, which takes some 50 ms."""
 
 IS_NOT_DUE: Final = "greatest(event_time, receive_time) >= $1"
-IS_NOT_SUMMARIZED: Final = """EXISTS (SELECT FROM {changes} WHERE due < $1) AND (
+IS_NOT_SUMMARIZED: Final = """series IN (SELECT series FROM {uncounted} WHERE since < $1)
+    OR EXISTS (SELECT FROM {changes} WHERE due < $1) AND (
         series IN (SELECT series FROM {changes} WHERE due = '-infinity')
         OR (series, date_trunc('hour', event_time, 'UTC')) IN (SELECT series, due FROM {changes} WHERE due < $1))"""
 """Retention keeps an event under the first condition, and a value under either. $1 is the cutoff."""

@@ -25,6 +25,7 @@ from tidegate_sinks.postgres.tables.definitions import (
     TRIGGER,
     VIEWS,
 )
+from tidegate_sinks.postgres.tables.former_figures import HAS_FORMER_RULES, KEEP_FORMER
 from tidegate_sinks.postgres.tables.hourly import ADD_CLOSING_TRIGGERS
 from tidegate_sinks.postgres.tables.kind_definitions import ADD_MARK_TRIGGERS, KIND_VIEWS
 from tidegate_sinks.postgres.tables.layouts import ADD_PACKS, BEGIN_SWITCH, END_SWITCH, IS_PACKED
@@ -47,6 +48,7 @@ _UPGRADE: Final = (
     _ADD_HEADERS,
     ADD_SENDERS,
     *MIGRATION,
+    KEEP_FORMER,
     *ADD_FUNCTIONS,
     ADD_MARK_TRIGGERS,
     ADD_CLOSING_TRIGGERS,
@@ -54,14 +56,17 @@ _UPGRADE: Final = (
 _RELATIONS: Final = EVENT_TABLES | ADDED_TABLES | VIEWS
 _READ_BY_USERS: Final = ("events", "last", "rejected", "complete", "series", "values", *VIEWS)
 
-_HAS_COLUMNS: Final = """
+_HAS_COLUMNS: Final = (
+    """
     SELECT EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass({complete_name}) AND attname = 'has_gaps'),
         EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass({series_name}) AND attname = 'may_be_mixed'),
         EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass({series_name}) AND attname = 'plain_field')
         AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass({values_name}) AND attname = 'sent_by'),
         to_regproc({convert_name}) IS NOT NULL,
         EXISTS (SELECT FROM pg_trigger WHERE tgrelid = to_regclass({changes_name}) AND tgname = 'tidegate_close_hours')
-"""
+        AND NOT """
+    + HAS_FORMER_RULES
+)
 _NEEDED: Final = """
     unnest($1::text[], $2::text[]) AS needed (name, privileges), unnest(string_to_array(privileges, ', ')) privilege,
     has_table_privilege(to_regclass(name), privilege) AS is_granted
@@ -124,14 +129,14 @@ class Schema:
             "columns": sql.SQL(", ").join(map(sql.Identifier, COLUMNS)),
             "given_rows": sql.SQL(unnest_of(COLUMNS)),
         }
-        others = ("queue", "editing", "packed", "unpacked", *FUNCTIONS)
+        others = ("former", "queue", "editing", "packed", "unpacked", *FUNCTIONS)
         suffixes = {relation: f"_{relation}" for relation in (*_RELATIONS, *others)}
         suffixes |= {"events": "", "all_values": "_values", "values": "_unpacked" if is_packed else "_values"}
         for relation, suffix in suffixes.items():
             self._names[relation] = sql.Identifier(*self._schema, self._name + suffix)
             self._names[f"{relation}_bare"] = sql.Identifier(self._name + suffix)
             self._names[f"{relation}_name"] = sql.Literal(self.quoted(relation))
-        self._names["relation_names"] = sql.SQL("ARRAY[{}]").format(_listed(map(self.quoted, _RELATIONS)))
+        self._names["relation_names"] = sql.SQL("ARRAY[{}]").format(_listed(map(self.quoted, (*_RELATIONS, "former"))))
         self._names["inheritances"] = sql.SQL(",").join(
             sql.SQL("\n            ({})").format(
                 _listed([self.quoted(new), privileges, self.quoted(earlier), held, self.quoted(also_new or new)])

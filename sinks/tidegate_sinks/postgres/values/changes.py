@@ -4,7 +4,7 @@ from collections.abc import Collection, Sequence
 from typing import Final
 
 from tidegate_sinks.postgres.database import Connection
-from tidegate_sinks.postgres.rows import EncodedArray, bigint_array
+from tidegate_sinks.postgres.rows import EncodedArray, as_lists, bigint_array
 from tidegate_sinks.postgres.tables.hourly import RECEIVED, SUMMARY_COLUMNS, TOTALS, added
 from tidegate_sinks.postgres.tables.locks import HOURS_LOCK
 from tidegate_sinks.postgres.tables.packs import unpack
@@ -29,6 +29,10 @@ _LIST: Final = f"""
     INSERT INTO {{changes}} SELECT hour, series, hour, hour FROM {GIVEN_HOURS}
     WHERE (SELECT true FROM {{changes}} WHERE due = given.hour AND series = given.series LIMIT 1) IS NULL
     ORDER BY 1, 2 ON CONFLICT DO NOTHING
+"""
+_LIST_UNCOUNTED: Final = """
+    INSERT INTO {uncounted} SELECT series, to_timestamp(time_ms / 1000), extent
+    FROM unnest($1::bigint[], $2::float8[], $3::integer[]) AS given (series, time_ms, extent) ON CONFLICT DO NOTHING
 """
 UNPACK: Final = unpack(f"SELECT * FROM {GIVEN_HOURS}")
 COUNT_RETRIED: Final = f"""
@@ -57,6 +61,12 @@ async def list_hours(connection: Connection, schema: Schema, hours: Hours) -> No
     """Note that open hours have new values."""
     if hours:
         await connection.execute(schema.statement(_LIST), hour_arrays(hours))
+
+
+async def list_uncounted(connection: Connection, schema: Schema, rows: Collection[tuple[int, float, int]]) -> None:
+    """Queue hours of counters. Each row has a series, a time in ms and an `Extent`."""
+    if rows:
+        await connection.execute(schema.statement(_LIST_UNCOUNTED), as_lists(rows))
 
 
 def hour_arrays(hours: Hours) -> Sequence[EncodedArray]:

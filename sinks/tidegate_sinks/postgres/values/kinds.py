@@ -9,10 +9,12 @@ from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 from tidegate_sinks.postgres.database import Connection, fetch
-from tidegate_sinks.postgres.tables.holding import sibling_ids
+from tidegate_sinks.postgres.tables.counters import Extent
+from tidegate_sinks.postgres.tables.holding import HOUR_MS, sibling_ids
 from tidegate_sinks.postgres.tables.packs import values_of
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.value_rows import Series
+from tidegate_sinks.postgres.values.changes import Hours, list_uncounted
 from tidegate_sinks.postgres.values.spans import WHERE_WHOLE
 from tidegate_values.counters import counter_of
 from tidegate_values.mapping_fields import ALWAYS_MS, Meaning
@@ -51,7 +53,6 @@ class _Declared(NamedTuple):
 
 _Timeline = dict[int, _Declared]
 """The rows of one series, by their start in ms."""
-_MEASUREMENT: Final = _Declared("measurement")
 
 
 async def store_kinds(connection: Connection, schema: Schema, all_series: Sequence[Series], *, is_remap: bool) -> None:
@@ -71,10 +72,17 @@ async def store_kinds(connection: Connection, schema: Schema, all_series: Sequen
         if (new := _corrected(old, one.meanings)) != old:
             removed += [(one.id, since_ms) for since_ms in old.keys() - new.keys()]
             added += [(one.id, since_ms, *row) for since_ms, row in new.items() if old.get(since_ms) != row]
-            renewed += [(one.id,)] if set(new.values()) - {_MEASUREMENT} else []
+            renewed += [(one.id,)] if any(row.kind == "state" for row in new.values()) else []
     for template, rows in ((_DELETE, removed), (_STORE, added), (_RENEW_MARKS, renewed)):
         if rows:
             await connection.execute(schema.statement(template), [list(column) for column in zip(*rows, strict=True)])
+
+
+async def queue_counters(connection: Connection, schema: Schema, all_series: Sequence[Series], hours: Hours) -> None:
+    """Queue the hours in which counters get values."""
+    if starts := {one.id: one.earliest_ms for one in all_series if one.meanings and any(map(counter_of, one.meanings))}:
+        rows = [(one, max(starts[one], hour * HOUR_MS), Extent.APPENDED) for one, hour in hours if one in starts]
+        await list_uncounted(connection, schema, rows)
 
 
 def _corrected(timeline: _Timeline, meanings: Mapping[Meaning | None, int]) -> _Timeline:

@@ -1,0 +1,34 @@
+"""Reports the stored counters that lack `max_rate`, each with the command that resumes it."""
+
+import shlex
+from typing import Final
+
+from tidegate_sinks.postgres.database import Connection, fetch
+from tidegate_sinks.postgres.tables.holding import data_topic
+from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_wire.mqtt.topics import filter_matches
+
+_READ_COUNTERS: Final = f"""
+    SELECT DISTINCT {data_topic("s")}, plain_field FROM {{kinds}} AS k JOIN {{series}} AS s ON id = series
+    WHERE kind = 'counter' AND rate_per_ms IS NULL
+    AND NOT EXISTS (SELECT FROM {{kinds}} WHERE series = k.series AND since_ms > k.since_ms) ORDER BY 1, 2 LIMIT 100
+"""
+_READ_FILTERS: Final = """
+    SELECT settings::json->>'topic' FROM {mappings} WHERE settings LIKE '%"counter"%' ORDER BY first_used DESC
+"""
+
+
+async def rateless_counters(connection: Connection, schema: Schema) -> list[tuple[str, str, str, str]]:
+    """Return the fields of a notice for each mapping that has such counters."""
+    counters = await fetch(connection, schema.statement(_READ_COUNTERS))
+    filters = await fetch(connection, schema.statement(_READ_FILTERS)) if counters else []
+    fields: dict[str, dict[str, None]] = {}
+    for topic, field in counters:
+        own = next((one for (one,) in filters if filter_matches(one.split("/"), topic.split("/"))), topic)
+        fields.setdefault(own, {})[f"{shlex.quote(field)} kind=counter max_rate=N/h"] = None
+    notices = []
+    for topic, entries in fields.items():
+        command = shlex.join([topic, *(word for entry in list(entries)[:3] for word in ("--field", entry))])
+        detail = f"Its new readings get no increase until you run `tidegate mapping set {command}`."
+        notices.append(("counter", "", topic, detail))
+    return notices
