@@ -6,7 +6,7 @@ import random
 import time
 from collections import defaultdict
 from datetime import datetime
-from itertools import groupby
+from itertools import groupby, pairwise
 from operator import itemgetter
 
 import psycopg
@@ -58,7 +58,7 @@ def assert_as_the_algorithm(dsn, written, settings):
             meaning, good = meaning_of(settings[topic]), [one for one in sent if one[1] != "error"]
             readings = [(1000 * (START_S + one[0]), meaning.converted(one[1]), counter_of(meaning)) for one in good]
             steps = steps_of(sorted(readings, key=itemgetter(0)))
-            for n, own in groupby(steps, lambda step: (step.time_ms // 1000 - START_S) // length_s):
+            for n, own in groupby(steps, lambda step, s=length_s: (step.time_ms // 1000 - START_S) // s):
                 start_ms = 1000 * (START_S + n * length_s)
                 expected.append((topic, n, *add_up(own, start_ms, start_ms + 1000 * length_s)))
         columns = f"topic, {period}, increase, rollovers, resets, left_out, unexplained"
@@ -74,7 +74,7 @@ async def test_each_fault_gives_the_same_steps_wherever_an_hour_ends(dsn):
             for first in range(len(case.sent)):
                 topic = f"{case.name}/{first}"
                 written[topic] = [(HOUR_S + (n - first) * case.step_s, one, topic) for n, one in enumerate(case.sent)]
-                settings[topic] = case.settings
+                settings[topic] = RATE | case.settings
                 await feed.write(written[topic])
     await count(dsn)
     assert_as_the_algorithm(dsn, written, settings)
@@ -103,7 +103,7 @@ async def test_faulty_meters_give_the_same_figures_in_any_batches_with_two_sinks
         readings = [(*reading, topic) for reading in faulty_meter(chance, 250)]
         late = [readings.pop(chance.randrange(len(readings))) for _ in range(10)]
         ends = sorted({0, len(readings), *chance.sample(range(len(readings)), 8)})
-        queues.append(batches := [readings[start:end] for start, end in zip(ends, ends[1:], strict=False)])
+        queues.append(batches := [readings[start:end] for start, end in pairwise(ends)])
         batches.insert(chance.randrange(len(batches)), late)
         batches.append(batches.pop(chance.randrange(len(batches))))
     async with opened(dsn, **layout) as target:
@@ -232,7 +232,7 @@ async def test_hours_that_lost_values_before_the_kind_was_declared_leave_their_d
 
 async def test_a_step_from_one_unit_to_another_leaves_the_period_without_a_number_in_both(dsn):
     async with opened(dsn) as target:
-        feed = Feed(target, COUNTER)
+        feed = Feed(target, COUNTER | {"name": "n*"})
         await feed.write([(1200 * n, {"value": M + n, "unit": "m3" if n < 4 else "l"}) for n in range(9)])
     await count(dsn)
     assert query(dsn, HOURLY) == [(0, 2), (1, None), (2, 3)]
@@ -308,6 +308,8 @@ async def test_a_late_value_counts_only_the_hours_that_it_changes(dsn):
 async def test_a_table_of_another_role_cannot_use_the_trigger_function(dsn):
     async with opened(dsn):
         query(dsn, "CREATE TABLE own (series bigint, hour timestamptz)")
-    query(dsn, "CREATE TRIGGER t AFTER DELETE ON own REFERENCING OLD TABLE changed EXECUTE FUNCTION readings_tallying()")
+    query(
+        dsn, "CREATE TRIGGER t AFTER DELETE ON own REFERENCING OLD TABLE changed EXECUTE FUNCTION readings_tallying()"
+    )
     with pytest.raises(psycopg.errors.InsufficientPrivilege):
         query(dsn, "DELETE FROM own")

@@ -70,10 +70,10 @@ def periods(all_holds: str) -> str:
     ) AS numbered GROUP BY number, word ORDER BY number"""
 
 
-def points_of(start: str, end: str, *, of_counter: bool) -> str:
+def points_of(start: str, end: str) -> str:
     """A query for the points in a period, and those next to it."""
     changed = f"ARRAY({CHANGED} AND due >= {start} AND due < {end} UNION {CHANGED} AND due = '-infinity')"
-    return points(start, end, changed, neighbours(start, end, of_counter=of_counter))
+    return points(start, end, changed, neighbours(start, end))
 
 
 _LONGEST_HOLD: Final = f"""(
@@ -96,7 +96,7 @@ _STATE_HOURS: Final = f"""
 
 
 def _states(view: str, period: Period) -> str:
-    all_points = points_of(START, END, of_counter=False)
+    all_points = points_of(START, END)
     query = f"""
     SELECT word, sum(held_ms) / 1000 AS duration_s FROM ({holds(all_points, START, END)}
     ) AS holds, LATERAL (SELECT least(until_ms, {ms(END)}) - greatest(time_ms, {ms(START)}) AS held_ms) AS clipped

@@ -39,13 +39,14 @@ DESCRIBE_GAPS: Final = """
 IS_SUMMARIZED: Final = """(event_time > now() OR NOT EXISTS (
         SELECT FROM {changes} AS c WHERE c.due IN ('-infinity', date_trunc('hour', event_time, 'UTC'))
         AND c.series = {values}.series
-    ))"""
+    ) AND NOT EXISTS (SELECT FROM {uncounted} WHERE series = {values}.series AND since <= event_time))"""
 """Whether retention may delete a row of the table of values."""
 
 
 def is_closed(row: str) -> str:
-    """Whether the `series` and `hour` of a row have their summary and their span."""
-    return f"NOT EXISTS (SELECT FROM {{changes}} WHERE series = {row}.series AND due IN ({row}.hour, '-infinity'))"
+    """Whether the `series` and `hour` of a row have their summary, their span and their increase."""
+    return f"""NOT EXISTS (SELECT FROM {{changes}} WHERE series = {row}.series AND due IN ({row}.hour, '-infinity'))
+        AND NOT EXISTS (SELECT FROM {{uncounted}} WHERE series = {row}.series AND since <= {row}.hour)"""
 
 
 def _merged(periods: str) -> str:

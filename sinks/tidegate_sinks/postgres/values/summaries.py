@@ -6,6 +6,7 @@ from itertools import pairwise
 from typing import Final
 
 from tidegate_sinks.postgres.database import Connection, fetch
+from tidegate_sinks.postgres.tables.counters import Extent, is_counter
 from tidegate_sinks.postgres.tables.holding import sibling_ids
 from tidegate_sinks.postgres.tables.hourly import store_summaries
 from tidegate_sinks.postgres.tables.packs import has_no_values
@@ -23,6 +24,10 @@ _CLEAR_SPANS: Final = f"""
 """
 _CLEAR_HOURS: Final = f"DELETE FROM {{hours}} WHERE {_IS_GIVEN}"
 _STORE_HOURS: Final = store_summaries(f"SELECT * FROM {GIVEN_HOURS}")
+_QUEUE_COUNTERS: Final = f"""
+    INSERT INTO {{uncounted}} SELECT series, hour, {Extent.HOUR} FROM {GIVEN_HOURS} WHERE {is_counter("given.series")}
+    ON CONFLICT DO NOTHING
+"""
 _MARK_PARALLEL: Final = """
     UPDATE {series} SET is_parallel = true
     WHERE id IN (SELECT id FROM {series} WHERE id = ANY($1::bigint[]) AND NOT is_parallel FOR UPDATE SKIP LOCKED)
@@ -44,7 +49,7 @@ async def mark_parallel(connection: Connection, schema: Schema, all_series: Sequ
 async def rebuild_hours(connection: Connection, schema: Schema, hours: Hours) -> None:
     """Compute summaries again from the values that the table has now. Their spans follow when they are closed."""
     await open_hours(connection, schema, hours)
-    for template in (_CLEAR_SPANS, _CLEAR_HOURS, _STORE_HOURS) if hours else ():
+    for template in (_CLEAR_SPANS, _CLEAR_HOURS, _STORE_HOURS, _QUEUE_COUNTERS) if hours else ():
         await connection.execute(schema.statement(template), hour_arrays(hours))
 
 
@@ -56,7 +61,7 @@ async def delete_empty_series(connection: Connection, schema: Schema, series_ids
 
 async def forget(connection: Connection, schema: Schema, series_ids: Sequence[int]) -> None:
     """Delete the summaries of series that are deleted."""
-    for table in ("{changes}", "{hours}", "{spans}", "{kinds}", "{holds}", "{mixes}"):
+    for table in ("{changes}", "{hours}", "{spans}", "{kinds}", "{increases}", "{uncounted}", "{holds}", "{mixes}"):
         statement = schema.statement(f"DELETE FROM {table} WHERE series = ANY($1::bigint[])")
         await connection.execute(statement, [list(series_ids)])
 
