@@ -15,8 +15,8 @@ from tidegate_alarms.setting_types import Duration, LabelTable, Texts, duration_
 from tidegate_alarms.states import Raw, keys_of, kinds_of, listed, problem_of_states, state_key
 from tidegate_runtime.desired.scope import Match
 from tidegate_values.payloads import WHOLE_PAYLOAD
-from tidegate_values.payloads.scalars import number_of
-from tidegate_values.quality import is_placeholder, is_word
+from tidegate_values.payloads.scalars import is_word, number_of
+from tidegate_values.quality import is_placeholder
 
 
 class Guard(BaseModel):

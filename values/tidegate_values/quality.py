@@ -10,7 +10,7 @@ from typing import Final, Literal
 
 from tidegate_values.payloads import PayloadValues, Value
 from tidegate_values.payloads.meanings import InvalidValue, Raw
-from tidegate_values.payloads.scalars import number_and_unit_of, number_of
+from tidegate_values.payloads.scalars import is_word, number_and_unit_of, number_of
 
 Past = float | Literal["switch", "ended"] | None
 """A field's last value if that was a measurement, or one of the two below. None if it has had only texts."""
@@ -70,11 +70,6 @@ def changes_nothing(raw: Raw, number: float | None, past: Past) -> bool:
 def has_numbers(past: Past) -> bool:
     """Whether the field has sent a number."""
     return past not in {None, SWITCH}
-
-
-def is_word(raw: Raw) -> bool:
-    """Whether a value is a boolean or a word. Its number, if it has one, is then 0 or 1 before any scale."""
-    return isinstance(raw, bool) or (isinstance(raw, str) and raw.strip().isalpha())
 
 
 def is_placeholder(raw: Raw) -> bool:

@@ -22,7 +22,8 @@ from tidegate_values.mappings import TopicMappings, mapping_for
 from tidegate_values.payloads import PayloadValues, Problem, Value
 from tidegate_values.payloads.clocks import Clocks
 from tidegate_values.payloads.model import Elements, Source
-from tidegate_values.quality import Past, changes_nothing, has_numbers, is_plain, is_word, judge
+from tidegate_values.payloads.scalars import is_word
+from tidegate_values.quality import Past, changes_nothing, has_numbers, is_plain, judge
 from tidegate_values.sensors import Doubt
 from tidegate_values.sensors.advisor import Advisor
 from tidegate_values.sensors.pasts import key_of

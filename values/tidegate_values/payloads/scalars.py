@@ -100,6 +100,11 @@ def number_of(raw: object) -> float | None:
     return number if math.isfinite(number) else None
 
 
+def is_word(raw: object) -> bool:
+    """Whether a value is a boolean or a word. Its number, if it has one, is then 0 or 1 before any scale."""
+    return isinstance(raw, bool) or (isinstance(raw, str) and raw.strip().isalpha())
+
+
 def number_and_unit_of(text: str, *, may_group: bool = True) -> tuple[float | None, str | None]:
     """Read a short text, which may also have commas or a unit: `21,5 °C`, `1,234.5`, `230V`."""
     if (number := number_of(text)) is not None:

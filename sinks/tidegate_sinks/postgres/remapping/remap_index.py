@@ -71,7 +71,9 @@ class RemapIndex:
 
     def events(self) -> Iterator[EventEntry]:
         """All events, by topic and device. So a page of them touches few hours, which are cheap to compute again."""
-        order = "place, origin, time_us, receive_ms, length(id), id"  # an id ends in its sequence number
+        order = (
+            "place, origin, time_us, receive_ms, length(id), id"  # the ids then differ only in their sequence numbers
+        )
         return map(EventEntry._make, self._file.execute(f"SELECT * FROM events ORDER BY {order}"))
 
     def add_readable(self, event: EventEntry, source: str) -> None:
