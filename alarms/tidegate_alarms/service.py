@@ -100,7 +100,7 @@ class Service:
                 try:
                     await self._take_part()
                 except* TidegateError as errors:
-                    self._note_failure(errors.exceptions[0])
+                    self._note_failure(errors)
                 self._active = None
                 await asyncio.sleep(RETRY_S)
 
@@ -201,6 +201,8 @@ class Service:
             await asyncio.sleep(_TICK_S)
 
     def _note_failure(self, error: Exception) -> None:
+        while isinstance(error, ExceptionGroup):  # the tasks have groups of their own
+            error = error.exceptions[0]
         self._health.note_failure("; ".join(filter(None, [str(error), getattr(error, "hint", "")])), wall_ms())
 
     async def _report_failures(self, notifier: Notifier) -> None:

@@ -13,6 +13,7 @@ ENTRY_HELP: Final = {
     "fields": "What a field means, such as 'temp* error_codes=-1270,ERR scale=0.1 unit=°C min=-40 max=85'. "
     "The error_codes are as the device sends them. Then scale and offset apply, and from_unit=°F converts to unit. "
     "min and max limit the result. kind is state or counter, and a counter may have wraps_at, wraps_to and max_rate. "
+    "holds_for says how long a value holds, such as 26h. A key without a value, as in scale=, removes that setting. "
     "without=min,unit switches inherited settings off. "
     "since, site and sensor limit the entry to a period, a site and a named sensor.",
     "sensors": "A sensor's name, such as 'freezer site=shop-1 topic=rtl/events source=TH,58'. "

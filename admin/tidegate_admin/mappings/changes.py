@@ -44,10 +44,15 @@ class MappingRegistry:
         self.notices += [Notice("warning", problem) for problem in mappings.unknown.values()]
         return list(mappings)
 
-    async def change(self, edit: Callable[[Plan], None], *, has_readers: bool = True) -> Plan:
-        """Save what `edit` does to the mappings, and return that once running readers apply it. Let them read it."""
+    async def plan(self, edit: Callable[[Plan], None]) -> Plan:
+        """Return what `edit` would do to the mappings."""
         records = await self._read()
         edit(plan := Plan(records.mappings(), records.skipped))
+        return plan
+
+    async def change(self, edit: Callable[[Plan], None], *, has_readers: bool = True) -> Plan:
+        """Save what `edit` does to the mappings, and return that once running readers apply it. Let them read it."""
+        plan = await self.plan(edit)
         if len(plan.mappings) > MAPPINGS_MAX:
             raise RefusedError(
                 f"a gateway has at most {MAPPINGS_MAX:,} mappings",
@@ -57,7 +62,7 @@ class MappingRegistry:
         changed = [one for one in changes if one.after is None or one.before != one.after]
         # A name that moves is written to its new mapping first, so that an interruption does not lose it.
         changed.sort(key=_loses_names)
-        if len(records.mappings()) + sum(one.before is None for one in changed) > MAPPINGS_MAX:
+        if len(plan.saved) + sum(one.before is None for one in changed) > MAPPINGS_MAX:
             changed += [one for one in changed if one.before is None]  # readers skip these until others are removed
         batches = [_batch_of(one, plan) for one in (*plan.heirs(), *changed)]
         is_first = False

@@ -5,21 +5,17 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from tidegate_values.mapping_fields import FieldMeaning, Meanings, Place, start_ms
-from tidegate_values.mappings import NamedSensor, TopicMapping
+from tidegate_values.mappings import NamedSensor
 from tidegate_wire.errors import RefusedError
 
 Entry = Mapping[str, Any]
 """The settings of an entry before they are checked. Its `since` has the form in which it is saved."""
 
 FIELD_SCOPE: Final = ("name", "since", "site", "sensor")
+_SETTINGS: Final = FieldMeaning.model_fields.keys() - set(FIELD_SCOPE)
 _SELECTOR: Final = ("site", "topic", "device", "source")
 _OF_COUNTER: Final = frozenset({"wraps_at", "wraps_to", "max_rate"})
 _SHOWN_MAX: Final = 8
-
-
-def entries_of(mapping: TopicMapping) -> set[FieldMeaning | NamedSensor]:
-    """Return the entries of both of a mapping's tables."""
-    return {*mapping.fields, *mapping.sensors}
 
 
 def settings_of(entry: FieldMeaning) -> dict[str, Any]:
@@ -41,6 +37,8 @@ def merged_fields(
 ) -> list[Entry]:
     """Return the saved entries in their order, and then the new ones. An entry keeps the settings that are not given.
 
+    A setting that is given without a value is removed, and so is an entry that then has none.
+
     Raises:
         RefusedError: an entry to drop does not exist.
     """
@@ -59,6 +57,7 @@ def merged_fields(
         earlier.pop(_scope({**one, "since": None}), None)
     meanings = Meanings(list(earlier.values()), *inherited)
     merged = [_completed(_updated(earlier.pop(_scope(one), None), one), meanings) for one in given]
+    merged = [one for one in merged if one.keys() - set(FIELD_SCOPE)]
     kept = [one.model_dump(exclude_defaults=True) for one in earlier.values()]
     return sorted([*kept, *merged], key=lambda one: order.get(_scope(one), len(order)))
 
@@ -78,7 +77,8 @@ def _scope(entry: Entry) -> tuple[object, ...]:
 def _updated(saved: FieldMeaning | None, given: Entry) -> Entry:
     settings = saved.model_dump(exclude_defaults=True) if saved else {}
     outdated = _OF_COUNTER if given.get("kind", "counter") != "counter" else ()
-    return {**{key: one for key, one in settings.items() if key not in outdated}, **given}
+    settings = {**{key: one for key, one in settings.items() if key not in outdated}, **given}
+    return {key: one for key, one in settings.items() if key not in _SETTINGS or one not in ("", [])}
 
 
 def _completed(entry: Entry, saved: Meanings) -> Entry:

@@ -33,10 +33,6 @@ class Change:
     after: TopicMapping | None
 
 
-class NameTakenError(RefusedError):
-    """The sensor has another name from the same time on."""
-
-
 class Plan:
     """The mappings as they will be. Its methods raise `ConfigError` or `RefusedError`."""
 
@@ -120,10 +116,11 @@ class Plan:
         kept = [one for one in mapping.sensors if not replace_undated or one.scope != (sensor.selector, None)]
         for other in kept:
             if other.scope == sensor.scope and other != sensor:
-                raise NameTakenError(
+                raise RefusedError(
                     f"this sensor already has the name {other.name!r}"
                     + (f" from {other.since}" if other.since else ""),
-                    hint="if that name is a mistake, take it away with `tidegate mapping unname` first",
+                    hint="if the sensor has moved, add --since with the time of the move. "
+                    "If that name is a mistake, take it away with `tidegate mapping unname` first",
                 )
         self._put(mapping.with_settings(sensors=(*kept, sensor)))
 

@@ -1,4 +1,4 @@
-"""Checks a saved change of the mappings against the gateway's recent events and sites."""
+"""Checks a change of the mappings against the gateway's recent events and sites."""
 
 import asyncio
 from functools import lru_cache
@@ -6,7 +6,7 @@ from typing import Final
 
 from tidegate.gateway import Gateway
 from tidegate_admin.mappings.changes import MappingRegistry
-from tidegate_admin.mappings.history import Rewrite, rewrite_of
+from tidegate_admin.mappings.history import change_of_past
 from tidegate_admin.mappings.misfits import Evidence, misfits, shortened
 from tidegate_admin.mappings.name_check import name_misfit
 from tidegate_admin.mappings.plan import Plan, applying_to
@@ -23,11 +23,11 @@ _SITES_TIMEOUT_S: Final = 5.0
 
 
 async def review(
-    registry: MappingRegistry, plan: Plan, now: str, named: NamedSensor | None, *, is_dated: bool
-) -> Rewrite | None:
+    registry: MappingRegistry, plan: Plan, now: str, named: NamedSensor | None, past: TopicMappings | None = None
+) -> str | None:
     """Add warnings about the entries to the registry's notices, and return how the plan changes the past.
 
-    `named` is the name that the plan adds, if that is all it does. A plan that `is_dated` changes the past on purpose.
+    `named` is the name that the plan adds, if that is all it does. `past` has the mappings to compare with, if any.
     """
     before, after = TopicMappings(plan.saved), TopicMappings(plan.mappings.values())
     recent = await _search(registry, plan, named)
@@ -42,10 +42,11 @@ async def review(
             old = set(misfits(earlier, before, evidence)) if found and earlier and earlier != change.after else set()
             warnings += [one for one in found if one not in old]
     registry.notices += [Notice("warning", one) for one in shortened(list(filter(None, warnings)))]
-    rewrite = None if is_dated else rewrite_of(plan, recent, now)
-    if isinstance(recent, str) and rewrite is None and named is None:
+    if past is not None:
+        return change_of_past(recent, past, after)
+    if isinstance(recent, str) and named is None:
         registry.notices.append(Notice("note", f"the mapping was not checked against recent events: {recent}"))
-    return rewrite
+    return None
 
 
 async def known_sites(registry: MappingRegistry) -> list[str] | None:
@@ -68,8 +69,8 @@ async def _search(registry: MappingRegistry, plan: Plan, named: NamedSensor | No
     def is_affected(topic: str) -> bool:
         if named is not None:
             return topic == named.topic
-        has_mapping = any(one and one.topic in filters for one in (before.find(topic), after.find(topic)))
-        return has_mapping or before.per_client(topic) != after.per_client(topic)
+        found = before.find(topic), after.find(topic)
+        return any(layer.topic in filters for one in found if one for layer in one.layers)
 
     try:
         async with asyncio.timeout(_SEARCH_TIMEOUT_S):

@@ -1,7 +1,6 @@
 """Implements `tidegate mapping`, which says how the payloads of some topics are turned into values."""
 
 import json
-import os
 import shlex
 import sys
 from collections.abc import Awaitable, Callable, Sequence
@@ -13,12 +12,13 @@ import typer
 
 from tidegate_admin.trust.contexts.login import LoginOptions
 from tidegate_cli.commands import framework
+from tidegate_cli.commands.confirmation import Yes, confirm
 from tidegate_cli.commands.failures import USAGE_ERROR, say
-from tidegate_cli.commands.framework import LOGIN_SECTION, MAPPING_SECTION, command_group
+from tidegate_cli.commands.framework import MAPPING_SECTION, command_group
 from tidegate_cli.commands.notices import show_notices
 from tidegate_cli.commands.terminal import printable, table
 from tidegate_cli.commands.tls_options import Command, Core, ask_core, declared, find_cluster, parameters_of, with_login
-from tidegate_cli.mapping_dates import Dates, name_words, rewrite_lines
+from tidegate_cli.mapping_dates import Dates
 from tidegate_cli.mapping_options import (
     ENTRY_HELP,
     as_options,
@@ -32,9 +32,9 @@ from tidegate_runtime.hints import as_root, settings_folder
 from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
 lazy from tidegate.kafka_admin import KafkaAdmin
 lazy from tidegate_admin.mappings.changes import MappingRegistry
-lazy from tidegate_admin.mappings.history import Rewrite
+lazy from tidegate_admin.mappings.history import with_dated_entries
 lazy from tidegate_admin.mappings.misfits import Evidence, misfits, shortened
-lazy from tidegate_admin.mappings.plan import Change, NameTakenError, Plan, applying_to
+lazy from tidegate_admin.mappings.plan import Change, Plan, applying_to
 lazy from tidegate_admin.mappings.preview import event_of, increases_of, latest_events, preview, warnings_about
 lazy from tidegate_admin.mappings.review import known_sites, review
 lazy from tidegate_admin.mappings.toml_file import read_toml, to_toml
@@ -70,15 +70,17 @@ SET_HELP = """\b
 Examples:
   tidegate mapping set 'plant/+/data' --records '$.items[*]' --name tag --value reading
   tidegate mapping set 'application/+/device/+/event/up' --device '$topic[3]' --keep 'object.*'
-  tidegate mapping set 'freezers/+' --merge --field 'temp error_codes=-196.6 from_unit=°F unit=°C'
+  tidegate mapping set 'freezers/+' --field 'temp error_codes=-196.6 from_unit=°F unit=°C'
   tidegate mapping set 'meters/+' --since now --field 'kwh site=plant-7 scale=10'
-  tidegate mapping set '#' --merge --no-per-client
+  tidegate mapping set '#' --no-per-client
+  tidegate mapping set 'freezers/+' --unset time-zone --field 'temp error_codes='
   # Needs the file mappings.toml:
   tidegate mapping set --toml mappings.toml
 
-Save a mapping. Without --merge, it replaces the whole mapping with the same filter, except for the names of sensors.
-Without --since, it also applies to the past. Everyone who may read events gets the right to read the mappings. Check
-it first with `tidegate mapping try`, which takes the same settings.
+Save a mapping. The filter's saved mapping keeps the settings that you don't give, and so does each of its fields.
+A change without a date also applies to the past, so on a terminal the command asks before it alters stored readings.
+Everyone who may read events gets the right to read the mappings. Check a mapping first with `tidegate mapping try`,
+which takes the same settings.
 """
 
 NAME_HELP = """\b
@@ -121,23 +123,31 @@ Examples:
 
 Show the values that are read from a payload, or from the latest events whose topics match --topic. Nothing is saved.
 
-The saved mappings apply, unless you give the settings of another one. A payload needs no gateway. With a payload,
+The saved mappings apply, changed by the settings that you give. A payload needs no gateway. With a payload,
 --topic is the topic that it was published to.
 """
 
 _EVENTS_MAX: Final = 1_000
 _NAMED_FILTERS_MAX: Final = 5
+_ABOUT_THE_PAST: Final = (
+    "Frames and new Parquet files would show that at once, and PostgreSQL after the next remap.",
+    "If the device itself has changed, keep the past: give a field or a name a date, with --since TIME or `since`.",
+)
 
 OptionalCore = Annotated[str | None, get_args(Core)[1]]
 AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON object.")]
-Merge = Annotated[
-    bool | None,
+Replace = Annotated[
+    bool,
     typer.Option(
-        "--merge/--no-merge",
-        help="Keep the other settings of the mapping that now applies to the filter. "
-        "That is the default if all that you give has a date.",
+        "--replace/--merge",
+        "--no-merge",
+        help="Replace the filter's whole mapping, except for the names of sensors. The default is to merge.",
         show_default=False,
     ),
+]
+Unset = Annotated[
+    list[str] | None,
+    typer.Option("--unset", metavar="SETTING", help="Remove a setting, such as time-zone. May be repeated."),
 ]
 Since = Annotated[
     str | None,
@@ -173,7 +183,9 @@ Device = Annotated[
 ]
 TomlFile = Annotated[
     Path | None,
-    typer.Option("--toml", metavar="FILE", help="A file of [[mapping]] tables, in place of the mapping settings."),
+    typer.Option(
+        "--toml", metavar="FILE", help="A file of [[mapping]] tables, each of which replaces a whole mapping."
+    ),
 ]
 
 
@@ -240,32 +252,41 @@ def _edit(
     toml: Path | None,
     dates: Dates,
     *,
-    merge: bool | None,
+    replaces: bool,
+    unset: Sequence[str],
     dropped: Sequence[str],
     replace_undated: bool,
-) -> tuple[Callable[[Plan], None], bool]:
-    """Return what the options do, and whether they merge. Whatever needs no saved mapping is checked now."""
-    others = {"merge": merge, "since": dates.since, "drop_field": dropped}
-    if toml is not None and (flags := [*sorted(settings), *(name for name in others if others[name])]):
+) -> Callable[[Plan], None]:
+    """Return what the options do. Whatever needs no saved mapping is checked now."""
+    merging = [name for name, one in {"since": dates.since, "unset": unset, "drop_field": dropped}.items() if one]
+    if toml is not None and (flags := [*sorted(settings), *merging]):
         raise USAGE_ERROR(f"give either --toml or {flag_of(flags[0])}")
+    if replaces and merging:
+        raise USAGE_ERROR(f"give either --replace or {flag_of(merging[0])}")
     _check_replace_undated(dates, replace_undated=replace_undated)
+    settings = dict(map(_default_of, unset)) | settings
     if dates.since and (undatable := sorted(settings.keys() - ENTRY_HELP.keys())):
         raise USAGE_ERROR(
             f"{flag_of(undatable[0])} can't have a date: --since applies only to --field and --sensor, "
             "so give the other settings in a command of their own"
         )
-    if merge is False and (dates.since or dropped):
-        raise USAGE_ERROR(f"give either --no-merge or {'--since' if dates.since else '--drop-field'}")
     if dates.since and not settings and not dropped:
         raise USAGE_ERROR("--since needs a --field or a --sensor to which it applies")
     settings = {name: list(map(dates.entry, one)) if name in ENTRY_HELP else one for name, one in settings.items()}
+    if toml or replaces:
+        given = read_toml(toml) if toml else [TopicMapping.parse({"topic": topic, **settings})]
+        return lambda plan: plan.replace(given)
+    TopicMapping.parse({"topic": topic})
     drops = [dates.entry(parse_entry("drop_field", text, may_be_bare=True)) for text in dropped]
-    only_dated = settings and all(name in ENTRY_HELP and all("since" in e for e in settings[name]) for name in settings)
-    if merge or dates.since or drops or (only_dated and merge is None):
-        TopicMapping.parse({"topic": topic})
-        return lambda plan: plan.merge(topic, settings, drops, replace_undated=replace_undated), True
-    given = [TopicMapping.parse({"topic": topic, **settings})] if toml is None else read_toml(toml)
-    return lambda plan: plan.replace(given), False
+    return lambda plan: plan.merge(topic, settings, drops, replace_undated=replace_undated)
+
+
+def _default_of(option: str) -> tuple[str, object]:
+    name, known = option.lstrip("-").replace("-", "_"), TopicMapping.model_fields
+    if name not in known.keys() - {"topic", *ENTRY_HELP}:
+        hint = "give a setting such as time-zone. For a field, use --field 'NAME KEY=' or --drop-field NAME"
+        raise ConfigError(f"--unset: {option!r} is not a setting that can be unset", hint=hint)
+    return name, known[name].default
 
 
 def _check_replace_undated(dates: Dates, *, replace_undated: bool) -> None:
@@ -297,16 +318,17 @@ def _list(
 
 
 def _set(
-    context: typer.Context,
     topic: Annotated[
         str | None, typer.Argument(metavar="[FILTER]", help="The MQTT topic filter.", show_default=False)
     ] = None,
     *,
-    merge: Merge = None,
+    replaces: Replace = False,
+    unset: Unset = None,
     since: Since = None,
     replace_undated: ReplaceUndated = False,
     dropped: Dropped = None,
     toml: TomlFile = None,
+    yes: Yes = False,
     as_json: AsJson = False,
     settings: dict[str, Any],
     core: Core,
@@ -315,27 +337,32 @@ def _set(
     if (topic is None) == (toml is None):
         raise USAGE_ERROR("give either a topic filter or --toml FILE")
     dates = Dates(since, datetime.now(UTC))
-    edit, _ = _edit(
-        topic or "", settings, toml, dates, merge=merge, dropped=dropped or (), replace_undated=replace_undated
+    edit = _edit(
+        topic or "",
+        settings,
+        toml,
+        dates,
+        replaces=replaces,
+        unset=unset or (),
+        dropped=dropped or (),
+        replace_undated=replace_undated,
     )
-    plan, rewrite = _save(core, login, edit, dates)
-    _show_changes(plan.changes(), rewrite_lines(rewrite, dates.now, _typed_like(context)), as_json=as_json)
+    _show_changes(_save(core, login, edit, dates, yes=yes), as_json=as_json)
 
 
 def _remove(
-    context: typer.Context,
     topic: Annotated[str, typer.Argument(metavar="FILTER", help="The mapping's topic filter.", show_default=False)],
     *,
+    yes: Yes = False,
     as_json: AsJson = False,
     core: Core,
     login: LoginOptions,
 ) -> None:
-    plan, rewrite = _save(core, login, lambda plan: plan.remove(topic), dates := Dates(None, datetime.now(UTC)))
-    _show_changes(plan.changes(), rewrite_lines(rewrite, dates.now, _typed_like(context)), as_json=as_json)
+    changes = _save(core, login, lambda plan: plan.remove(topic), Dates(None, datetime.now(UTC)), yes=yes)
+    _show_changes(changes, as_json=as_json)
 
 
 def _name(
-    context: typer.Context,
     name: Name,
     *,
     site: Site,
@@ -344,23 +371,18 @@ def _name(
     device: Device = None,
     since: Since = None,
     replace_undated: ReplaceUndated = False,
+    yes: Yes = False,
     as_json: AsJson = False,
     core: Core,
     login: LoginOptions,
 ) -> None:
-    dates, typed = Dates(since, datetime.now(UTC)), _typed_like(context)
+    dates = Dates(since, datetime.now(UTC))
     _check_replace_undated(dates, replace_undated=replace_undated)
     entry = dates.entry({"name": name, "site": site, "topic": topic, "device": device, "source": source})
     (sensor,) = TopicMapping.parse({"topic": topic, "sensors": [entry]}).sensors
-    try:
-        plan, rewrite = _save(
-            core, login, lambda plan: plan.name(sensor, replace_undated=replace_undated), dates, sensor
-        )
-    except NameTakenError as error:
-        if not since:
-            command = printable(typed(f"{name_words(sensor)} --since now"))
-            error.hint += f". If the sensor has moved, run this, with the time of the move:\n  {command}"
-        raise
+    changes = _save(
+        core, login, lambda plan: plan.name(sensor, replace_undated=replace_undated), dates, sensor, yes=yes
+    )
     mappings = _ask(core, login, lambda registry: registry.mappings())
     named = {one: one.topic or m.topic for m in mappings for one in m.sensors if (one.name, one.site) == (name, site)}
     if sensor not in named:
@@ -368,12 +390,10 @@ def _name(
     for other in named:
         if other.selector != sensor.selector:
             say(printable(f"note: the sensor shares its name and history with {name_option(other)}"))
-    history = rewrite_lines(rewrite, dates.now, typed, sensor)
-    _show_changes(plan.changes(), history, as_json=as_json, site=site, topics=list(dict.fromkeys(named.values())))
+    _show_changes(changes, as_json=as_json, site=site, topics=list(dict.fromkeys(named.values())))
 
 
 def _unname(
-    context: typer.Context,
     name: Name,
     *,
     site: Site,
@@ -383,45 +403,47 @@ def _unname(
     since: Annotated[
         str | None, typer.Option("--since", metavar="TIME", help="Remove only the entry that starts at this time.")
     ] = None,
+    yes: Yes = False,
     as_json: AsJson = False,
     core: Core,
     login: LoginOptions,
 ) -> None:
     selector, dates = (site, topic, device, source), Dates(since, datetime.now(UTC))
-    plan, rewrite = _save(core, login, lambda plan: plan.unname(name, selector, dates.since), dates)
-    _show_changes(plan.changes(), rewrite_lines(rewrite, dates.now, _typed_like(context)), as_json=as_json, site=site)
+    changes = _save(core, login, lambda plan: plan.unname(name, selector, dates.since), dates, yes=yes)
+    _show_changes(changes, as_json=as_json, site=site)
 
 
 def _save(
-    core: str, login: LoginOptions, edit: Callable[[Plan], None], dates: Dates, named: NamedSensor | None = None
-) -> tuple[Plan, Rewrite | None]:
-    """Save a change, and check it. With --since, the operator has already said what becomes of the past."""
+    core: str,
+    login: LoginOptions,
+    edit: Callable[[Plan], None],
+    dates: Dates,
+    named: NamedSensor | None = None,
+    *,
+    yes: bool,
+) -> list[Change]:
+    """Check and save a change. Unless the operator may have to be asked, it is saved first, so that `now` is true."""
 
-    async def save(registry: MappingRegistry) -> tuple[Plan, Rewrite | None]:
+    async def try_out(registry: MappingRegistry) -> tuple[bool, str | None]:
+        plan = await registry.plan(edit)
+        if (past := with_dated_entries(plan)) == TopicMappings(plan.mappings.values()):
+            return False, None
+        return True, await review(registry, plan, dates.now, named, past)
+
+    async def save(registry: MappingRegistry) -> list[Change]:
         plan = await registry.change(edit)
-        return plan, await review(registry, plan, dates.now, named, is_dated=dates.since is not None)
+        if not is_reviewed:
+            await review(registry, plan, dates.now, named)
+        return plan.changes()
 
     show_notices(dates.notices)
+    is_reviewed, change_of_past = _ask(core, login, try_out) if sys.stdin.isatty() and not yes else (False, None)
+    if change_of_past:
+        confirm([change_of_past, *_ABOUT_THE_PAST], "Change the past?", yes=False)
     return _ask(core, login, save)
 
 
-def _typed_like(context: typer.Context) -> Callable[[str], str]:
-    """Return what completes the words after `tidegate mapping`, so that they reach the same gateway as this command."""
-    options = []
-    for one in context.command.params:
-        name, section = one.name or "", getattr(one, "rich_help_panel", None)
-        source = context.get_parameter_source(name)
-        if (name in {"core", "context_name"} or section == LOGIN_SECTION) and source and source.name == "COMMANDLINE":
-            given = context.params[name]
-            values = given if isinstance(given, list | tuple) else [given]
-            options += [word for value in values for word in (one.opts[0], str(value))]
-    start = as_root("tidegate mapping") if "SUDO_USER" in os.environ else "tidegate mapping"
-    return lambda words: f"{start} {words} {shlex.join(options)}".rstrip()
-
-
-def _show_changes(
-    changes: Sequence[Change], history: Sequence[str], *, as_json: bool, site: str = "", topics: Sequence[str] = ()
-) -> None:
+def _show_changes(changes: Sequence[Change], *, as_json: bool, site: str = "", topics: Sequence[str] = ()) -> None:
     """`site` and `topics` select the events to remap. By default, those are all events of the changed mappings."""
     if as_json:
         rows = [
@@ -433,8 +455,6 @@ def _show_changes(
             for one in changes
         ]
         typer.echo(json.dumps({"changes": rows}))
-        for line in history:
-            say(printable(line))
         return
     changed = [change for change in changes if change.after is None or change.before != change.after]
     kept = {sensor for change in changes if change.after for sensor in change.after.sensors}
@@ -444,8 +464,6 @@ def _show_changes(
         say(printable(f"{change.topic}: {outcome}" + (f"; it was {earlier}" if earlier else "")))
         for line in differences(change.before, change.after, kept) if change.before else ():
             say(printable(f"  {line}"))
-    for line in history:
-        say(printable(line))
     if changed:
         topics = topics or [change.topic for change in changed]
         can_name = len(topics) <= _NAMED_FILTERS_MAX and all(topic.isprintable() for topic in topics)
@@ -475,7 +493,8 @@ def _try(
         str | None,
         typer.Option("--site", metavar="NAME", help="Read only this site's events, or the payload as if from it."),
     ] = None,
-    merge: Merge = None,
+    replaces: Replace = False,
+    unset: Unset = None,
     since: Since = None,
     replace_undated: ReplaceUndated = False,
     dropped: Dropped = None,
@@ -486,17 +505,24 @@ def _try(
     login: LoginOptions,
 ) -> None:
     content, dates = _payload(payload, file, has_topic=topic is not None), Dates(since, datetime.now(UTC))
-    edit, is_merged = None, False
-    if settings or toml or since or dropped or replace_undated:
-        edit, is_merged = _edit(
-            topic or "#", settings, toml, dates, merge=merge, dropped=dropped or (), replace_undated=replace_undated
+    edit = None
+    if settings or toml or since or replaces or unset or dropped or replace_undated:
+        edit = _edit(
+            topic or "#",
+            settings,
+            toml,
+            dates,
+            replaces=replaces,
+            unset=unset or (),
+            dropped=dropped or (),
+            replace_undated=replace_undated,
         )
     show_notices(dates.notices)
     if content is not None:
         events = [event_of(content, topic or "", site or "")]
-        if (toml or merge) and topic is None:
-            raise USAGE_ERROR(f"{'--toml' if toml else '--merge'} needs --topic, which chooses the mapping")
-        saved, sites = _saved_if_any(core, login) if topic is not None and (is_merged or edit is None) else ([], None)
+        if toml and topic is None:
+            raise USAGE_ERROR("--toml needs --topic, which chooses the mapping")
+        saved, sites = ([], None) if topic is None else _saved_if_any(core, login)
     else:
         assert topic is not None
         (saved, sites), events = _latest(core, login, topic, streams or (), count, site=site)

@@ -29,7 +29,7 @@ MappingUse = Literal["optional", "required", "ignored"]
 
 _LACKING_MAX: Final = 100_000
 _WAIT_S_MAX: Final = 15.0
-_REPAIR_HINT: Final = "the gateway's operator can run `tidegate reader repair`"
+_REPAIR_HINT: Final = "an operator can run `tidegate reader repair`"
 _RETRY_S: Final = 5.0
 _POLL_TIMEOUT_S: Final = 0.1
 _CLOSE_TIMEOUT_S: Final = 2.0
