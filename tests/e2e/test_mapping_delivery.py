@@ -1,6 +1,6 @@
 """Running readers get a gateway's first mapping at once, and give no values while they may not read the mappings."""
 
-import json
+import re
 import time
 
 import pyarrow.parquet as pq
@@ -10,6 +10,7 @@ from tests.alarms.receivers import webhook
 from tests.e2e.test_customer_readers import login_of, send, server
 from tests.support.postgres import Postgres, query
 from tests.support.processes import TidegatePart
+from tests.support.server import PATIENCE_S
 from tests.support.waiting import wait_until
 from tidegate import BlockingConsumer
 from tidegate.frames import to_arrow
@@ -19,7 +20,6 @@ __all__ = ["server"]
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.peer("postgres")]
 
-PATIENCE_S = 45
 ALARMS = """
 client_properties = "{properties}"
 status_after = "3s"
@@ -38,13 +38,15 @@ SOURCES = dict.fromkeys(("sql", "alarms"), "tidegate.mappings") | {
 }
 
 
-def test_no_reader_gives_a_number_without_its_mapping(server, tmp_path):  # noqa: PLR0915 # one run of all readers
+def test_no_reader_gives_a_number_without_its_mapping(server, tmp_path):  # one run of all readers
     def start(name, *words):
         return server.stack.enter_context(TidegatePart(list(map(str, words)), tmp_path, name=name))
 
     def sink(name, kind, *options):
         login = "--client-properties", server.home / f"{name}.properties", "--group", name
-        return start(name, "sink", kind, *login, "--stream=acme.events", "--topic=freezers/+", "--batch-wait-s=0.2", *options)
+        return start(
+            name, "sink", kind, *login, "--stream=acme.events", "--topic=freezers/+", "--batch-wait-s=0.2", *options
+        )
 
     def in_sql():
         return dict(query(dsn, "SELECT topic, value FROM readings_fields"))
@@ -60,14 +62,21 @@ def test_no_reader_gives_a_number_without_its_mapping(server, tmp_path):  # noqa
         def found():
             return [in_sql(), in_alarms(), in_files()]
 
-        wait_until(found, PATIENCE_S, "each reader has the values", holds=lambda all_: min(map(len, all_)) >= len(numbers))
+        wait_until(
+            found, PATIENCE_S, "each reader has the values", holds=lambda all_: min(map(len, all_)) >= len(numbers)
+        )
         assert found() == [numbers, numbers, {key: [numbers[key]] for key in numbers}]
 
     def status():
         return " ".join(server.run("status").stdout.split())
 
     for name, source in SOURCES.items():
-        server.must("reader", "add", name, *(["--stream=*", "--completeness"] if source == "tidegate.mappings" else ["--stream=acme.*"]))
+        server.must(
+            "reader",
+            "add",
+            name,
+            *(["--stream=*", "--completeness"] if source == "tidegate.mappings" else ["--stream=acme.*"]),
+        )
     server.must("acl", "add", "alarms", "--role=alarms")
     dsn, hook = server.stack.enter_context(Postgres()).new_database(), server.stack.enter_context(webhook())
     (tmp_path / "alarms.toml").write_text(ALARMS.format(properties=server.home / "alarms.properties", url=hook.url))
@@ -89,7 +98,8 @@ def test_no_reader_gives_a_number_without_its_mapping(server, tmp_path):  # noqa
     for name, source in SOURCES.items():
         server.must("acl", "remove", name, "--allow=read", f"--stream={source}")
     wait_until(lambda: status().count("lacks mappings") == 2, PATIENCE_S, "both sinks report the missing right")
-    wait_until(lambda: "no other alarm is sent" in json.dumps(hook.records()), PATIENCE_S, "the service reports it")
+    judges_nothing = re.compile("no other alarm is sent .the gateway's mappings can't be read.*reader repair")
+    wait_until(lambda: any(judges_nothing.search(one["text"]) for one in hook.records()), PATIENCE_S, "a notice")
     send(server, "acme-1", "freezers/withheld")
     *_, event = BlockingConsumer("acme.events", core=login.core, login=login, until_end=True)
     assert (event.json(), values_of(event), to_arrow([event], rows="values").num_rows) == ({"c": 100}, [], 0)
@@ -99,8 +109,7 @@ def test_no_reader_gives_a_number_without_its_mapping(server, tmp_path):  # noqa
     wait_until(lambda: query(dsn, "SELECT count(*) FROM readings") == [(3,)], PATIENCE_S, "the event is stored")
     time.sleep(3)  # longer than the interval of the sink's upkeep
     wait_for_values(numbers)
-    assert "tidegate reader repair" in status()
-    print(server.run("status").stdout, hook.records())
+    assert status().count("tidegate reader repair") >= 2
 
     server.must("reader", "repair")
     wait_for_values(numbers | {"freezers/withheld": 10})

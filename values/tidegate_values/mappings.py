@@ -489,10 +489,6 @@ class TopicMappings:
         self._found: dict[str, TopicMapping | None] = {}
         self._by_layers: dict[tuple[TopicMapping, ...], TopicMapping | None] = {}
 
-    def per_client(self, topic: str) -> bool | None:
-        """Return whether each client id on a topic is a sensor, or None if that is not declared."""
-        return mapping.per_client if (mapping := self.find(topic)) else None
-
     def why_unknown(self, topic: str) -> str | None:
         """Return why a topic's events have no values, if a mapping that can't be read may apply to them."""
         matching = (why for one, why in self.unknown.items() if filter_matches(one.split("/"), topic.split("/")))

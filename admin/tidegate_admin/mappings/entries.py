@@ -65,8 +65,9 @@ def merged_fields(
 def merged_sensors(
     saved: Sequence[NamedSensor], given: Sequence[Entry], *, replace_undated: bool
 ) -> list[NamedSensor | Entry]:
-    """Return the saved names, and then the new ones."""
-    replaced = {(tuple(map(one.get, _SELECTOR)), None) for one in given if replace_undated}
+    """Return the saved names, and then the new ones. A new name replaces that of the same sensor and date."""
+    replaced = {(tuple(map(one.get, _SELECTOR)), one.get("since")) for one in given}
+    replaced |= {(selector, None) for selector, _ in replaced if replace_undated}
     return [*(one for one in saved if one.scope not in replaced), *given]
 
 

@@ -49,10 +49,6 @@ class Plan:
         """The mappings as they were before the command."""
         return list(self._saved.values())
 
-    def is_absorbed(self, change: Change) -> bool:
-        """Whether a mapping is removed only because a broader one has taken its names."""
-        return change.after is None and change.topic not in self._asked
-
     def changes(self) -> list[Change]:
         """Return the filters that the command is about, even if unchanged, and then the others that change."""
         others = [topic for topic, before in self._saved.items() if before != self.mappings.get(topic)]

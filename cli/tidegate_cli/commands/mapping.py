@@ -276,12 +276,12 @@ def _edit(
     if toml or replaces:
         given = read_toml(toml) if toml else [TopicMapping.parse({"topic": topic, **settings})]
         return lambda plan: plan.replace(given)
-    TopicMapping.parse({"topic": topic})
+    TopicMapping.parse({"topic": topic} | {name: settings[name] for name in settings.keys() - ENTRY_HELP.keys()})
     drops = [dates.entry(parse_entry("drop_field", text, may_be_bare=True)) for text in dropped]
     return lambda plan: plan.merge(topic, settings, drops, replace_undated=replace_undated)
 
 
-def _default_of(option: str) -> tuple[str, object]:
+def _default_of(option: str) -> tuple[str, Any]:
     name, known = option.lstrip("-").replace("-", "_"), TopicMapping.model_fields
     if name not in known.keys() - {"topic", *ENTRY_HELP}:
         hint = "give a setting such as time-zone. For a field, use --field 'NAME KEY=' or --drop-field NAME"

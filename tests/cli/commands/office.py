@@ -2,6 +2,7 @@
 
 import json
 import shlex
+from unittest.mock import patch
 
 import pytest
 
@@ -28,8 +29,10 @@ class Office:
     def __init__(self, gateway, port):
         self.core, self.address = Core(f"127.0.0.1:{gateway.ports['core']}"), f"127.0.0.1:{port}"
 
-    def run(self, line, *, typed="", code=0):
-        result = in_process(*shlex.split(line), "--core", self.core.address, typed=typed)
+    def run(self, line, *, typed="", answer=None, code=0):
+        """With an `answer`, the command takes its input for a terminal."""
+        with patch("typer.testing._NamedTextIOWrapper.isatty", lambda stream: bool(answer) and stream.mode == "r"):
+            result = in_process(*shlex.split(line), "--core", self.core.address, typed=answer or typed)
         assert result.exit_code == code, result.output
         return result
 

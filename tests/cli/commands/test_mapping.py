@@ -13,11 +13,11 @@ from tests.cli.commands.office import METER, PAGE, PAYLOAD, RADIO, office, runni
 from tests.cli.commands.tidegate import in_process
 from tests.support.markdown import programs_of
 from tests.support.waiting import wait_until
-from tidegate import BlockingConsumer, Table
+from tidegate import BlockingConsumer, Event, Table
 from tidegate.errors import RefusedError, UnreachableError
 from tidegate.mapping_store import read_mappings
 from tidegate_values.mappings import TopicMapping
-from tidegate_values.payloads import values_of
+from tidegate_values.payloads import read_values, values_of
 from tidegate_wire.mappings import MAPPINGS_STREAM
 
 __all__ = ["office", "running"]
@@ -51,8 +51,8 @@ def test_the_page_is_true(office, monkeypatch):
     ]
     assert len(steps) >= 6
     for line, output in steps:
-        printed = office.run(line).output.replace(f" --core {office.core.address}", "")
-        printed = re.sub(r"--since \S+Z", "--since 2026-05-01T08:00:00Z", printed)  # the time of the command
+        declines = "[y/N]: n" in output
+        printed = office.run(line, answer="n" if declines else "y", code=2 * declines).output
         shown = output.removesuffix("...\n")
         assert (printed if shown == output else printed[: len(shown)]) == shown
 
@@ -69,9 +69,9 @@ def test_a_running_consumer_follows_each_change_and_costs_nothing_before_the_fir
 
         assert (read_now().mappings, followers()) == (None, [])
         office.run(f"mapping set 'plant/#' {SETTINGS}")
-        wait_until(lambda: fields(read_now()).get("oven") == 181.5, 20, "the first mapping applies")
+        assert fields(read_now())["oven"] == 181.5
         office.run(f"mapping set 'plant/#' {SETTINGS} --ignore oven")
-        wait_until(lambda: fields(read_now()) == {"fan": 1462}, 20, "the change applies")
+        assert fields(read_now()) == {"fan": 1462}
         assert fields(pickle.loads(pickle.dumps(read_now()))) == {"fan": 1462}
         assert not [record for record in caplog.records if record.levelname == "WARNING"]
         monkeypatch.setattr("tidegate.reading.stream_discovery._PARTITIONS_CHECK_INTERVAL_S", 0.5)
@@ -99,17 +99,22 @@ def test_a_table_applies_a_change_to_the_events_that_it_has(office):
 
 
 @pytest.mark.slow
-def test_a_record_that_cannot_be_parsed_is_reported_and_blocks_nothing(office):
+def test_a_record_that_cannot_be_parsed_withholds_only_the_values_of_its_topics(office):
     office.run(f"mapping set 'plant/#' {SETTINGS}")
-    bad = {"a": b"\xff", "b": b'{"version": 4, "mapping": {}}', "c/#/d": b'{"version": 1, "mapping": {}}'}
+    bad = {"a": b"\xff", "b": b'{"version": 5, "mapping": {}}', "c/#/d": b'{"version": 1, "mapping": {}}'}
     bad["\x1b[2J"] = b'{"version": 1, "mapping": {"\\u001b": 1}}'
     for key, value in bad.items():
         office.produce(MAPPINGS_STREAM, value, key)
     event, problem = first_event(core=office.core.address, mappings="required")
-    assert (fields(event)["oven"], "is skipped" in problem, problem.isprintable()) == (181.5, True, True)
+    assert (fields(event)["oven"], "can't be read" in problem, problem.isprintable()) == (181.5, True, True)
+    withheld = read_values(Event.of({"c": 1}, topic="b", mappings=pickle.loads(pickle.dumps(event.mappings))))
+    assert (withheld.values, "tidegate mapping remove b" in withheld.problems[0].detail) == ([], True)
+    assert "can't be read" in office.run("mapping set b --time t", code=4).stderr
+    office.run("mapping set b --replace --time t")
+    office.produce(MAPPINGS_STREAM, bad["b"], "b")
     listed = office.run("mapping list --json")
     assert [one["topic"] for one in json.loads(listed.stdout)["mappings"]] == ["plant/#"]
-    assert (listed.stderr.count("is skipped"), "\x1b" in listed.stderr) == (len(bad), False)
+    assert (listed.stderr.count("can't be read"), "\x1b" in listed.stderr) == (len(bad), False)
     for key in bad:
         office.run(f"mapping remove {shlex.quote(key)}")
     assert first_event(core=office.core.address)[1] is None
@@ -132,10 +137,10 @@ def test_logins_from_before_the_first_mapping_get_it_and_a_missing_right_is_repo
     assert not [record for record in caplog.records if record.levelname == "WARNING"]
 
     office.run("acl remove anna --allow read --stream tidegate.mappings.anna")
-    event, problem = first_event(**anna, mappings="optional")
-    assert (event.mappings, "tidegate reader repair" in problem) == (None, True)
+    event, problem = first_event(**anna)
+    assert (event.payload, values_of(event), "tidegate reader repair" in problem) == (PAYLOAD.encode(), [], True)
     with pytest.raises(RefusedError, match="mappings can't be read"):
-        first_event(**anna)
+        first_event(**anna, mappings="required")
     with pytest.raises(RefusedError):
         asyncio.run(read_mappings(anna["core"], anna["login"]))
     office.run("acl add anna --deny read --stream 'tidegate.*'")
@@ -179,10 +184,30 @@ def test_declarations_survive_each_listing_and_set_shows_what_it_replaces(office
     (tmp_path / "file").write_text(office.run("mapping list --toml").stdout)
     for again in (f"--toml {tmp_path / 'file'}", office.run("mapping list").stdout.splitlines()[1]):
         assert office.run(f"mapping set {again}").stderr == "a: unchanged\n"
-    assert "a: saved\n  dropped: --no-guess\nto apply" in office.run("mapping set a --merge --guess").stderr
-    printed = office.run("mapping set a --per-client").stderr
+    assert "a: saved\n  dropped: --no-guess\nto apply" in office.run("mapping set a --unset guess").stderr
+    printed = office.run("mapping set a --replace --per-client").stderr
     assert "dropped: --source '$none'\n  changed: --no-per-client to --per-client\n  dropped: --field" in printed
     assert json.loads(office.run("mapping list --json").stdout) == {"mappings": [names | {"per_client": True}]}
+
+
+@pytest.mark.slow
+def test_set_merges_and_unsets_settings_and_those_of_an_entry(office, tmp_path):
+    def after(options):
+        office.run(f"mapping set {options}")
+        (mapping,) = json.loads(office.run("mapping list --json").stdout)["mappings"]
+        return mapping
+
+    office.run(
+        "mapping set m --time t --time-zone UTC --field 'kwh kind=counter max_rate=1/h scale=2' --field 'v min=0'"
+    )
+    kwh = {"name": "kwh", "kind": "counter", "max_rate": "5/h"}
+    kept = {"topic": "m", "time": "t", "time_zone": "UTC", "fields": [kwh | {"scale": 2}, {"name": "v", "min": 0}]}
+    assert after("m --field 'kwh max_rate=5/h'") == after("m --merge") == kept
+    rest = {"topic": "m", "time": "t", "fields": [kwh]}
+    assert after("m --unset time-zone --field 'kwh scale=' --field 'v min='") == rest
+    (file := tmp_path / "file").write_text(office.run("mapping list --toml").stdout.replace('time = "t"\n', ""))
+    assert after(f"--toml {file}") == {"topic": "m", "fields": [kwh]}
+    assert after("m --no-merge --name n") == {"topic": "m", "name": "n"}
 
 
 @pytest.mark.slow
@@ -200,7 +225,7 @@ def test_a_name_that_fits_no_sensor_or_several_gets_a_warning(office):
         assert words in office.run(f"mapping name x --site plant-7 --topic radio {options}").stderr
     line = "mapping name x --site plant-7 --topic radio --source TH,1 --device hub-1"
     assert "warning: " not in office.run(line).stderr.partition("saved")[0]
-    office.run("mapping set '#' --merge --no-per-client")
+    office.run("mapping set '#' --no-per-client")
     assert "from another client, hub-2." in office.run(line).stderr
 
 
@@ -254,7 +279,11 @@ def test_a_devices_text_is_escaped():
         ("try 1 --field value", "no settings follow"),
         ("try 1 --field 'Oven Temp min=1'", "'Temp' is not KEY=VALUE"),
         ("try 1 --field 'value scael=2'", "did you mean scale?"),
-        ("try 1 --merge --source id", "--merge needs --topic"),
+        ("try 1 --toml /missing --replace --unset time", "either --toml or --unset"),
+        ("set a --replace --unset time --core 127.0.0.1:1", "either --replace or --unset"),
+        ("set a --unset field --core 127.0.0.1:1", "--drop-field"),
+        ("set a --time-zone Mars --core 127.0.0.1:1", "not a time zone"),
+        ("try 1 --field 'value scael='", "did you mean scale?"),
         ("name x --site s --topic 'a/+' --core 127.0.0.1:1", "is a filter"),
         ("try --topic a", "--core"),
         ("set 'a/#/b' --core 127.0.0.1:1", "topic: "),
@@ -280,15 +309,20 @@ def test_an_event_that_a_logins_copy_does_not_cover_is_held_back_and_then_delive
     office.run(f"acl add anna --allow read --stream {stream}")
     office.run(f"mapping set 'plant/#' {SETTINGS}")
     office.produce(stream, PAYLOAD)
-    with BlockingConsumer(stream, until_end=True, mappings="optional", **anna) as careless:
-        assert "oven" not in fields(next(iter(careless)))
-        assert "reader repair" in careless.mappings_problem
+    with (
+        BlockingConsumer(stream, **anna) as optional,
+        BlockingConsumer(stream, mappings="required", **anna) as consumer,
+    ):
+        assert values_of(next(iter(optional))) == []
+        assert "reader repair" in optional.mappings_problem
         assert "reader repair" in caplog.text
-    with BlockingConsumer(stream, **anna) as consumer:
         with pytest.raises(UnreachableError, match="does not cover the topic 'plant/line-1/data'"):
             next(iter(consumer))
         office.run("reader repair")
         assert fields(next(iter(consumer)))["oven"] == 181.5
+        wait_until(lambda: optional.mappings_problem is None, 20, "the other consumer notices the repair")
+        office.produce(stream, PAYLOAD)
+        assert fields(next(iter(optional)))["oven"] == 181.5
 
 
 @pytest.mark.slow

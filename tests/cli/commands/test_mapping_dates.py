@@ -1,16 +1,22 @@
-"""`tidegate mapping` with dates, sites and kinds, and its warnings about the past and about unmatched entries."""
+"""`tidegate mapping` with dates, sites and kinds, its question about the past, and its warnings."""
 
 import json
+import os
+import pty
 import re
 import shlex
+import subprocess
+import sys
 import time
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from tests.cli.commands.office import office, running
 from tests.cli.commands.tidegate import in_process
+from tests.support.homes import clean_environment
 from tidegate_admin.mappings.preview import event_of
 from tidegate_values.mappings import TopicMapping, TopicMappings
 from tidegate_values.payloads import values_of
@@ -42,102 +48,112 @@ def reading(mappings, time_ms):
     return name, [(one.name, one.number, one.unit) for one in values_of(event)]
 
 
-def paste(printed):
-    """Run the printed command as it is, so it must name the gateway by itself."""
-    (line,) = re.findall(r"^  (?:sudo )?tidegate (mapping .*)$", printed, re.MULTILINE)
-    result = in_process(*shlex.split(line))
-    assert result.exit_code == 0, result.output
-    return result.stderr
+@pytest.mark.slow
+@pytest.mark.usefixtures("meters")
+def test_a_terminal_is_asked_before_the_past_changes_and_a_script_is_not(office):
+    def on_terminal(answer, *options):
+        words = ["mapping", "set", "meters/1", "--field", *options, "--core", office.core.address]
+        ours, theirs = pty.openpty()
+        with os.fdopen(ours, "wb", buffering=0) as keyboard, os.fdopen(theirs, "rb") as terminal:
+            keyboard.write(answer)
+            command = [Path(sys.executable).with_name("tidegate"), *words]
+            return subprocess.run(
+                command,
+                stdin=terminal,
+                capture_output=True,
+                text=True,
+                timeout=60,
+                env=clean_environment(),
+                check=False,
+            )
+
+    def kwh():
+        return reading(saved(office), PAST_MS)[1][0][1]
+
+    office.run("mapping set meters/1 --field 'kwh scale=2'")
+    declined = on_terminal(b"\n", "kwh scale=10")
+    assert "2 of 2 recent events would read differently, such as kwh = 2000, which becomes 10000" in declined.stderr
+    assert ("--since" in declined.stderr, declined.returncode, kwh()) == (True, 2, 2000)
+    assert (on_terminal(b"y\n", "kwh scale=10").returncode, kwh()) == (0, 10_000)
+    assert ("past" in on_terminal(b"", "kwh scale=3", "--yes").stderr, kwh()) == (False, 3000)
 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("meters")
 @pytest.mark.parametrize(
-    ("earlier", "change"),
+    ("earlier", "change", "words"),
     [
-        ([], "set meters/1 --field 'kwh scale=10'"),
-        (["set meters/1 --field 'kwh scale=2 unit=kWh'"], "set meters/1 --merge --field 'kwh scale=10 offset=1'"),
-        (["set 'meters/+' --field 'kwh scale=2'"], "set meters/1 --field 't1 scale=0.1'"),
-        (["set meters/1 --field 't1 scale=2'"], "set meters/1 --merge --field 't* scale=10'"),
-        ([f"set meters/1 --since {MARCH} --field 'kwh scale=5'"], "set meters/1 --field 'kwh unit=kWh'"),
-        (["set meters/1 --field 'kwh scale=2'"], "set meters/1 --drop-field kwh"),
-        ([f"set meters/1 --since {MARCH} --field 'kwh scale=5'"], "remove meters/1"),
-        (
-            ["set '#' --field 't1 scale=2'", f"set meters/1 --no-merge --field 'kwh since={MARCH} scale=5'"],
-            "remove meters/1",
-        ),
-        ([], f"name fridge {NAME}"),
-        ([f"name fridge {NAME}"], "set '#' --field 'kwh sensor=fridge scale=3'"),
-        ([f"name fridge {NAME}"], "set meters/1 --sensor 'freezer site=plant-7 topic=meters/1'"),
+        ([], "set meters/1 --field 'kwh scale=10'", "kwh = 1000, which becomes 10000"),
+        (["set 'meters/+' --field 'kwh scale=2'"], "set meters/1 --no-inherit", "kwh = 2000, which becomes 1000"),
+        (["set meters/1 --field 't1 scale=2'"], "set meters/1 --field 't* scale=10'", "t2 = 60, which becomes 600"),
+        (["set meters/1 --field 'kwh scale=2'"], "set meters/1 --drop-field kwh", "which becomes 1000"),
+        ([f"set meters/1 --since {MARCH} --field 'kwh scale=5'"], "remove meters/1", "kwh = 5000"),
+        ([], "set meters/1 --field 'kwh since=now scale=2' --field 't1 unit=°C'", "which becomes 50 °C"),
+        ([], "set meters/1 --keep t1", "kwh, which is no longer read"),
+        ([], "set meters/1 --field 'kwh holds_for=26h'", "kwh, whose hourly figures change"),
+        (["set meters/1 --field 'kwh kind=counter max_rate=1/s'"], "set meters/1 --field 'kwh max_rate=5/h'", "hourly"),
+        ([], f"name fridge {NAME}", "one from meter, which then belongs to fridge"),
+        ([f"name fridge {NAME}"], "unname fridge --site plant-7", "one from fridge"),
+        ([f"name fridge {NAME}"], "set meters/1 --sensor 'freezer site=plant-7 topic=meters/1'", "to freezer"),
     ],
 )
-def test_the_printed_command_restores_the_past_and_keeps_the_change(office, earlier, change):
+def test_a_change_of_the_past_is_saved_only_if_the_operator_agrees(office, earlier, change, words):
     for line in earlier:
         office.run(f"mapping {line}")
     before = saved(office)
-    printed = office.run(f"mapping {change}").stderr
-    changed, later_ms = saved(office), time.time_ns() // 1_000_000
-    assert "warning: this also changes the past: 2 of " in printed
-    assert "a date can't express" not in printed
-    paste(printed)
-    assert reading(saved(office), PAST_MS) == reading(before, PAST_MS) != reading(changed, PAST_MS)
-    assert reading(saved(office), later_ms) == reading(changed, later_ms)
+    assert words in office.run(f"mapping {change}", answer="n", code=2).stderr
+    assert saved(office) == before
+    office.run(f"mapping {change}", answer="y")
+    assert saved(office) != before
 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("meters")
-def test_a_change_that_no_date_can_express_can_be_taken_back(office):
-    office.run("mapping set meters/1 --ignore t2 --field 'kwh max=5' --sensor 'x site=plant-7'")
-    before = saved(office)
-    for change in ("remove meters/1", "set meters/1 --ignore t2", "unname x --site plant-7"):
-        printed = office.run(f"mapping {change}").stderr
-        assert "take the change back" in printed
-        paste(printed)
-        assert saved(office) == before
-    assert "can't have a date: --keep" in office.run("mapping set meters/1 --merge --keep t1").stderr
-    assert (
-        "a date can't express" in office.run("mapping set meters/1 --ignore t2 --keep t1 --field 't1 scale=2'").stderr
-    )
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("meters")
-def test_the_past_is_mentioned_only_if_it_changes_or_was_not_checked(office, monkeypatch):
+def test_the_question_comes_only_if_the_past_changes_or_was_not_checked(office, monkeypatch):
     for line in (
         "set silent --field 'kwh scale=10'",
-        "set meters/1 --field 'kwh max=5000 kind=counter'",
+        "set meters/1 --field 'kwh max=5000 kind=counter max_rate=60/min'",
+        "set meters/1 --field 'kwh max_rate=1/s'",
         f"set meters/1 --field 'kwh since={MARCH} scale=10'",
-        "set '#' --merge --no-per-client",
+        f"name fridge {NAME} --since {MARCH}",
+        "set '#' --no-per-client",
     ):
-        printed = office.run(f"mapping {line}").stderr
-        assert ("past" in printed, "warning" in printed, "dropped" in printed) == (False, False, False), printed
+        printed = office.run(f"mapping {line}", answer="n").stderr
+        assert ("past" in printed, "dropped" in printed) == (False, False), printed
+    line = "mapping set meters/1 --field 'kwh min=0'"
     monkeypatch.setattr("tidegate_admin.mappings.review._EVENTS_MAX", 1)
-    assert "older ones were not checked" in office.run("mapping set meters/1 --merge --field 'kwh min=0'").stderr
+    assert "older ones were not checked" in office.run(line, answer="n", code=2).stderr
+    office.run("mapping set meters/1 --since now --field 't1 min=0'", answer="n")
     monkeypatch.setattr("tidegate_admin.mappings.review._SEARCH_TIMEOUT_S", 0)
-    assert "could not be checked" in office.run("mapping set meters/1 --merge --field 'kwh min=1'").stderr
+    assert "could not be checked" in office.run(line, answer="n", code=2).stderr
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("meters")
+def test_an_undated_entry_can_be_given_its_date_afterwards(office):
+    office.run("mapping set meters/1 --field 'kwh scale=10'")
+    office.run("mapping set meters/1 --since now --replace-undated --field 'kwh scale=10'")
+    assert [reading(saved(office), one)[1][0][1] for one in (PAST_MS, time.time_ns() // 1_000_000)] == [1000, 10_000]
 
 
 @pytest.mark.slow
 def test_joining_client_ids_changes_the_past(office):
     for client in ("a", "b"):
         office.produce("events", "1", client, "fleet")
-    assert "past" not in office.run("mapping set fleet --per-client").stderr
+    office.run("mapping set fleet --per-client", answer="n")
     office.run("mapping remove fleet")
-    assert "fleet had 2 sensors" in office.run("mapping set '#' --merge --no-per-client").stderr
+    assert "of 2 sensors would belong to 1" in office.run("mapping set fleet --no-per-client", answer="y").stderr
     assert "several devices" not in office.run("mapping name x --site plant-7 --topic fleet").stderr
-    assert (
-        "several devices"
-        in office.run("mapping set '#' --merge --per-client").stderr
-        + office.run("mapping name x --site plant-7 --topic fleet").stderr
-    )
+    office.run("mapping set fleet --per-client")
+    assert "several devices" in office.run("mapping name x --site plant-7 --topic fleet").stderr
 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("meters")
 def test_a_probe_moves_and_moves_back(office):
     office.run(f"mapping name fridge {NAME}")
-    refusal = office.run(f"mapping name freezer {NAME}", code=4).stderr
-    assert "meters/1: saved" in paste(refusal)
+    assert "add --since" in office.run(f"mapping name freezer {NAME}", code=4).stderr
+    office.run(f"mapping name freezer {NAME} --since now")
     office.run(f"mapping name fridge {NAME} --since 2090-01-01T00:00Z")
     times_ms = PAST_MS, time.time_ns() // 1_000_000, 4_000_000_000_000
     assert [reading(saved(office), one)[0] for one in times_ms] == ["fridge", "freezer", "fridge"]
@@ -175,7 +191,7 @@ def test_set_name_and_try_report_what_cannot_match_once(office):
     for line in ("try --topic meters/1", "set meters/1"):
         printed = office.run(f"mapping {line} --field 'kwh site=plant7 min=0' --field 'kwhh min=0'").stderr
         assert (unknown in printed, "did you mean 'kwh'?" in printed) == (True, True)
-    assert "warning" not in office.run("mapping set meters/1 --merge --field 'kwh site=plant-8 min=0'").stderr
+    assert "warning" not in office.run("mapping set meters/1 --field 'kwh site=plant-8 min=0'").stderr
     assert "never reported" in office.run("mapping name x --site plant8 --topic meters/1").stderr
     assert "at plant-8" in office.run("mapping try --topic meters/1 --site plant-8", code=4).stderr
 
@@ -194,29 +210,9 @@ def test_try_shows_each_counters_increase(office):
 
 
 @pytest.mark.slow
-def test_joined_topics_are_listed_by_size_with_their_exception_beside_another_difference(office):
-    for topic, count in (*((f"hall/{n}", 2) for n in range(6)), ("hall/all meters", 4)):
-        for client in range(count):
-            office.produce("events", '{"e": 1}', f"meter-{client}", topic)
-    printed = office.run("mapping set 'hall/#' --no-per-client --field 'e scale=2'").stderr
-    assert "which becomes 2" in printed
-    assert "can't have a date: --no-per-client" in printed
-    joined = printed.partition("JOINS")[2].splitlines()
-    assert joined[1] == "  hall/all meters had 4 sensors in the recent events, and now has 1"
-    assert joined[6] == "  and 2 more"
-    assert "set 'hall/all meters' --merge --per-client" in joined[8]
-    split = paste(joined[8]).partition("SPLITS")[2]
-    assert "hall/all meters had 1 sensor in the recent events, and now has 4" in split
-
-
-@pytest.mark.slow
 @pytest.mark.usefixtures("meters")
-def test_a_counters_rate_is_repeated_as_typed_and_its_wrap_is_checked(office):
-    line = "mapping set meters/1 --field 'kwh kind=counter {}'"
-    office.run(line.format("max_rate=60/min"))
-    assert "past" not in office.run(line.format("max_rate=1/s")).stderr
-    printed = office.run(line.format("max_rate=48000/h wraps_at=10")).stderr
-    assert "at most 48000/h" in printed
+def test_a_counters_wrap_is_checked(office):
+    printed = office.run("mapping set meters/1 --field 'kwh kind=counter max_rate=48000/h wraps_at=10'").stderr
     assert "has wraps_at=10, but a device sent 1000" in printed
 
 
