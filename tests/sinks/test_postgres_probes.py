@@ -47,14 +47,13 @@ async def test_a_failed_probe_has_no_current_value_and_changes_no_mean(dsn, fail
 
 
 @pytest.mark.parametrize("size", [1, 20])
-async def test_the_events_of_one_millisecond_count_in_their_order(dsn, size, monkeypatch):
+async def test_the_events_of_one_millisecond_count_in_their_order(dsn, size):
     events = readings(True, "OFF", 1, True, -100, -127, -127, 0, -127, False, -120, -127, step_ms=0)
     for start in range(0, len(events), size):
         async with opened(dsn) as target:
             await target.write(batch_of(events[start : start + size]))
     found = "SELECT value, count(*) FROM readings_fields GROUP BY 1"
     assert dict(query(dsn, found)) == {1: 2, 0: 2, -100: 1, -120: 1, -127: 3, None: 3}
-    monkeypatch.setattr("tidegate_sinks.postgres.remapping.remap.PAGE_EVENTS", size)
     assert await remap(dsn) == 0
 
 
@@ -84,10 +83,10 @@ async def test_the_past_is_found_in_a_pack_and_outlasts_the_values(dsn):
     async with opened(dsn, compact_history=True) as target:
         await write_each(target, readings(-120))
         await keep_up(dsn, compact_history=True)
-        assert row_count(dsn, "readings_values") == 0
+        assert row_count(dsn, "readings_unpacked") == 0
         await write_each(target, readings(-127, first=12))
         assert numbers(dsn) == [-120, -127]
-        query(dsn, "DELETE FROM readings_values; DELETE FROM readings_packed")
+        query(dsn, "DELETE FROM readings_values")
         await write_each(target, readings(False, first=13))
     assert numbers(dsn) == [None]
 

@@ -28,6 +28,7 @@ from tidegate_values.payloads.scalars import (
     MAYBE_THOUSANDS,
     NUMBER_END,
     NUMBER_TINY,
+    is_word,
     number_and_unit_of,
     number_of,
     time_ms_of,
@@ -71,6 +72,8 @@ class Scope(NamedTuple):
     metric: Metric | None = None
     withheld: Problem | None = None
     """Why the numbers are left out."""
+    rates_only_numbers: bool = False
+    """Whether booleans and texts stay good. A tracker without a valid position can still send `"sos": true`."""
 
     def with_unit(self, unit: str | None) -> Scope:
         """Do what `_replace` does, in a third of the time."""
@@ -176,7 +179,8 @@ class Collector(PayloadValues):
         else:
             if problem:
                 self.report(*problem)
-            quality = "bad" if problem else scope.quality
+            is_spared = scope.rates_only_numbers and (number is None or is_word(raw))
+            quality = "bad" if problem else "good" if is_spared else scope.quality
             number = None if quality != "good" else 0.0 if number and abs(number) < NUMBER_TINY else number
             fields = (name, number, scope.time_ms, quality, raw, unit, scope.metric)
             if scope.device is None:

@@ -66,7 +66,9 @@ def rated(found: Collector, members: dict[str, Any], layout: Layout, scope: Scop
     Beside a key such as `value`, a `quality` describes that value. Elsewhere it may be that of a workpiece or a signal.
     """
     codes = found.mapping.quality_codes if found.mapping else None
-    if scope.quality != "good" or (found.mapping is not None and found.mapping.quality is not None):
+    if (scope.quality != "good" and not scope.rates_only_numbers) or (
+        found.mapping is not None and found.mapping.quality is not None
+    ):
         return scope
     stated = {
         key: _quality(found, key, members, layout, is_beside_value=is_beside_value)
@@ -93,8 +95,12 @@ def rated(found: Collector, members: dict[str, Any], layout: Layout, scope: Scop
         if quality is not None and quality != "good":
             is_standard = spelling_of(key) == "statuscode" or is_opc_ua_name(members.get(key))
             found.guessed_quality = found.guessed_quality if codes or is_standard else key
-            return scope._replace(quality=quality)
+            return scope._replace(quality=quality, rates_only_numbers=_is_validity(key) and not is_beside_value)
     return scope
+
+
+def _is_validity(key: str) -> bool:
+    return key.lower().endswith("valid")
 
 
 def _value_quality(found: Collector, key: str, raw: object, codes: str | None) -> Quality | None:
@@ -122,7 +128,7 @@ def _quality(
     is_vague = key.lower() in {"q", "qc", "qual", "quality"}
     if (quality := _opc_ua_quality(found, key, raw, is_beside_value=is_beside_value)) is not None:
         return quality
-    if not is_beside_value:
+    if not (is_beside_value or _is_validity(key)):
         is_word = isinstance(raw, str) and number_of(raw) is None and "qual" in key.lower()
         quality = quality_of(raw) if is_word and not layout.may_rate_air_or_signal else None
         is_weak = is_vague and quality not in {None, "good"} and not _OPC_WORD.match(raw)
