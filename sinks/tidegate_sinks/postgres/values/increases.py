@@ -236,7 +236,7 @@ def _count(hour: _Hour, stored: list[_Row], kinds: _Kinds) -> list[_Row] | None:
             state, steps = count(state, _across_units(readings, [series or hour.series[0], *hour.series], kinds))
         other_times = {time_ms for time_ms, _, counter in readings if counter is None}
         start, series = _time(hour.start_ms), hour.series[-1]
-        by_hour = {datetime.fromisoformat(row["hour"]): row for row in stored if hour.is_resumed}
+        by_hour = {datetime.fromisoformat(row["hour"]): dict(row) for row in stored if hour.is_resumed}
         own = by_hour.setdefault(start, {"hour": start, "count": 0, "from_ms": from_ms})
         own["count"] = hour.had if is_lost else own["count"] + len(readings)
         own |= {"last_point": hour.points[-1], "state": json.dumps(state)}
