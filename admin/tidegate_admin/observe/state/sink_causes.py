@@ -27,6 +27,7 @@ _HEADLINES: Final = {
     "source": "can't tell whether a text names a sensor",
     "records": "can't tell what names a record",
     "clock": "gets values from a wrong clock",
+    "counter": "has a counter without max_rate",
     "mixed": "has series that may mix sensors",
     "unfinished": "has an unfinished remap",
     "upgrade": "has an unfinished upgrade",  # from a sink of 0.6.0
@@ -40,6 +41,8 @@ _NEXT_STEPS: Final = {
     "series": "Run {command} to see the fields, and map the topic to keep fewer ({page}). Or raise the sink's limit, "
     "and run {remap}.",
     "client_ids": "Run {command}, and map the topic so that it names the device ({page}).",
+    "counter": "N is the most that it can rise in an hour. Without max_rate, the command proposes a rate. "
+    "The counter resumes with its next reading, or when you run {remap}.",
     "mixed": "Run {remap} (`tidegate manual data/remap`).",
     "unfinished": "Run {remap}, with the same --topic and --site as before.",
     "upgrade": "",
@@ -183,7 +186,7 @@ def _headline(notice: SinkNotice) -> str:
 
 def _next_step(notice: SinkNotice, service: ServiceName) -> str:
     # A notice has no field for the command that a sink proposes. It is in the detail, unless that was truncated.
-    if "`tidegate mapping set " in notice.detail and not notice.detail.endswith("..."):
+    if notice.kind != "counter" and "`tidegate mapping set " in notice.detail and not notice.detail.endswith("..."):
         return "See `tidegate manual data/sensors`."
     is_typable = notice.topic and notice.topic.isprintable() and "`" not in notice.topic
     option = f"--topic{'=' if notice.topic.startswith('-') else ' '}{quote(notice.topic)}"

@@ -29,6 +29,6 @@ async def rateless_counters(connection: Connection, schema: Schema) -> list[tupl
     notices = []
     for topic, entries in fields.items():
         command = shlex.join([topic, *(word for entry in list(entries)[:3] for word in ("--field", entry))])
-        detail = f"Its new readings get no increase until you run `tidegate mapping set {command}`."
+        detail = f"New readings get no increase until you run `tidegate mapping set {command}`."
         notices.append(("counter", "", topic, detail))
     return notices
