@@ -83,12 +83,13 @@ async def test_the_figures_of_expired_values_stay_also_if_the_upgrade_is_interru
             raise asyncio.CancelledError
         return rows
 
+    monkeypatch.setattr(increases, "fetch", stop_in_second_page)
     async with opened(dsn, **layout):
-        with monkeypatch.context() as patched, pytest.raises(asyncio.CancelledError):
-            patched.setattr(increases, "fetch", stop_in_second_page)
+        with pytest.raises(asyncio.CancelledError):
             await keep_up(dsn, **layout)
+    monkeypatch.undo()
     assert row_count(dsn, "readings_increases") == 240
-    assert query(dsn, "SELECT count(increase), bool_or(final) FROM readings_daily_counters")[0][1] is False
+    assert query(dsn, "SELECT bool_or(final) FROM readings_daily_counters") == [(False,)]
     await asyncio.gather(keep_up(dsn, **layout), keep_up(dsn, **layout))
     assert [query(dsn, view) for view in VIEWS] == before
     assert not has_former_view(dsn)
