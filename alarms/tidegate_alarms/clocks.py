@@ -17,6 +17,8 @@ TOLERANCE_MS: Final = CLOCK_OFFSET_MS_MAX
 """Clocks that differ by no more than this agree."""
 BACKFILL_MS: Final = 300_000
 """A device uploads old samples within this time after a live one."""
+_ZONE_MS_MAX: Final = 86_400_000
+"""A change of the time zone sets a clock back by less than this."""
 _SET_CLOCK_MS_MIN: Final = 1_577_836_800_000
 """The start of 2020."""
 
@@ -93,7 +95,7 @@ class DeviceClock:
     skipped: tuple[Sample, int] | None = None
     """The last message's sample if it seemed to be an old one, and when it arrived."""
     is_backfilling: bool = False
-    """Whether more than one message in a row has been skipped."""
+    """Whether the skipped sample is surely an old one: it is very old, or the message before was skipped too."""
 
     @classmethod
     def after(cls, time_ms: int, lag_ms: int) -> DeviceClock:
@@ -118,10 +120,10 @@ class DeviceClock:
         if last.time_ms == self.time_ms:  # a duplicate, or a clock that stands still
             if len(samples) > 1 or heard_ms - self.heard_ms <= TOLERANCE_MS:
                 return Placed([last._replace(time_ms=heard_ms - self._lag_ms)])
-        elif self.skipped and self._has_stepped_back(last, heard_ms):
+        elif self.skipped and (self._has_stepped_back(last, heard_ms) or self._stands(last, heard_ms, *self.skipped)):
             return self.restart([self.skipped, (last, heard_ms)])
-        elif heard_ms - self.heard_ms < BACKFILL_MS and min(heard_ms, self.time_ms) - last.time_ms > TOLERANCE_MS:
-            self.skipped, self.is_backfilling = (last, heard_ms), self.skipped is not None
+        elif (age_ms := min(heard_ms, self.time_ms) - last.time_ms) > TOLERANCE_MS:
+            self.skipped, self.is_backfilling = (last, heard_ms), self.skipped is not None or age_ms > _ZONE_MS_MAX
             return Placed([])
         return self.restart([(last, heard_ms)])
 
@@ -138,6 +140,10 @@ class DeviceClock:
             return False
         before, before_ms = self.skipped
         return _is_same_pace(last.time_ms - before.time_ms, heard_ms - before_ms)
+
+    def _stands(self, last: Sample, heard_ms: int, before: Sample, before_ms: int) -> bool:
+        """Whether old times keep coming and hardly move, as those of a clock that restarts for each message."""
+        return heard_ms - self.heard_ms >= BACKFILL_MS and abs(last.time_ms - before.time_ms) <= heard_ms - before_ms
 
     def _go_on(self, samples: Sequence[Sample], heard_ms: int) -> Placed:
         new = [one for one in samples if one.time_ms > self.time_ms]

@@ -103,3 +103,32 @@ def test_a_buffer_keeps_its_times_under_a_wrong_site_clock(error):
     for minute in range(50):
         rig.send(55 + minute / 1000 + error, {"celsius": freezer(minute), "ts": at(minute)}, headers=headers)
     assert rig.alarms() == [(30, 40, 42)]
+
+
+@pytest.mark.parametrize("age", [120, 40 * 1440, 365 * 1440])
+@pytest.mark.parametrize("pause", [1, 20])
+def test_old_readings_clear_no_alarm(age, pause):
+    rig = Rig(WARM)
+    for minute in (0, 10):
+        rig.send(minute, {"celsius": -9, "ts": at(minute) - 1})
+    for count in range(3):
+        rig.send(10 + pause + count / 100, {"celsius": -20, "ts": at(count - age)})
+    rig.advance(60)
+    assert rig.alarms() == [pytest.approx((0, 10, None), abs=0.01)]
+
+
+@pytest.mark.parametrize("pause", [1, 20])
+def test_a_reading_from_weeks_ago_raises_no_alarm(pause):
+    rig = Rig(WARM)
+    rig.send(0, {"celsius": -20, "ts": at(0) - 1})
+    rig.send(pause, {"celsius": -9, "ts": at(-40 * 1440)})
+    rig.advance(120)
+    assert rig.alarms() == []
+
+
+def test_a_clock_that_restarts_for_each_message_hides_no_alarm():
+    rig = Rig(WARM)
+    rig.send(0, {"celsius": -20, "ts": at(0) - 1})
+    for minute in (20, 40, 60):
+        rig.send(minute, {"celsius": -9, "ts": at(-400 * 1440)})
+    assert rig.alarms() == [(20, 30, None)]
