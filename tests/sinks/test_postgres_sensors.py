@@ -6,7 +6,7 @@ import pytest
 
 from tests.sinks.postgres_rig import keep_up, notices, opened, replay, write_as_released, write_each
 from tests.sinks.rig import batch_of
-from tests.support.commits import V0_3_0, V0_4_0, V0_5_0
+from tests.support.commits import V0_3_0, V0_4_0, V0_5_0, V0_6_0
 from tests.support.postgres import query
 from tests.values.sensor_events import EventFactory, mappings_of
 from tidegate_sinks.postgres.remapping.remap import replace_values
@@ -179,3 +179,19 @@ async def test_sources_that_are_declared_to_be_one_join_under_the_plain_name(dsn
         await write_each(target, [site.send(sensor=name, c=c) for c, name in enumerate(["IN", "OU"] * 2)])
     await remap(dsn, source="$none")
     assert series(dsn) == {"t hub c": [0, 1, 2, 3]}
+
+
+async def test_an_old_reading_that_0_6_0_has_stored_as_current_is_not_doubled_and_a_remap_dates_it(dsn):
+    site = EventFactory()
+
+    def old(c):
+        return site.send(c=c, ts=site.now_ms // 1000 - 40 * 86_400)
+
+    earlier, current = [site.send(c=1), old(2)], "SELECT value FROM readings_current WHERE field = 'c'"
+    write_as_released(V0_6_0.python_path(), dsn, earlier)
+    async with opened(dsn) as target:
+        await write_each(target, later := [old(3)])
+        await replay(target, earlier + later)
+    assert (series(dsn), query(dsn, current)) == ({"t hub c": [1, 2, 3]}, [(2,)])
+    await remap(dsn)
+    assert (series(dsn), query(dsn, current)) == ({"t hub c": [1, 2, 3]}, [(1,)])

@@ -261,3 +261,9 @@ async def test_a_user_searches_two_boilers_and_plots_them_over_an_hour():
         await shows(app, "Last 1 h", "last 21, min 5")
         assert feed.histories[-1] == ("events", NOW_MS - 3_600_000)
         assert len(app.monitor_screen.export().rows) == 8
+
+
+def test_a_reading_from_weeks_ago_does_not_replace_the_current_one():
+    old = reading({"c": 5, "ts": NOW_MS // 1000 - 40 * 86_400})
+    for current in ({"c": 20}, {"c": 20, "ts": NOW_MS // 1000 - 10}):
+        assert listed(reading(current, age_s=9), old) == {"north boiler c": 20}

@@ -3,6 +3,7 @@
 import pytest
 
 from tests.values.payloads import ISO_T0, read, told
+from tidegate_admin.mappings.toml_file import read_toml
 
 COLUMNS = {"columns": ["time", "celsius", "kwh"]}
 LINE = f"{ISO_T0},-18.5,1234.5"
@@ -115,3 +116,9 @@ def test_the_report_names_the_line_and_the_separator():
 
 def test_a_cell_like_a_number_is_bad():
     assert told(f"{ISO_T0},12.3.4,7", **COLUMNS) == "celsius=bad @0; kwh=7 @0; !malformed"
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le"])
+def test_a_mapping_file_is_read_as_windows_saves_it(tmp_path, encoding):
+    (path := tmp_path / "m.toml").write_bytes('[[mapping]]\r\ntopic = "süd/+"\r\n'.encode(encoding))
+    assert [one.topic for one in read_toml(path)] == ["süd/+"]

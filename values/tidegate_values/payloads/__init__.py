@@ -10,6 +10,8 @@ documents, tables         the built-in rules for objects and lists
 identity, source          which sensor a record, or a whole payload, is from
 descriptions              an object's time, unit and quality
 clocks                    devices whose time is steadily off
+clashes                   the repeated autumn hour, and two numbers for one time
+meanings                  the unit, scale and validity that a mapping declares
 collector                 limits, and plausible times and numbers
 keys, scalars             the usual spellings of keys, and of single fields
 """

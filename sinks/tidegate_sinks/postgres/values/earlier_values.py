@@ -132,8 +132,8 @@ def _places(event: Event, used: Iterable[TopicMappings]) -> set[tuple[str, int]]
             # The released rules kept any time of SenML and Sparkplug B. Today's keep one that is before the event's.
             values = read_values(replace(variant, event_time_ms=_YEAR_2100_MS - 1)).values
             places |= {(event.device, value.time_ms) for value in values}
-        if (mapping := variant.mapping) and mapping.time_zone:  # 0.4.0 took the first of the two autumn hours
-            places |= {(device, time_ms - _HOUR_MS) for device, time_ms in named}
+        if (mapping := variant.mapping) and mapping.time_zone:  # releases have chosen otherwise in the autumn hour
+            places |= {(device, time_ms + step) for device, time_ms in named for step in (-_HOUR_MS, _HOUR_MS)}
     # Version 0.4.0 also took times that today's rules leave alone, such as `created_at`.
     written = (value.raw for value in read.values)
     times_ms = {one for one in map(time_ms_of, written) if one and 0 < one <= event.event_time_ms + _HOUR_MS}
