@@ -132,6 +132,7 @@ def test_the_last_value_is_the_newest_by_its_own_time_unless_that_is_in_the_futu
         return listed(*events)["north boiler level"]
 
     assert level(at(5, 80), at(86_400, 30)) == 80
+    assert level(at(5, 80), at(40 * 86_400, 30)) == level({"level": 80}, at(365 * 86_400, 30)) == 80
     assert level([at(600 * (300 - number), number) for number in range(300)]) == 299
     assert level(at(-3_600, 1), at(5, 2)) == 2
     assert level(at(5, 1), {"level": 2}) == 2
@@ -261,9 +262,3 @@ async def test_a_user_searches_two_boilers_and_plots_them_over_an_hour():
         await shows(app, "Last 1 h", "last 21, min 5")
         assert feed.histories[-1] == ("events", NOW_MS - 3_600_000)
         assert len(app.monitor_screen.export().rows) == 8
-
-
-def test_a_reading_from_weeks_ago_does_not_replace_the_current_one():
-    old = reading({"c": 5, "ts": NOW_MS // 1000 - 40 * 86_400})
-    for current in ({"c": 20}, {"c": 20, "ts": NOW_MS // 1000 - 10}):
-        assert listed(reading(current, age_s=9), old) == {"north boiler c": 20}

@@ -208,7 +208,7 @@ class SensorIndex:
         before = self._sensors.get(key)
         if before is not None and before.arrival is not None and not arrival.replaces(before.arrival):
             return
-        if before is not None and measured_ms is not None and measured_ms < (before.measured_ms or before.time_ms):
+        if before and measured_ms is not None and measured_ms < (before.measured_ms or before.time_ms - FUTURE_MS_MAX):
             return  # a logger uploads its buffer after a newer reading
         self._sensors.pop(key, None)
         history = () if before is None else before.history
