@@ -3,6 +3,7 @@
 import asyncio
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -13,16 +14,20 @@ from tidegate.kafka_admin.streams import create_internal
 from tidegate.mapping_records import MAPPINGS_MAX, SIZE_HINT, MappingRecords, encode_mapping
 from tidegate.mapping_store import read_mapping_records
 from tidegate_admin.mappings.plan import Change, Plan
+from tidegate_admin.mappings.preview import latest_events, preview
+from tidegate_admin.mappings.rates import NoRateError, rateless
 from tidegate_admin.notices import Notice
 from tidegate_admin.trust.readers.grants import share_mappings
 from tidegate_admin.trust.readers.mapping_copies import update_copies
 from tidegate_runtime.kafka_client.login import Login
-from tidegate_values.event import StreamPartition
-from tidegate_values.mappings import TopicMapping
-from tidegate_wire.errors import RefusedError
+from tidegate_values.event import Event, StreamPartition
+from tidegate_values.mappings import TopicMapping, TopicMappings
+from tidegate_wire.errors import RefusedError, TidegateError
 from tidegate_wire.mappings import MAPPINGS_STREAM, NOTICED_S
 from tidegate_wire.records import Compression, RecordBatchBuilder
 
+_EVENTS_MAX: Final = 10_000
+_SEARCH_TIMEOUT_S: Final = 30.0
 _PLAIN_BYTES_MAX: Final = 64 * 1024
 _BATCH_BYTES_MAX: Final = 1024 * 1024
 """What a stream accepts by default."""
@@ -45,10 +50,22 @@ class MappingRegistry:
         return list(mappings)
 
     async def plan(self, edit: Callable[[Plan], None]) -> Plan:
-        """Return what `edit` would do to the mappings."""
+        """Return what `edit` would do to the mappings. It may not declare a counter without a rate."""
         records = await self._read()
         edit(plan := Plan(records.mappings(), records.skipped))
+        mappings = TopicMappings(plan.mappings.values())
+        for change in plan.changes():
+            if change.after and (entries := rateless(change.after, mappings, change.before)):
+                raise NoRateError(change.after, entries, preview(await self._latest_events(change.topic), mappings))
         return plan
+
+    async def _latest_events(self, topic: str) -> list[Event]:
+        with suppress(TidegateError, TimeoutError):
+            async with asyncio.timeout(_SEARCH_TIMEOUT_S):
+                return await latest_events(
+                    self.admin, self.core, self.login, topic_filter=topic, streams=(), count=_EVENTS_MAX
+                )
+        return []
 
     async def change(self, edit: Callable[[Plan], None], *, has_readers: bool = True) -> Plan:
         """Save what `edit` does to the mappings, and return that once running readers apply it. Let them read it."""

@@ -17,9 +17,11 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from tests.cli.commands.office import office, running
 from tests.cli.commands.tidegate import in_process
 from tests.support.homes import clean_environment
+from tidegate.mapping_records import encode_mapping
 from tidegate_admin.mappings.preview import event_of
 from tidegate_values.mappings import TopicMapping, TopicMappings
 from tidegate_values.payloads import values_of
+from tidegate_wire.mappings import MAPPINGS_STREAM
 from tidegate_wire.uplink.event import EDGES_STREAM
 
 __all__ = ["office", "running"]
@@ -165,7 +167,7 @@ def test_a_probe_moves_and_moves_back(office):
 @pytest.mark.slow
 def test_dated_entries_survive_each_listing_and_can_be_dropped_one_by_one(office, tmp_path):
     file = tmp_path / "mappings.toml"
-    office.run("mapping set a --field 'e kind=counter' --field 'e site=s scale=2'")
+    office.run("mapping set a --field 'e kind=counter max_rate=1/h' --field 'e site=s scale=2'")
     printed = office.run("mapping set a --since 2026-03-01 --field 'e max_rate=5/h' --sensor 'x site=s'").stderr
     assert f"--since 2026-03-01 is {MARCH} (a time without a zone is UTC)" in printed
     toml = office.run("mapping list --toml").stdout
@@ -210,6 +212,40 @@ def test_try_shows_each_counters_increase(office):
 
 
 @pytest.mark.slow
+def test_a_counter_without_a_rate_is_refused_with_a_command_that_has_one(office, tmp_path):
+    stream, producer = office.core.new_stream(1), office.core.producer()
+    for at, wh in enumerate([9000, 9020, 9040, 0, 9080, 9100]):
+        headers = [("edge", b"plant-7"), ("topic", b"plugs/1")]
+        producer.produce(stream, str(wh), "plug", partition=0, headers=headers, timestamp=PAST_MS + at * 600_000)
+    assert producer.flush(20) == 0
+    entry = "--field 'value kind=counter scale=0.001' --field 'v unit=V'"
+    assert "readings suggest 1/h" in office.run(f"mapping try --topic plugs/+ --count 9 {entry}").stderr
+    printed = office.run(f"mapping set plugs/+ {entry}", code=4).stderr
+    assert ("the counter 'value' needs max_rate" in printed, len(saved(office))) == (True, 0)
+    office.run(printed.splitlines()[-1].partition("tidegate ")[2])
+    assert [(one.max_rate, one.scale, one.unit) for one in saved(office).find("plugs/1").fields] == [
+        ("1/h", 0.001, None),
+        (None, None, "V"),
+    ]
+    office.run("mapping set plugs/1 --field 'value kind=counter wraps_at=65536'")
+    assert "max_rate=N/h" in office.run("mapping set quiet --field 'n kind=counter'", code=4).stderr
+    (file := tmp_path / "m.toml").write_text('[[mapping]]\ntopic = "a"\nfields = [{name = "n", kind = "counter"}]\n')
+    assert "needs max_rate" in office.run(f"mapping set --toml {file}", code=4).stderr
+
+
+@pytest.mark.slow
+def test_a_stored_counter_without_a_rate_blocks_only_a_change_of_its_entry(office):
+    office.run("mapping set old --time t")
+    stored = TopicMapping.parse({"topic": "old", "fields": [{"name": "n", "kind": "counter"}]})
+    producer = office.core.producer()
+    producer.produce(MAPPINGS_STREAM, encode_mapping(stored), "old", partition=0)
+    assert producer.flush(20) == 0
+    office.run("mapping set old --time ts --field 'v unit=V'")
+    assert "needs max_rate" in office.run("mapping set old --field 'n wraps_at=9'", code=4).stderr
+    office.run("mapping set old --field 'n max_rate=5/h'")
+
+
+@pytest.mark.slow
 @pytest.mark.usefixtures("meters")
 def test_a_counters_wrap_is_checked(office):
     printed = office.run("mapping set meters/1 --field 'kwh kind=counter max_rate=48000/h wraps_at=10'").stderr
@@ -227,7 +263,7 @@ def test_a_counters_wrap_is_checked(office):
     ],
 )
 def test_a_reading_beyond_the_wrap_is_reported(settings, sent, words):
-    warnings = tried(f"--field 'e kind=counter {settings}'", json.dumps({"e": sent}))["warnings"]
+    warnings = tried(f"--field 'e kind=counter max_rate=1/h {settings}'", json.dumps({"e": sent}))["warnings"]
     assert [words in one for one in warnings] == ([True] if words else [])
 
 
