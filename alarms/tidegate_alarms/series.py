@@ -18,6 +18,7 @@ from tidegate_alarms.clocks import BACKFILL_MS, TOLERANCE_MS, Arrival, DeviceClo
 from tidegate_alarms.episodes import Change, Episode, Step, alarm_id, follow
 from tidegate_alarms.gaps import FORGOTTEN, HABIT_MAX, MISSING, REGULAR, SILENT, SILENT_MS_MIN, Gap, habit_after
 from tidegate_alarms.memory import RuleMemory, key_of
+from tidegate_alarms.mixing import Mixing
 from tidegate_alarms.plan import NULL, Plan, Sample, storable
 from tidegate_alarms.rises import Rise
 from tidegate_alarms.rules import GuardRule, Rule
@@ -75,6 +76,7 @@ class Series(SensorField):
     """Whether its source has joined others only for a moment so far, like a car's tyre. Its silence is no alarm."""
     advice: tuple[Position, str] | None = None
     """What to do if the client id that has followed its own is the same sensor. It holds until its next message."""
+    mixing: Mixing | None = None
     memory: dict[str, RuleMemory] | None = None
     """By the key of a rule. That of whole messages has one for each rule whose field the sensor has never sent."""
     key: Annotated[tuple[str, str, str], Field(exclude=True)] = ("", "", "")
@@ -120,7 +122,7 @@ class Series(SensorField):
                 and -TOLERANCE_MS <= heard_ms - time_ms <= TOLERANCE_MS
                 and quality == "good"
                 and self.heard_ms == self.arrived_ms
-                and not (arrival.is_will or self.is_passing or self.is_suspect)
+                and not (arrival.is_will or self.is_passing or self.is_suspect or self.mixing)
                 and ((number and plan.low <= number <= plan.high) or (is_repeat and number == self.number))
             ):
                 self.raw, self.number, self.time_ms, self.lag_ms = raw, number, time_ms, heard_ms - time_ms
@@ -180,13 +182,13 @@ class Series(SensorField):
             keys = set(map(key_of, self.plan.judging))
             self.memory = {key: one for key, one in self.memory.items() if key in keys} or None
         for rule in self.plan.judging if self.raw is not None else ():
-            if memory := self.memory_of(rule):
+            if (memory := self.memory_of(rule)) and not self._is_held(rule):
                 memory.revise(self.step(rule, self.time_ms))
-            elif rule.is_deferred and rule.name in before:
+            elif not memory and rule.is_deferred and rule.name in before:
                 self.remember(rule).edited_ms = max(now_ms, self.arrived_ms)
         for rule in self.plan.rules:
             is_undecided = rule.is_deferred or self.is_suspect or (self.gap and self.gap.has_cancelled_clear)
-            last = (None, None) if is_undecided else (self.raw, self._number_for(rule))
+            last = (None, None) if is_undecided or self.mixing else (self.raw, self._number_for(rule))
             reached_ms = now_ms if rule.silent_ms else max(self.time_ms, now_ms - self.lag_ms)
             open_until_ms = edited_ms if rule.silent_ms else edited_ms - self.lag_ms
             if rule.name in before and (episode := before[rule.name].under(rule, *last, reached_ms, open_until_ms)):
@@ -199,7 +201,7 @@ class Series(SensorField):
                 gap.episode = Episode(alarm_id(gap.episode.id), gap.episode.began_ms, gap.episode.raised_ms)
         if self.clock is None and abs(self.lag_ms) > TOLERANCE_MS:
             self.clock = DeviceClock.after(self.time_ms, self.lag_ms)
-        return self._judge(self.time_ms)
+        return self._reach(self.time_ms) if self.mixing else self._judge(self.time_ms)  # it may be another's value
 
     def retire(self, time_ms: int) -> None:
         """Drop its alarms and its value, unless it has had a usable one since this time."""
@@ -235,11 +237,21 @@ class Series(SensorField):
             if heard_ms - self.heard_ms < min(plan.silent_ms / _PASSING_PARTS, _PASSING_MS_MAX):
                 return
             self.is_passing, self.heard_ms = heard_ms - self.heard_ms > plan.silent_ms, 0
-        if is_alive or not self.heard_ms:
-            yield from self._hear(heard_ms)
+        if (is_alive or not self.heard_ms) and (all_ms := self._all_heard_ms()):
+            yield from self._hear(all_ms)
         self.unit, metric = values[-1].unit or self.unit, values[-1].metric
         if metric is None or not metric.is_historical or samples[-1].time_ms > self.time_ms:
             yield from self._apply(self._place(samples, arrival), heard_ms, interval_ms, values[-1].meaning)
+
+    def _all_heard_ms(self) -> int | None:
+        """Return since when each of its sensors has been heard, or None if a silence must not end."""
+        if not (self.mixing and self.mixing.hint and self.plan.silent_ms < inf):
+            return self.arrived_ms
+        heard_ms = min(self.mixing.heard.values(), default=None)
+        is_open = any(one.is_silence for one in self.episodes.values())
+        if is_open and (heard_ms is None or self.arrived_ms - heard_ms > self.plan.silent_ms):
+            return None
+        return heard_ms or self.arrived_ms
 
     def _place(self, samples: list[Sample], arrival: Arrival) -> Placed:
         last, heard_ms = samples[-1], self.arrived_ms
@@ -328,11 +340,15 @@ class Series(SensorField):
         """Apply the rules to the last value, which has this time."""
         for rule in () if self.raw is None else self.plan.judging:
             step, episode = self.step(rule, time_ms), self.episodes.get(rule.name)
+            if self.mixing and step.raises and not isinstance(rule, GuardRule):
+                self.mixing.raised_by = self.mixing.content
             if not (rule.is_deferred or isinstance(rule, GuardRule)):
                 # After a restart, a normal value from before a gap clears nothing.
                 if step.raises or (episode and not (self.gap and episode.raised_ms and step.holds is False)):
                     follow(self.episodes, rule, step, partial(self.alarm_id, rule.name, time_ms, self.position))
-            elif self.gap and self.gap.has_failed:
+                if self.mixing and episode and step.raises is False:
+                    self._doubt_end(self.mixing, rule, episode, time_ms)
+            elif (self.gap and self.gap.has_failed) or (step.raises is None and self._is_held(rule)):
                 continue
             elif rule.unchanged_for:
                 is_raised = episode is not None and episode.raised_ms is not None
@@ -342,14 +358,34 @@ class Series(SensorField):
                 self.has_new_steps |= self.remember(rule).note(step if rule.is_deferred else Step(*step[:3]))
         yield from self._reach(time_ms)
 
+    def _doubt_end(self, mixing: Mixing, rule: Rule, episode: Episode, time_ms: int) -> None:
+        """Take a normal value that may turn out to be another sensor's."""
+        if rule.name not in self.episodes:
+            mixing.interrupted.setdefault(rule.name, episode)
+        elif episode.ended_ms is not None:
+            episode.due_ms = max(episode.ended_ms + rule.clear_after_ms, time_ms + mixing.wait_ms(self.pause_ms))
+
+    def _is_held(self, rule: Rule) -> bool:
+        """Whether a rule's condition holds, or has held, for what may be another sensor than that of the last value."""
+        if (mixing := self.mixing) is None:
+            return False
+        is_guard, memory = isinstance(rule, GuardRule), self.memory_of(rule)
+        begins_ms = [one.time_ms for one in memory.steps[-1:] if one.holds] if memory else []
+        begins_ms += [self.episodes[rule.name].began_ms] if rule.name in self.episodes and not is_guard else []
+        is_firm = mixing.is_firm and (is_guard or rule.is_deferred)
+        return bool(begins_ms) and (is_firm or min(begins_ms) <= mixing.until_ms)
+
     def step(self, rule: Rule, time_ms: int) -> Step:
         """Return what a rule about values makes of the last usable one."""
         if self.is_suspect and not rule.heeds(self.raw, self.number):
             return Step(time_ms, None, None, self.reading(rule))
         if rule.unchanged_for:
-            return Step(time_ms, raises=True, holds=True, reading=self.reading(rule))
+            verdict = None if self._is_held(rule) else True
+            return Step(time_ms, verdict, verdict, self.reading(rule))
         raises = holds = rule.is_alarming(self.raw, number := self._number_for(rule), is_raised=False)
-        if rule.hysteresis and not raises:
+        if not raises and self._is_held(rule):
+            raises = holds = None
+        elif rule.hysteresis and not raises:
             holds = rule.is_alarming(self.raw, number, is_raised=True)
         return Step(time_ms, raises, holds, self.reading(rule), number)
 
@@ -451,7 +487,8 @@ class Series(SensorField):
             yield self._gap_record(self.gap)
 
     def _record(self, rule: Rule, episode: Episode, *, is_clear: bool = False) -> Alarm:
-        return self.record(rule, episode, self.reading(rule), is_clear=is_clear)
+        is_others = self._is_held(rule) and not (rule.silent_ms or self.step(rule, self.time_ms).raises)
+        return self.record(rule, episode, episode.peak if is_others else self.reading(rule), is_clear=is_clear)
 
     def record(self, rule: Rule, episode: Episode, value: Raw, *, is_clear: bool) -> Alarm:
         """Return the raise or the clear of an episode."""
@@ -462,9 +499,9 @@ class Series(SensorField):
         )
 
     def _advised(self, alarm: Alarm) -> Alarm:
-        if self.advice is None or self.advice[0] != self.position or alarm.state != "raised":
+        hint = self.advice[1] if self.advice and self.advice[0] == self.position else self.mixing and self.mixing.hint
+        if not hint or alarm.state != "raised":
             return alarm
-        hint = self.advice[1]
         text = alarm.text.removesuffix(alarm.hint).rstrip(". ")
         return alarm.model_copy(update={"text": f"{text}. {hint}", "hint": hint})
 

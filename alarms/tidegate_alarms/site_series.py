@@ -141,6 +141,8 @@ class SiteSeries:
         if own is not None and own.is_declared:
             return []
         mapping, parts = event.mapping, set(sensor.sender.source.split(",")) - {""}
+        if own and own.mixing and own.mixing.is_other(parts, own.episodes.values()):
+            return []
         is_source_whole = mapping and mapping.source and (parts or NO_PLACE in mapping.source)
         may_have_others = sender.topic in self.unclaimed or (not parts and sender.topic in self._with_sources)
         if not is_source_whole or (own is None and not may_have_others):

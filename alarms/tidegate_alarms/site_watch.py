@@ -13,6 +13,7 @@ from tidegate_alarms.deferred import Deferred
 from tidegate_alarms.episodes import Change
 from tidegate_alarms.gaps import has_only_changes
 from tidegate_alarms.memory import RuleMemory
+from tidegate_alarms.mixing import Mixing
 from tidegate_alarms.mutes import Retirement
 from tidegate_alarms.rule_set import RuleIndex, RuleSet
 from tidegate_alarms.sensor_field import CLIENT_SEPARATOR
@@ -25,6 +26,8 @@ from tidegate_values.mappings import TopicMappings
 from tidegate_values.payloads import PayloadValues, Value
 from tidegate_values.payloads.collector import new
 from tidegate_values.sensors import Sensor
+from tidegate_values.sensors.advisor import Report
+from tidegate_values.sensors.doubts import Turn
 from tidegate_values.sensors.sender import Sender, path_of
 from tidegate_values.sensors.tracker import Memory
 
@@ -103,10 +106,12 @@ class SiteWatch:
         """Give one device's values to their series, and tell its other series that they have got none."""
         held, arrival, (event, found, device, since_ms) = self.series, self.arrival, message
         key = origin, found.source_fields[0], device, since_ms
-        if known := held.sensors.cached(event, key):
-            held.sensors.note(known, event, found, arrival.position)
+        known = held.sensors.cached(event, key)
         if (sensor := known or self._identify(rules, message, key, values)) is None:
             return
+        reports = held.sensors.note(sensor, event, found, arrival.position)
+        if not known:
+            self._advise_predecessor(sensor, event)
         fields = held.by_sensor.get(sensor[1:3], {})
         if has_message := (rules.watches_messages or "" in fields) and not arrival.is_will:
             values = [*values, new(Value, ("", 0.0, arrival.position[0], "good", 0, None, None))]
@@ -128,13 +133,17 @@ class SiteWatch:
         # A message that names no sensor, such as a hub's greeting, stands for the whole topic.
         if has_message and sensor.parts[1] and (whole := held.get((sensor.topic, sensor.parts[0], ""))):
             grouped[whole] = [values[-1]]
-        self._hand_out(grouped, fields)
+        self._hand_out(grouped, fields, reports)
 
-    def _hand_out(self, grouped: dict[Series, list[Value]], fields: dict[str, Series]) -> None:
+    def _hand_out(
+        self, grouped: dict[Series, list[Value]], fields: dict[str, Series], reports: Sequence[Report] = ()
+    ) -> None:
         arrival = self.arrival
         if self._shared.words is not None:
             self._shared.words.take(grouped)
         for series, own in grouped.items():
+            if reports or series.mixing:
+                self._note_mixes(series, reports)
             if series.retired_ms and _is_dead_probe(series, fields.values()):
                 self._shared.changes += series.miss(own, arrival)
             elif (changes := series.take(own, arrival)) is not None:
@@ -173,6 +182,8 @@ class SiteWatch:
         """Take the gateway's mappings."""
         self.series.sensors.use(mappings)
         self._follow(self.series.moved())
+        for series in (one for one in self.series if one.mixing):
+            self._note_mixes(series)
 
     def use_rules(self, rules: int) -> None:
         """Take the rules that its new labels give it."""
@@ -289,12 +300,27 @@ class SiteWatch:
         if sender.topic in held.unclaimed:
             self._follow(held.claim(sender))
         held.sensors.advisor.size_max = _SPARE_NAMES + 4 * len(held)
-        sensor = held.sensors.add(key, sender, since_ms)
-        held.sensors.note(sensor, event, found, self.arrival.position)
-        if sender.under(event.mappings).is_own is None and (replaced := held.sensors.advisor.predecessor(sensor)):
-            for series in held.by_sensor.get(replaced[0][1:3], {}).values():
-                series.advice = series.position, replaced[1].detail
-        return sensor
+        return held.sensors.add(key, sender, since_ms)
+
+    def _advise_predecessor(self, sensor: Sensor, event: Event) -> None:
+        held = self.series
+        if sensor.sender.under(event.mappings).is_own is None and (found := held.sensors.advisor.predecessor(sensor)):
+            for series in held.by_sensor.get(found[0][1:3], {}).values():
+                series.advice = series.position, found[1].detail
+
+    def _note_mixes(self, series: Series, reports: Sequence[Report] | None = None) -> None:
+        """Give a series its sensor's doubts. The `reports` are the advisor's on the message that it gets next."""
+        mixes = self.series.sensors.mixes_of(series.sensor, series.name) if series.sensor else []
+        turns = [
+            one for one in reports or () if isinstance(one, Turn) and (series.name in one.fields or not series.name)
+        ]
+        if mixes or turns or (series.mixing and reports is None):
+            series.mixing = series.mixing or Mixing()
+            if reports is not None:
+                series.mixing.take(turns, series.arrived_ms)
+            series.mixing.use(mixes, series.episodes)
+        else:
+            series.mixing = None
 
     def _meet(
         self, event: Event, found: PayloadValues, sensor: Sensor, name: str, memory: dict[str, RuleMemory] | None = None
@@ -350,6 +376,7 @@ class SiteWatch:
         rules = self.rules_of(sensor.sender.topic if sensor else series.topic)
         if sensor:
             self._name(series, sensor)
+        self._note_mixes(series)
         series.plan, series.wake_ms = rules.plan(series.name, sensor), inf
         is_kept = series.is_left_out or (is_edit and any(one.raised_ms for one in series.all_episodes()))
         series.is_left_out = is_kept and not series.plan.is_used

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache, partial
-from itertools import compress
+from itertools import compress, pairwise
 from typing import Final
 
 from tidegate.errors import ConfigError
@@ -138,7 +138,7 @@ class ValueRows(_Rows):
         self._chunk = ValueChunk()
         self._count = 0
         """The rows before the current chunk."""
-        self._counters: dict[tuple[object, ...], list[tuple[int, int, int, float, Meaning]]] = {}
+        self._counters: dict[tuple[object, ...], tuple[Sensor, str, list[tuple[int, int, int, float, Meaning]]]] = {}
         """The samples of each counter: their time, their event's receive time, their row, number and meaning."""
 
     def add(self, event: Event) -> int:
@@ -221,15 +221,17 @@ class ValueRows(_Rows):
             key = sensor.edge, event.stream, node_topic(sensor.sender.topic), sensor.label, value.name, value.unit
             row = self._count + len(self._chunk.names)
             sample = value.time_ms, event.receive_time_ms or 0, row, value.number, value.meaning
-            self._counters.setdefault(key, []).append(sample)
+            self._counters.setdefault(key, (sensor, value.name, []))[2].append(sample)
 
     def increases(self) -> dict[int, float | None]:
         """Return by row how much a counter has grown since its last trusted total."""
         found: dict[int, float | None] = {}
-        for samples in self._counters.values():
+        for sensor, name, samples in self._counters.values():
             samples.sort()
             steps = steps_of((time_ms, number, counter_of(meaning)) for time_ms, _, _, number, meaning in samples)
             found |= {sample[2]: step.increase for sample, step in zip(samples, steps, strict=True)}
+            for mix in self._sensors.mixes_of(sensor, name):
+                found |= {last[2]: None for first, last in pairwise(samples) if mix.is_in(first[0], last[0])}
         return found
 
 

@@ -37,6 +37,7 @@ from tidegate_sinks.postgres.values.deferral import defer_withheld
 from tidegate_sinks.postgres.values.earlier_values import DELETE_OLD_MAPPINGS
 from tidegate_sinks.postgres.values.hosts import DELETE_UNUSED_HISTORIES
 from tidegate_sinks.postgres.values.increases import count_queued
+from tidegate_sinks.postgres.values.mixes import HAS_MIXES, settle_mixes
 from tidegate_sinks.postgres.values.packing import Packing
 from tidegate_sinks.postgres.values.problems import expire_problems
 from tidegate_sinks.postgres.values.spans import DESCRIBE_GAPS, close_hours, copy_gaps
@@ -148,6 +149,7 @@ class Upkeep:
             if (began_s := time.monotonic()) < full_round_s:
                 await self._attempt(self._add_values)
                 await self._attempt(self._follow_gaps)
+                await self._attempt(partial(self._settle_doubts, only_open=True), "settle_doubts")
                 await self._count(_COUNTING_S)
             elif await self.run_once(summarizes=summarizes, counting_s=_COUNTING_S):
                 ended_s, summarizes = time.monotonic(), True
@@ -162,7 +164,7 @@ class Upkeep:
         self._pending_after = _START
         steps = [self._restrict_functions, self._set_replica_identities, self._add_values]
         steps.append(self._summarize if summarizes else self._follow_gaps)
-        for step in (*steps, self._replace_views, self._review_problems):
+        for step in (*steps, self._replace_views, self._settle_doubts, self._review_problems):
             await self._attempt(step)
         await self._count(counting_s)
         for name in retention_days_of(self._settings):
@@ -329,6 +331,15 @@ class Upkeep:
                 self._has_left_out = True
 
     # --- problems
+
+    async def _settle_doubts(self, connection: Connection, *, only_open: bool = False) -> None:
+        """A mapping also settles the doubt about a topic that sends nothing."""
+        async with transaction(connection):
+            if not await fetch(connection, self._statement(HAS_MIXES), only_open):
+                return
+        await self._refresh_mappings()
+        async with turn(connection, self._schema):
+            await settle_mixes(connection, self._schema, self._mappings)
 
     async def _review_problems(self, connection: Connection) -> None:
         async with turn(connection, self._schema):

@@ -25,7 +25,7 @@ from tidegate_values.payloads.model import Elements, Source
 from tidegate_values.payloads.scalars import is_word
 from tidegate_values.quality import Past, changes_nothing, has_numbers, is_plain, judge
 from tidegate_values.sensors import Doubt
-from tidegate_values.sensors.advisor import Advisor
+from tidegate_values.sensors.advisor import Advisor, Report
 from tidegate_values.sensors.pasts import key_of
 from tidegate_values.sensors.sender import Sender, Sensor, runs_of
 from tidegate_wire.fleet_size import SITES_MAX
@@ -295,7 +295,7 @@ class ValueEncoder:
         """A row with the time and id of each Sparkplug B event."""
         self.remarkable: list[tuple[Event, tuple[Problem, ...], bool]] = []
         """The events with problems or a mapping, each with its problems and whether it is mapped."""
-        self.advice: list[tuple[Event, Doubt]] = []
+        self.advice: list[tuple[Event, Report]] = []
         self._unadvised: list[tuple[Sent, Event, PayloadValues, tuple[int, int]]] = []
         """The advisor gets these events only after it has seen the series of their topics."""
         self._by_hour: defaultdict[int, list[Series]] = defaultdict(list)
@@ -354,7 +354,7 @@ class ValueEncoder:
         ids = {hour: {one.known.id for one in some if one.known} for hour, some in self._by_hour.items()}
         return [pair for hour in sorted(ids) for pair in zip(sorted(ids[hour]), repeat(hour))]
 
-    def all_advice(self) -> list[tuple[Event, Doubt]]:
+    def all_advice(self) -> list[tuple[Event, Report]]:
         """Return the doubts, once the series are admitted. Of a topic's doubts of one kind, the last counts."""
         for sent, event, read, at in sorted(self._unadvised, key=itemgetter(3)):
             self.advice += [(event, one) for one in self._advisor.note(sent.sensor, event, read, at)]

@@ -85,6 +85,8 @@ def plot_lines(
 
 def summary(track: Track, unit: str = "") -> str:
     """Return the figures of a track for its legend, or an empty text if it has no values. It is safe to draw."""
+    if track.is_mixed:
+        return "no figures, because it seems to mix several sensors"
     if track.periods:
         return f"state, last {value_text(track.periods[-1].word)}"
     if not track.points:

@@ -18,6 +18,8 @@ from tidegate_values.holding import MEASUREMENT_MS, field_hold_ms
 from tidegate_values.mapping_fields import Kind
 from tidegate_values.payloads import Value
 from tidegate_values.quality import Past, judge
+from tidegate_values.sensors import Sensors
+from tidegate_values.sensors.doubts import Mix
 from tidegate_values.sensors.sender import ANY_TOPIC
 
 SLOTS_MAX: Final = 600
@@ -59,6 +61,8 @@ class Track:
     periods: Sequence[Period] = ()
     uncounted: int = 0
     """How many steps of a counter the increase leaves out, because they are implausible or unexplained."""
+    is_mixed: bool = False
+    """Whether the values may be from several sensors. Then the track has only the readings, and no figures."""
 
 
 @dataclass(slots=True)
@@ -115,6 +119,8 @@ class SensorSeries:
         self._widths_ms = list(slot_widths_ms)
         self._oldest: int | None = None
         self._newest: int | None = None
+        self.identities = Sensors()
+        self._mixes: Sequence[Mix] = ()
         self._past: Past = None
         self._steps = CounterSteps()
 
@@ -137,6 +143,8 @@ class SensorSeries:
         found = read_history(event)
         for value in found.values:
             if value.name == key.field and SensorKey.of(event, found, value)._replace(unit=key.unit) == key:
+                sensor = self.identities.identify(event, found, value.device, value.time_ms)
+                self._mixes = self.identities.mixes_of(sensor, key.field)
                 judged, self._past = judge(value, self._past)
                 if (value.unit or "") == key.unit:
                     yield Arrival.of(event).time_ms if value.time_ms == event.receive_time_ms else value.time_ms, judged
@@ -170,6 +178,9 @@ class SensorSeries:
 
     def track(self, begin_ms: int | None = None, known_to_ms: int = 0) -> Track:
         """Return what to draw from a time on. The last state is known to hold up to `known_to_ms`."""
+        times_ms = [slot.last_ms for _, slot in self._kept(begin_ms)] if self._mixes else []
+        if times_ms and any(one.is_in(times_ms[0] - self._widths_ms[0], times_ms[-1]) for one in self._mixes):
+            return Track(points=self.points(begin_ms), is_mixed=True)
         if self.kind == "state":
             return Track("state", periods=list(self._periods(begin_ms, known_to_ms)))
         return self._increase(begin_ms) if self.kind == "counter" else Track(points=self.points(begin_ms))

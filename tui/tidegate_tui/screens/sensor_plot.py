@@ -24,6 +24,7 @@ from tidegate_tui.symbols import Tone, tone_style
 from tidegate_tui.text import Line, Piece, TextRole, cut_line, safe_text
 from tidegate_tui.widgets.text_view import LinesView
 from tidegate_values.event import Event
+from tidegate_values.sensors.doubts import Mix
 from tidegate_wire.errors import TidegateError
 
 RANGES_S: Final = (60, 300, 900, 3_600, 6 * 3_600, 86_400, 7 * 86_400, 30 * 86_400)
@@ -62,9 +63,9 @@ class SensorPlotScreen(MonitorScreen):
         Binding("c", "copy", "Copy", show=False),
     ]
 
-    def __init__(self, context: MonitorContext, sensors: Sequence[Sensor]) -> None:
+    def __init__(self, context: MonitorContext, sensors: Sequence[Sensor], mixes: Sequence[Mix] = ()) -> None:
         super().__init__(context)
-        self._sensors = sensors
+        self._sensors, self._mixes = sensors, mixes
         self._own_scales = False
         self._error = ""
         self._range = self._new_range(FIRST_RANGE_S)
@@ -125,7 +126,10 @@ class SensorPlotScreen(MonitorScreen):
         return Export(name="plot", columns=_EXPORTED, rows=rows)
 
     def _new_range(self, range_s: int) -> RangeSeries:
-        return RangeSeries([one.key for one in self._sensors], 1000 * range_s, [one.kind for one in self._sensors])
+        new = RangeSeries([one.key for one in self._sensors], 1000 * range_s, [one.kind for one in self._sensors])
+        for series in new.series:  # a short range may lack the evidence
+            series.identities.revise(self._mixes)
+        return new
 
     def _read_range(self, range_s: int) -> None:
         self.workers.cancel_group(self, "plot")

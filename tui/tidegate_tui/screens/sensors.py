@@ -227,7 +227,7 @@ class SensorsScreen(TableScreen):
         if not sensors and (selected := self._selected_for_a_plot()) is not None:
             sensors = [selected]
         if sensors:
-            self.app.push_screen(SensorPlotScreen(self.context, sensors))
+            self.app.push_screen(SensorPlotScreen(self.context, sensors, self.index.identities.all_mixes()))
 
     def on_live_table_opened(self) -> None:
         """Enter plots too."""

@@ -1,7 +1,7 @@
 """Finds the sensor that a whole payload names."""
 
 import re
-from typing import Any, Final, Literal
+from typing import Any, Final
 
 from tidegate_values.mappings import HARDWARE_ADDRESS
 from tidegate_values.payloads.identity import (
@@ -23,14 +23,12 @@ from tidegate_values.payloads.scalars import number_of, time_ms_of
 _REMEMBERED_SOURCES_MAX: Final = 20_000
 _REMEMBERED_KEYS_MAX: Final = 64
 _PERIOD_MS_MAX: Final = 400 * 86_400_000
-_KINDS_OF_MESSAGE: Final = ("type", "kind", "source", "topic", "group", "model")
+KINDS_OF_MESSAGE: Final = ("type", "kind", "source", "topic", "group", "model")
 _LOOSE_DEVICES: Final = frozenset({"device", "dev", "devicename", "devname", "thing"})
 """Such a key may also name the hub or the receiver."""
-_CIRCUMSTANCES: Final = frozenset({"gateway", "gw", "receiver", "cell", "wifi", "network", "ap", "scene", "effect"})
+CIRCUMSTANCES: Final = frozenset({"gateway", "gw", "receiver", "cell", "wifi", "network", "ap", "scene", "effect"})
 """Their ids keep returning, although the sensor stays the same."""
 _DIGIT: Final = re.compile("[0-9]")
-
-Role = Literal["id", "place", "sensor", "unknown"]
 
 _sources: Final[dict[tuple[Layout, object, object], tuple[Source, str]]] = {}
 
@@ -74,7 +72,7 @@ def _source_and_doubt(members: dict[str, Any], layout: Layout) -> tuple[Source, 
             is_radio_id = not is_settled and (key == "model" or (key == "channel" and "model" in parts))
             if has_value or is_radio_id or HARDWARE_ADDRESS.fullmatch(text):
                 parts[key] = text
-            elif not spelling_of(key).endswith(_KINDS_OF_MESSAGE) and not _is_state(text):
+            elif not spelling_of(key).endswith(KINDS_OF_MESSAGE) and not _is_state(text):
                 doubts[key] = text
     for key in layout.names:
         if text := name_in(members, key, has_value=has_value):
@@ -96,25 +94,6 @@ def enveloped_source(members: dict[str, Any]) -> Source:
     parts = sensor_parts(inner, layout, 0, has_value=False)
     parts = {key: text for key, text in parts.items() if key in layout.devices or is_sensor_key(key)}
     return _source_of(parts, inner, layout, keys[0], are_ids=bool(layout.values))
-
-
-def naming_role(path: tuple[str, ...]) -> Role | None:
-    """Return how the field at a path may name a sensor, if neither the source nor the payload's `doubt` covers it.
-
-    The fields of a list's elements, of a receiver and of a network name none.
-    """
-    key, layout, outer = path[-1], LAYOUTS[path[-1:]], [spelling_of(key) for key in path[:-1]]
-    if not _CIRCUMSTANCES.isdisjoint({*outer, *layout.guessed.values(), spelling_of(key)}) or key.lower() == "n":
-        return None
-    if any(one.isdecimal() or is_gateways(one) for one in (*outer, key)):
-        return None
-    if layout.sensors and not key.lower().endswith(("id", "name")) and not outer:
-        return "sensor"
-    if layout.devices or layout.names or layout.sensors:
-        return "id" if outer else None
-    if layout.places:
-        return "place" if outer and not layout.weak_places and spelling_of(key) not in _KINDS_OF_MESSAGE else None
-    return "unknown" if layout.unknown_in({key: None}) else None
 
 
 def declared_part(key: object, raw: object) -> str:
@@ -159,7 +138,7 @@ def _take_guesses(parts: dict[str, str], layout: Layout) -> dict[str, str]:
     return {
         key: text
         for key, text in taken.items()
-        if key.lower().endswith("id") and layout.guessed.get(key, "gateway") not in _CIRCUMSTANCES
+        if key.lower().endswith("id") and layout.guessed.get(key, "gateway") not in CIRCUMSTANCES
     }
 
 

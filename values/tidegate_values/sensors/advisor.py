@@ -1,4 +1,4 @@
-"""Watches the events for sensors that look wrongly split or joined. It only reports, so it may guess and forget.
+"""Watches the events for sensors that look wrongly split or joined. It moves no value, so it may guess and forget.
 
 Each name, such as a client id, has a span from its first event to its last. Two names *alternate* if their spans
 overlap, and otherwise one *follows* the other. So neither a replay nor the order of partitions changes a report.
@@ -6,37 +6,30 @@ overlap, and otherwise one *follows* the other. So neither a replay nor the orde
 
 import re
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, field, replace
-from functools import lru_cache
+from dataclasses import dataclass, replace
+from operator import itemgetter
 from typing import Final
 
 from tidegate_values.event import Event
-from tidegate_values.mappings import TopicMapping
+from tidegate_values.payloads.flat import FlatValues
 from tidegate_values.payloads.keys import LAYOUTS
 from tidegate_values.payloads.meanings import InvalidValue
-from tidegate_values.payloads.model import NO_SOURCE, WHOLE_PAYLOAD, PayloadValues, Source
+from tidegate_values.payloads.model import NO_SOURCE, PayloadValues, Source
 from tidegate_values.payloads.scalars import number_of
-from tidegate_values.payloads.source import Role, naming_role
 from tidegate_values.sensors import doubts
-from tidegate_values.sensors.doubts import Doubt, Path
+from tidegate_values.sensors.doubts import Doubt, Mix, Turn
+from tidegate_values.sensors.joined import shortened
 from tidegate_values.sensors.sender import Sender, Sensor, node_topic
+from tidegate_values.sensors.turns import VALUES_MAX, Position, Turns, put
 
-Position = tuple[int, int]
-"""An event's receive time in ms, and its sequence."""
+Report = Doubt | Mix | Turn
 
 _NAMES_CHARS_MAX: Final = 2_048
-_FIELDS_MAX: Final = 10_000
-_CHANGES_MAX: Final = 100
-"""How many changes of a doubtful field are remembered. A counter that wraps after 64 or more never fits twice."""
+_FIELDS_MAX: Final = 50
 _EARLIER: Final = (-1, 0)
 """The position of whatever a reader has stored before it started."""
-_DOUBTED_KEY: Final = re.compile(r"(?:^|,)([^,=]+)=")
 _DIGIT_OR_TAG: Final = re.compile("[0-9=]")
-_ID_CHARS_MIN: Final = 12
-_HEXADECIMAL_ID: Final = re.compile(r"(?:0x)?(?=[0-9:-]*+[a-f])(?:[0-9a-f]{2}[:-]?){6,8}\Z", re.IGNORECASE)
-"""A chip's address, such as that of a 1-Wire probe."""
-_SMALL_IDS: Final = range(1, 248)
-"""The addresses of a bus. A larger number under a key such as `sensor` is its reading, and 0 may mean off."""
+_NAME: Final = itemgetter(0)
 
 
 @dataclass(slots=True)
@@ -46,8 +39,8 @@ class _Seen:
     sensor: Sensor
     first: Position
     last: Position
-    field: str = ""
-    """One of its fields with a number, if any is known."""
+    fields: tuple[str, ...] = ()
+    """The last of its fields with a number, if any are known."""
     source: Source = NO_SOURCE
     is_stored: bool = False
     """Whether the reader had it before it started, so that it follows nothing."""
@@ -86,27 +79,6 @@ class _Names:
         return self.news > 2 * self.repeats + 2
 
 
-@dataclass(slots=True)
-class _Changes:
-    """The recent contents of a field that either counts messages or names sensors.
-
-    A counter moves on, and a sensor's id returns. One retransmission or one restart of a counter is not enough.
-    """
-
-    recent: list[int] = field(default_factory=list)
-    last: Position = (-1, -1)
-
-    def has_returned(self, text: str, at: Position) -> bool:
-        """Take an event, and return whether the contents have each come twice on average, as in A, B, A, B."""
-        recent, key = self.recent, hash(text)
-        if (recent and recent[-1] == key) or (at < self.last and at[1] <= self.last[1]):
-            return False
-        is_known, self.last = key in recent, at
-        recent.append(key)
-        del recent[:-_CHANGES_MAX]
-        return is_known and len(recent) >= 2 * len(set(recent))
-
-
 class Advisor:
     """Gives one reader's advice, in bounded memory."""
 
@@ -119,7 +91,7 @@ class Advisor:
         self._seen: dict[tuple[tuple[str, ...], str], _Seen] = {}
         self._places: dict[Sender, tuple[object, list[tuple[_Names, _Seen]]]] = {}
         """For each sender on a shared topic: the mappings under which it was compared, and its place in each group."""
-        self._changes: dict[int, _Changes] = {}
+        self.turns = Turns(lambda: self.size_max)
 
     def knows(self, edge: str, topic: str) -> bool:
         """Whether it has had an event of this topic, or its stored sensors."""
@@ -139,21 +111,19 @@ class Advisor:
                     names.news = names.streak = 0
                     names.previous = None
 
-    def note(self, sensor: Sensor, event: Event, found: PayloadValues, at: Position) -> Sequence[Doubt]:
+    def note(self, sensor: Sensor, event: Event, found: PayloadValues, at: Position) -> Sequence[Report]:
         """Take an event of a sensor, and return what there is to report."""
         sender = sensor.sender
-        reports: Sequence[Doubt] = ()
+        names = tuple(found.members if isinstance(found, FlatValues) else map(_NAME, found.values))[:VALUES_MAX]
+        reports: Sequence[Report] = self.turns.note(sensor, event, found, names, at)
         only = self._only.get(sender[:2])
         if only is not None and only.sensor.sender == sender:
             only.last = at
             if only.first is _EARLIER:
                 only.first = at
         elif not self._repeat(sensor, event, at):
-            reports = tuple(self._compare(sensor, event, found, at))
-        for name, raw in found.raw_items():
-            if _NOTABLE[name] or (raw.__class__ is str and len(raw) >= _ID_CHARS_MIN and _HEXADECIMAL_ID.match(raw)):
-                return [*reports, *self._check_payload(sensor, event, found, at)]
-        if found.doubt or found.guessed_quality or (found.is_mapped and sensor.is_named):
+            reports = *reports, *self._compare(sensor, event, found, names, at)
+        if found.guessed_quality or "," in "".join(names):
             return [*reports, *self._check_payload(sensor, event, found, at)]
         return reports
 
@@ -176,9 +146,11 @@ class Advisor:
                 return False
         return True
 
-    def _compare(self, sensor: Sensor, event: Event, found: PayloadValues, at: Position) -> Iterator[Doubt]:
+    def _compare(
+        self, sensor: Sensor, event: Event, found: PayloadValues, sent: tuple[str, ...], at: Position
+    ) -> Iterator[Report]:
         key, fields = sensor.sender[:2], [value.name for value in found.values if value.number is not None]
-        seen = _Seen(sensor, at, at, fields[-1] if fields else "", found.source_fields)
+        seen = _Seen(sensor, at, at, tuple(fields[-_FIELDS_MAX:]), found.source_fields)
         if not found.values or event.is_will or sum(map(len, (*sensor.sender[1:3], found.source))) > _NAMES_CHARS_MAX:
             return
         if key not in self._only:
@@ -189,15 +161,35 @@ class Advisor:
         clients, sources = _groups_of(sensor)
         places = []
         if sensor.sender.is_own is None:
+            before = (names := self._groups.get(clients[0])) and names.current
             places.append((names := self._add(*clients, seen), names.current))
             names.is_reported = False
-            if names.previous and not (mapping and mapping.settles_clients):
-                yield from _about_clients(names, names.previous.sensor, sensor, at)
+            if (previous := names.previous) and not (mapping and mapping.settles_clients):
+                if previous.sensor.parts != sensor.parts and sensor.parts[0]:  # a mapping may have joined them since
+                    yield from _about_clients(names, previous.sensor, sensor, at)
+                elif not sensor.is_named:
+                    yield from self._about_one_device(names, previous, found, sent, has_changed=previous is before)
         if fields and not (sensor.is_named or (mapping and mapping.source)):
             places.append((names := self._add(*sources, seen), names.current))
             if names.previous:
                 yield from _about_sources(names, names.previous, fields, at)
         put(self._places, sensor.sender, (event.mappings, places), self.size_max)
+
+    def _about_one_device(
+        self, names: _Names, previous: _Seen, found: PayloadValues, sent: tuple[str, ...], *, has_changed: bool
+    ) -> Iterator[Report]:
+        """One message from another client is a test, and one return is the sensor after that test."""
+        seen, earlier = names.current, previous.sensor.sender
+        names.is_reported = names.streak < 0
+        if has_changed:
+            ids = shortened(seen.sensor.sender.device), shortened(earlier.device)
+            yield Turn(sent, *ids, is_known=names.streak <= -2, is_likely=names.is_reported)
+        if has_changed and seen.first == seen.last:
+            yield from self.turns.note_connection(seen.sensor, found, sent)
+        if names.streak <= -2:
+            is_known = 0 < len(previous.fields) < _FIELDS_MAX
+            if shared := tuple(one for one in sent if not is_known or one in previous.fields or one not in seen.fields):
+                yield doubts.about_alternating_ids(earlier, seen.sensor.sender, found.source_fields, shared)
 
     def _share(self, key: tuple[str, str]) -> None:
         """Give a topic's only sender its place among the others."""
@@ -216,6 +208,7 @@ class Advisor:
             is_new, is_counted = False, not seen.first <= new.last <= seen.last
             seen.first = new.first if seen.first is _EARLIER else min(seen.first, new.first)
             seen.sensor, seen.last = new.sensor, max(seen.last, new.last)
+            seen.fields = tuple(dict.fromkeys(seen.fields + new.fields))[-_FIELDS_MAX:]
         if (names := self._groups.get(group)) is None:
             put(self._groups, group, names := _Names(seen), self.size_max)
             return names
@@ -234,25 +227,12 @@ class Advisor:
         sender, mapping = sensor.sender, event.mapping
         if found.guessed_quality and (name := _blanked_field(found)):
             yield doubts.about_quality(sender, found.guessed_quality, name)
-        if sensor.is_named:
-            is_bare = any(value.name == WHOLE_PAYLOAD for value in found.values)
-            if is_bare and self._has_returned(sensor, (), event.topic, at):
-                yield doubts.about_topics(sender, sensor.device)
-            return
-        for text, paths in _possible_names(found, mapping):
-            if self._has_returned(sensor, paths, text, at):
-                yield doubts.about_field(sender, found.source_fields, text, paths)
         name = next((value.name for value in found.values if "," in value.name), "")  # several fields name its record
-        if name and not (mapping and (mapping.name or not mapping.guess)):
+        if name and not (sensor.is_named or (mapping and (mapping.name or mapping.guess is False))):
             names = self._add(("records", *sensor.key), name.rpartition("/")[0] or name, _Seen(sensor, at, at))
             if names.are_ever_new or names.is_reported:
                 names.is_reported = names.are_ever_new
                 yield doubts.about_new_records(sender, name) if names.is_reported else doubts.RECORDS_RETURN
-
-    def _has_returned(self, sensor: Sensor, paths: tuple[Path, ...], text: str, at: Position) -> bool:
-        if (changes := self._changes.get(key := hash((sensor.key, paths)))) is None:
-            put(self._changes, key, changes := _Changes(), min(self.size_max, _FIELDS_MAX))
-        return changes.has_returned(text, at)
 
 
 def _groups_of(sensor: Sensor) -> tuple[tuple[tuple[str, ...], str], ...]:
@@ -263,12 +243,7 @@ def _groups_of(sensor: Sensor) -> tuple[tuple[tuple[str, ...], str], ...]:
 
 
 def _about_clients(names: _Names, earlier: Sensor, sensor: Sensor, at: Position) -> Iterator[Doubt]:
-    """One message from another client is a test, and one return is the sensor after that test."""
-    if earlier.parts == sensor.parts or not sensor.parts[0]:  # a mapping may have joined them since
-        names.is_reported = names.streak < 0 and not sensor.is_named
-        if names.is_reported and names.streak <= -2:
-            yield doubts.about_alternating_ids(earlier.sender, sensor.sender)
-    elif names.streak == 2 or (names.streak > 2 and names.current.first == at):
+    if names.streak == 2 or (names.streak > 2 and names.current.first == at):
         if not (earlier.is_named and sensor.is_named):
             yield doubts.about_following_ids(earlier.sender, sensor.sender)
     elif names.streak == -1:
@@ -282,7 +257,7 @@ def _about_sources(names: _Names, earlier: _Seen, fields: Sequence[str], at: Pos
             names.is_reported = False
             yield doubts.SOURCES_RETURN
         return
-    if earlier.sensor.is_named or (earlier.field and earlier.field not in fields):
+    if earlier.sensor.is_named or (earlier.fields and earlier.fields[-1] not in fields):
         return
     senders = earlier.sensor.sender, seen.sensor.sender
     old, new = (set(one.source.split(",")) - {""} for one in senders)
@@ -303,51 +278,7 @@ def _about_sources(names: _Names, earlier: _Seen, fields: Sequence[str], at: Pos
         yield doubts.about_new_sources(senders[1], source, kept)
 
 
-def _possible_names(found: PayloadValues, mapping: TopicMapping | None) -> Iterator[tuple[str, tuple[Path, ...]]]:
-    """Yield the fields that may name a sensor and are not in the source, as a text and with their paths."""
-    if found.doubt:
-        yield found.doubt, tuple((key,) for key in _DOUBTED_KEY.findall(found.doubt))
-    if mapping is not None and (mapping.source or mapping.device or not mapping.guess):
-        return
-    numbers = sum(value.number is not None for value in found.values)
-    for name, number, _, _, raw, _, _ in found.values:
-        if (role := _role_of(name)) is None or numbers <= (number is not None):  # it must stand beside a reading
-            continue
-        if isinstance(raw, str):
-            is_name = role == "id" or (not found.source and (role == "place" or bool(_HEXADECIMAL_ID.match(raw))))
-        else:
-            is_small = raw.__class__ is int and not found.source and raw in _SMALL_IDS
-            is_name = (role == "id" and raw.__class__ is int) or (role in {"place", "sensor"} and is_small)
-        if is_name:
-            yield f"{name}={raw}", (tuple(name.split(".")),)
-
-
-@lru_cache(maxsize=50_000)
-def _role_of(name: str) -> Role | None:
-    """In a record, a field that names it is already in the record's name."""
-    return None if "/" in name else naming_role(tuple(name.split(".")))
-
-
-class _Notable(dict[str, bool]):
-    """Whether a field may name a sensor, or has the name of a record. A dict is faster than a cached function."""
-
-    def __missing__(self, name: str) -> bool:
-        put(self, name, is_notable := "," in name or _role_of(name) not in {None, "unknown"}, 50_000)
-        return is_notable
-
-
-_NOTABLE: Final = _Notable()
-
-
 def _blanked_field(found: PayloadValues) -> str | None:
     blanked = (one for one in found.values if one.quality != "good" and not isinstance(one, InvalidValue))
     key = found.guessed_quality
     return next((one.name for one in blanked if number_of(one.raw) is not None and not one.name.endswith(key)), None)
-
-
-def put[K, V](table: dict[K, V], key: K, value: V, size_max: int) -> None:
-    """Add an entry. A full table forgets its oldest tenth."""
-    if len(table) >= size_max and key not in table:
-        for old in list(table)[: size_max // 10 + 1]:
-            del table[old]
-    table[key] = value

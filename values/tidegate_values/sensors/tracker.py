@@ -8,15 +8,25 @@ from tidegate_values.event import Event, origin_and_position
 from tidegate_values.mappings import LATEST_MS, TopicMappings, mapping_for
 from tidegate_values.payloads import PayloadValues, Value
 from tidegate_values.payloads.clocks import Clocks
-from tidegate_values.sensors.advisor import Advisor, Position, put
-from tidegate_values.sensors.doubts import Doubt, about_joined_ids, about_joined_to_id, about_joined_words
+from tidegate_values.sensors.advisor import Advisor, Report
+from tidegate_values.sensors.doubts import (
+    Doubt,
+    Mix,
+    about_joined_ids,
+    about_joined_to_id,
+    about_joined_words,
+    verdict_on,
+)
 from tidegate_values.sensors.joined import Group, Joined, group_of
 from tidegate_values.sensors.pasts import Pasts
 from tidegate_values.sensors.sender import Sender, Sensor, path_of, runs_of
+from tidegate_values.sensors.turns import VALUES_MAX, Owner, Position, put
 
 DOUBT_MS: Final = 86_400_000
-"""A doubt needs attention for this long after its last cause."""
+"""A doubt needs attention for this long after its last cause, unless it is that of a `Mix`."""
 _DOUBTS_MAX: Final = 1_000
+_MIXES_MAX: Final = 100
+"""Those of one sensor. Beyond this, its id keeps being replaced, and all its values count as mixed."""
 _CACHED_CHARS_MAX: Final = 2_048
 
 
@@ -28,6 +38,8 @@ class Memory:
     only_sources: list[tuple[tuple[str, str], Sender | None]] = field(default_factory=list)
     """What version 0.5.0 has joined, as it stored that. It gave a payload without an id to its topic's only source."""
     doubts: list[tuple[tuple[str, str, str], tuple[Doubt, int]]] = field(default_factory=list)
+    mixes: list[Mix] = field(default_factory=list)
+    steady_ids: list[tuple[Owner, tuple[str, int]]] = field(default_factory=list)
 
 
 class Sensors:
@@ -52,6 +64,8 @@ class Sensors:
         self._only_sources: dict[tuple[str, str], Sender] = {}
         self._doubts: dict[tuple[str, str, str], tuple[Doubt, int]] = {}
         """By edge, topic and kind, each with the receive time of its last cause."""
+        self.mixes: dict[tuple[str, str, str], dict[tuple[str, int], Mix]] = {}
+        """By the key of a sensor: those that no mapping has settled."""
         self._cached: dict[object, Sensor] = {}
         self._clocks = Clocks()
 
@@ -99,10 +113,13 @@ class Sensors:
             put(self._cached, key, sensor, self.advisor.size_max)
         return sensor
 
-    def note(self, sensor: Sensor, event: Event, found: PayloadValues, at: Position) -> None:
-        """Show an event to the advisor."""
-        for doubt in self.advisor.note(sensor, event, found, at):
-            self._report(sensor.sender, doubt, at[0])
+    def note(self, sensor: Sensor, event: Event, found: PayloadValues, at: Position) -> Sequence[Report]:
+        """Show an event to the advisor, and return its reports."""
+        for one in (reports := self.advisor.note(sensor, event, found, at)):
+            if isinstance(one, Doubt):
+                self._report(sensor.sender, one, at[0])
+            elif isinstance(one, Mix):
+                self._keep(sensor, one)
         if found.lag_ms and (problem := self._clocks.note(event, found)):
             self._report(sensor.sender, Doubt("clock", problem.detail), at[0])
         if self._only_sources and sensor.sender.source and not found.source:
@@ -112,6 +129,11 @@ class Sensors:
                 self._report(declared, about_joined_ids(declared, first), at[0])
             if declared.has_words and joined[0].source_of(declared):
                 self._report(declared, about_joined_words(declared, found.source_fields), at[0])
+        return reports
+
+    def mixes_of(self, sensor: Sensor, name: str) -> list[Mix]:
+        """Return the unsettled doubts that say that a sensor's field holds several. No name stands for any field."""
+        return [one for one in self.mixes.get(sensor.key, {}).values() if not name or name in one.fields]
 
     def sensor_of(self, sender: Sender, time_ms: int = LATEST_MS) -> Sensor:
         """Return the sensor of a sender under the latest mappings. The default time is after all dates in them."""
@@ -126,14 +148,12 @@ class Sensors:
 
     def doubts(self, now_ms: int | None = None) -> list[tuple[str, str, Doubt]]:
         """Return the edge and topic of each doubt that needs attention. With a time, only those of the day before."""
-        return [
-            (edge, topic, doubt)
-            for (edge, topic, _), (doubt, time_ms) in sorted(self._doubts.copy().items())
-            if now_ms is None or now_ms - time_ms < DOUBT_MS
-        ]
+        found = {key: one for key, (one, ms) in self._doubts.copy().items() if now_ms is None or now_ms - ms < DOUBT_MS}
+        found |= {(*one.sender[:2], one.doubt.kind): one.doubt for one in self.all_mixes()}
+        return [(edge, topic, doubt) for (edge, topic, _), doubt in sorted(found.items())]
 
     def use(self, mappings: TopicMappings | None) -> None:
-        """Take the gateway's mappings without an event. A doubt ends when the mapping of its topic changes."""
+        """Take the gateway's mappings without an event. Mere advice ends when the mapping of its topic changes."""
         before, self._mappings = self._mappings, mappings
         if before != mappings:
             self._doubts = {
@@ -146,20 +166,38 @@ class Sensors:
     def memory(self) -> Memory:
         """Return what `recall` takes."""
         histories = [(group, stored) for group, (_, stored) in self._joined.items()]
-        return Memory(histories, [*self._only_sources.items()], [*self._doubts.items()])
+        steady = [*self.advisor.turns.steady.items()]
+        return Memory(histories, [*self._only_sources.items()], [*self._doubts.items()], self.all_mixes(), steady)
 
     def recall(self, memory: Memory, senders: Iterable[Sender]) -> None:
         """Add what is not known yet. `senders` are those of the reader's own series, the newest last."""
         self._joined |= {group: (joined, one) for group, one in memory.histories if (joined := Joined.read(one))}
         self._only_sources |= {key: one for key, one in memory.only_sources if one}
         self._doubts = dict(memory.doubts) | self._doubts
-        self.revise()
+        self.advisor.turns.recall(memory.steady_ids)
+        self.revise(memory.mixes)
         self.advisor.recall([self.sensor_of(one) for one in senders if not self.advisor.knows(*one[:2])])
 
-    def revise(self) -> None:
-        """Empty the cache, because a sender may now be another sensor."""
+    def revise(self, more: Iterable[Mix] = ()) -> None:
+        """Empty the cache, because a sender may now be another sensor. End the doubts that the mappings settle."""
         self.revision += 1
         self._cached.clear()
+        mixes, self.mixes = [*more, *self.all_mixes()], {}
+        for one in mixes:
+            self._keep(self.sensor_of(one.sender), one)
+
+    def all_mixes(self) -> list[Mix]:
+        """Return the unsettled doubts that say that a sensor holds several."""
+        return [one for own in self.mixes.copy().values() for one in own.copy().values()]
+
+    def _keep(self, sensor: Sensor, mix: Mix) -> None:
+        if verdict_on(mix.place, mix.known, mapping_for(mix.sender.topic, self._mappings)) == "open":
+            put(self.mixes, sensor.key, own := self.mixes.get(sensor.key, {}), self.advisor.size_max)
+            if len(own) >= _MIXES_MAX:
+                mix = Mix(*mix[:5])
+            earlier = own.get(key := (mix.place, mix.since_ms), mix)
+            fields = tuple(dict.fromkeys(earlier.fields + mix.fields))[: 2 * VALUES_MAX]
+            put(own, key, mix._replace(fields=fields), 2 * _MIXES_MAX)
 
     def _report(self, sender: Sender, doubt: Doubt, time_ms: int) -> None:
         key = sender.edge, sender.topic, doubt.kind

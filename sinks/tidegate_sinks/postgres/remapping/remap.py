@@ -38,6 +38,7 @@ from tidegate_sinks.postgres.turns import TAKE_ALL_TURNS
 from tidegate_sinks.postgres.value_rows import SENT_COLUMNS
 from tidegate_sinks.postgres.values import summaries
 from tidegate_sinks.postgres.values.changes import open_hours
+from tidegate_sinks.postgres.values.mixes import release_remapped, settle_mixes
 from tidegate_sinks.postgres.values.problems import SERIES, clear_problems, mixed_topics
 from tidegate_sinks.postgres.values.value_writer import ValueWriter
 from tidegate_values.mappings import TopicMappings
@@ -132,15 +133,17 @@ async def replace_values(
             counts.series_removed += second.series_removed
             counts.is_limited = second.is_limited
         if lease is not None:
-            await _note_finished(connection, schema, selection)
+            await _note_finished(connection, schema, selection, mappings)
         return counts
 
 
-async def _note_finished(connection: Connection, schema: Schema, selection: Selection) -> None:
+async def _note_finished(connection: Connection, schema: Schema, selection: Selection, mappings: TopicMappings) -> None:
     """A remap can do no more for a mixed topic whose events are all deleted, so that report ends too."""
     async with transaction(connection):
         selected = [pair for pair in await mixed_topics(connection, schema) if selection.has(*pair)]
         await clear_problems(connection, schema, selected, of_history=True)
+        await settle_mixes(connection, schema, mappings)
+        await release_remapped(connection, schema, selection.has)
         is_all = not (selection.topics or selection.sites)
         await connection.execute(schema.statement(NOTE_FINISHED), [str(selection), is_all])
 

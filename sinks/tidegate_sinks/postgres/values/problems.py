@@ -3,6 +3,7 @@
 There is one row for each edge, topic and kind, so random client ids don't multiply the rows. A row stops needing
 attention a day after it last recurred, or as soon as its cause has ended: the topic's events are read cleanly under
 another mapping, or the limits on series have changed. Mixed history needs attention until it is remapped.
+The module `mixes` keeps the doubts that withhold numbers, and the view of problems shows them too.
 
 Each function runs in the caller's transaction.
 """
@@ -20,7 +21,7 @@ from tidegate_sinks.postgres.lease import READ_UNFINISHED
 from tidegate_sinks.postgres.partitions.catalog import advice_on_publications
 from tidegate_sinks.postgres.rows import as_lists, storable_text
 from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_sinks.postgres.tables.definitions import NEEDS_ATTENTION
+from tidegate_sinks.postgres.tables.definitions import NEEDS_ATTENTION, PROBLEMS
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.value_rows import digest, received_ms
 from tidegate_values.mappings import TopicMapping
@@ -87,7 +88,7 @@ _CLEAR: Final = f"""
     AND kind <> '{SHARED}' AND (kind = '{MIXED}') = $3::boolean
 """
 _READ_NOTICES: Final = f"""
-    SELECT kind, edge, topic, detail FROM {{findings}} WHERE {NEEDS_ATTENTION}
+    SELECT kind, edge, topic, detail FROM ({PROBLEMS}) AS problems WHERE needs_attention
     ORDER BY kind = '{SERIES}' DESC, count DESC, edge, topic, kind LIMIT {NOTICES_MAX}
 """
 

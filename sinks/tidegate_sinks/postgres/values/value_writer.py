@@ -34,11 +34,13 @@ from tidegate_sinks.postgres.values.changes import COUNT_RETRIED, HOUR_NUMBER, H
 from tidegate_sinks.postgres.values.earlier_values import read_otherwise, remember_mappings
 from tidegate_sinks.postgres.values.holds import store_holds
 from tidegate_sinks.postgres.values.kinds import store_kinds
+from tidegate_sinks.postgres.values.mixes import recall_ids, store_ids, store_mixes
 from tidegate_sinks.postgres.values.pasts import answer
 from tidegate_sinks.postgres.values.problems import Findings
 from tidegate_sinks.postgres.values.series import SeriesCatalog
 from tidegate_sinks.postgres.values.summaries import mark_parallel
 from tidegate_values.payloads.clocks import Clocks
+from tidegate_values.sensors import Doubt
 from tidegate_values.sensors.advisor import Advisor
 
 _CHUNK_VALUES: Final = 600
@@ -186,6 +188,7 @@ class ValueWriter:
         encoder.add_answered()
         if encoder.ready:
             await self._copy_while_encoding(connection, encoder.ready, iter(()))
+        await recall_ids(connection, self._schema, encoder.series, self._advisor)
         findings = Findings()
         await self._catalog.admit(connection, encoder.series, findings)
         return _Admitted(encoder, findings)
@@ -260,8 +263,11 @@ class ValueWriter:
         await self._store_times(connection, encoder)
         for event, problems, is_mapped in encoder.remarkable:
             findings.add_payload(event, problems, is_mapped=is_mapped)
-        for event, doubt in encoder.all_advice():
-            findings.add(event, doubt.kind, doubt.detail, [received_ms(event)], needs_attention=doubt.needs_attention)
+        for event, one in (advice := encoder.all_advice()):
+            if isinstance(one, Doubt):
+                findings.add(event, one.kind, one.detail, [received_ms(event)], needs_attention=one.needs_attention)
+        await store_mixes(connection, self._schema, encoder.series, advice)
+        await store_ids(connection, self._schema, encoder.series, self._advisor)
         await remember_mappings(connection, self._schema, [one[0] for one in encoder.remarkable if one[2]])
         await findings.store(connection, self._schema, self._settings, may_repeat=may_repeat)
 

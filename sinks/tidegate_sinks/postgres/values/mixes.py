@@ -1,0 +1,115 @@
+"""Stores which series mix sensors, until a mapping or a remap settles that. `tables/mixes.py` has the views' part.
+
+Each function runs in the caller's transaction.
+"""
+
+import json
+from collections import defaultdict
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from tidegate import Event
+from tidegate_sinks.postgres.database import Connection, fetch
+from tidegate_sinks.postgres.rows import as_lists, storable_text
+from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_sinks.postgres.value_rows import Series, digest, received_ms
+from tidegate_values.mapping_fields import ALWAYS_MS
+from tidegate_values.mappings import LATEST_MS, TopicMappings, mapping_for
+from tidegate_values.sensors.advisor import Advisor, Report
+from tidegate_values.sensors.doubts import Mix, verdict_on
+from tidegate_values.sensors.joined import shortened
+
+_SECONDS: Final = {ALWAYS_MS: float("-inf"), LATEST_MS: float("inf")}
+_STORE: Final = """
+    INSERT INTO {mixes} AS old
+    SELECT series, key, to_timestamp(since), to_timestamp(until), 'open', place, known, kind, detail, 1,
+        to_timestamp(received), to_timestamp(received)
+    FROM unnest(
+        $1::bigint[], $2::bigint[], $3::float8[], $4::float8[], $5::float8[], $6::text[], $7::text[], $8::text[],
+        $9::text[]
+    ) AS given (series, key, since, until, received, place, known, kind, detail) ORDER BY 1, 2
+    ON CONFLICT (series, key) DO UPDATE SET until = greatest(old.until, excluded.until), verdict = 'open',
+        detail = excluded.detail, count = old.count + 1, last_time = greatest(old.last_time, excluded.last_time)
+"""
+_READ_VERDICTS: Final = "SELECT DISTINCT topic, place, known, verdict FROM {mixes} JOIN {series} ON id = series"
+HAS_MIXES: Final = "SELECT 1 FROM {mixes} WHERE verdict = 'open' OR NOT $1::boolean LIMIT 1"
+# Every value that was stored before a mapping separated the sensors is from before now.
+_SETTLE: Final = """
+    UPDATE {mixes} SET verdict = $5::text, until = least(until, CASE WHEN $5 IN ('apart', 'past') THEN now() END)
+    WHERE (series, key) IN (
+        SELECT series, key FROM {mixes} AS m JOIN {series} ON id = series
+        WHERE (topic, place, known, verdict) = ($1::text, $2::text, $3::text, $4::text) FOR UPDATE OF m SKIP LOCKED
+    )
+"""
+_READ_SEPARATED: Final = "SELECT series, edge, topic FROM {mixes} JOIN {series} ON id = series WHERE verdict = 'apart'"
+# A remap can't separate an hour whose events the retention has deleted.
+_NARROW: Final = """
+    UPDATE {mixes} AS m SET verdict = 'past', until = least(until, coalesce((
+        SELECT max(hour) + interval '59:59.999' FROM {hours} WHERE series = m.series AND first_received < coalesce(
+            (SELECT least(event_time, receive_time) FROM {events} ORDER BY event_time LIMIT 1), 'infinity'
+        ) AND hour + interval '1 hour' > since
+    ), '-infinity')) WHERE series = ANY($1::bigint[]) AND verdict = 'apart'
+"""
+_DELETE_EMPTY: Final = "DELETE FROM {mixes} WHERE until = '-infinity'"
+_READ_IDS: Final = "SELECT history FROM {histories} WHERE site = ANY($1::bigint[])"
+_STORE_IDS: Final = """
+    INSERT INTO {histories} SELECT * FROM unnest($1::bigint[], $2::bigint[], $3::bigint[], $4::text[]) ORDER BY 1, 2
+    ON CONFLICT (site, key) DO UPDATE SET series = excluded.series, history = excluded.history
+"""
+
+
+async def store_mixes(
+    connection: Connection, schema: Schema, all_series: Iterable[Series], advice: Iterable[tuple[Event, Report]]
+) -> None:
+    """Store the doubts of a statement's events with the series that they concern. Replacements count once an hour."""
+    mixes = {(one.sender, *one[2:]): (event, one) for event, one in advice if isinstance(one, Mix)}
+    ids: defaultdict[object, list[int]] = defaultdict(list)
+    rows: dict[tuple[int, int], tuple[object, ...]] = {}
+    for one in all_series if mixes else ():
+        ids[one.sent.sensor.sender, one.name] += [one.known.id] if one.known else []
+    for event, mix in mixes.values():
+        key = digest(mix.place, str(mix.since_ms // 3_600_000))
+        times_s = [_SECONDS.get(one, one / 1000) for one in (mix.since_ms, mix.until_ms, received_ms(event))]
+        texts = [*map(storable_text, (mix.place, json.dumps(mix.known), mix.doubt.kind, mix.doubt.detail))]
+        rows |= {(one, key): (one, key, *times_s, *texts) for name in mix.fields for one in ids[mix.sender, name]}
+    if rows:
+        await connection.execute(schema.statement(_STORE), as_lists(rows.values()))
+
+
+async def settle_mixes(connection: Connection, schema: Schema, mappings: TopicMappings) -> None:
+    """Apply the gateway's mappings. What no remap can separate stays withheld, unless it is one sensor."""
+    for topic, place, known, stored in await fetch(connection, schema.statement(_READ_VERDICTS)):
+        verdict = verdict_on(place, json.loads(known), mapping_for(topic, mappings))
+        if verdict != stored and (stored != "past" or verdict == "one"):
+            await connection.execute(schema.statement(_SETTLE), [topic, place, known, stored, verdict])
+
+
+async def release_remapped(connection: Connection, schema: Schema, is_selected: Callable[[str, str], bool]) -> None:
+    """Give the periods their numbers back that a remap of the selected sites and topics has separated."""
+    ids = [row[0] for row in await fetch(connection, schema.statement(_READ_SEPARATED)) if is_selected(*row[1:])]
+    await connection.execute(schema.statement(_NARROW), [ids])
+    await connection.execute(schema.statement(_DELETE_EMPTY))
+
+
+async def recall_ids(connection: Connection, schema: Schema, all_series: Iterable[Series], advisor: Advisor) -> None:
+    """Give the advisor the steady ids of the topics that are new to it."""
+    topics = {one.sent.sensor.sender[:2] for one in all_series if not (one.known or one.sent.is_stored)}
+    if keys := [digest(edge, shortened(topic)) for edge, topic in topics if not advisor.knows(edge, topic)]:
+        stored = [json.loads(text) for (text,) in await fetch(connection, schema.statement(_READ_IDS), keys)]
+        advisor.turns.recall((tuple(owner), tuple(steady)) for owner, steady in stored)
+
+
+async def store_ids(connection: Connection, schema: Schema, all_series: Iterable[Series], advisor: Advisor) -> None:
+    """Store the steady ids that are new, so that the next start notices their replacement."""
+    unsaved, advisor.turns.unsaved = advisor.turns.unsaved, {}
+    ids = {
+        (one.origin[0], shortened(one.origin[3])): one.known.id
+        for one in (all_series if unsaved else ())
+        if one.known and not one.sent.is_stored
+    }
+    if rows := [
+        (digest(*owner[:2]), digest(owner[2]), ids[owner[:2]], json.dumps([owner, steady]))
+        for owner, steady in unsaved.items()
+        if owner[:2] in ids
+    ]:
+        await connection.execute(schema.statement(_STORE_IDS), as_lists(rows))
