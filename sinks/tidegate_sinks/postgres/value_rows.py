@@ -157,6 +157,7 @@ class Series:
     """The values that were encoded for one field of one sender, in one unit."""
 
     __slots__ = (
+        "earliest_ms",
         "event",
         "hour",
         "id",
@@ -197,6 +198,8 @@ class Series:
         """If it has a unit or may be new: the time in ms, the id and the receive time in ms of each number."""
         self.meanings: Mapping[Meaning | None, int] = _NO_MEANINGS
         """Those of its values that a mapping has read, each with the latest of their times in ms."""
+        self.earliest_ms = TIME_MS_MAX
+        """The earliest time of such a value."""
         self.sends_only_changes = False
         self.numbers_since_ms = NEVER_MS
         """The first receive time among its values at which its field had sent a number."""
@@ -354,6 +357,10 @@ class ValueEncoder:
         ids = {hour: {one.known.id for one in some if one.known} for hour, some in self._by_hour.items()}
         return [pair for hour in sorted(ids) for pair in zip(sorted(ids[hour]), repeat(hour))]
 
+    def new_topics(self) -> set[tuple[str, str]]:
+        """Return the edges and topics of live events that are new to the advisor."""
+        return {sent.sensor.sender[:2] for sent, *_ in self._unadvised if not sent.is_stored}
+
     def all_advice(self) -> list[tuple[Event, Report]]:
         """Return the doubts, once the series are admitted. Of a topic's doubts of one kind, the last counts."""
         for sent, event, read, at in sorted(self._unadvised, key=itemgetter(3)):
@@ -423,8 +430,11 @@ class ValueEncoder:
                 continue
             if unit != series.unit:
                 series = self._with_unit(series, unit, event)
-            if is_mapped and series.meanings.get(meaning, -1) < time_ms:
-                series.meanings = {**series.meanings, meaning: time_ms}
+            if is_mapped:
+                if series.meanings.get(meaning, -1) < time_ms:
+                    series.meanings = {**series.meanings, meaning: time_ms}
+                if time_ms < series.earliest_ms:  # noqa: PLR1730 # faster than min()
+                    series.earliest_ms = time_ms
             if time_ms != last_ms:
                 last_ms, time_us, hour = time_ms, time_ms * 1000 - POSTGRES_EPOCH_US, time_ms // 3_600_000
             end = good_end if word is None else receive_field + NULL + text_field(word)

@@ -38,6 +38,7 @@ from tidegate_sinks.postgres.turns import TAKE_ALL_TURNS
 from tidegate_sinks.postgres.value_rows import SENT_COLUMNS
 from tidegate_sinks.postgres.values import summaries
 from tidegate_sinks.postgres.values.changes import open_hours
+from tidegate_sinks.postgres.values.increases import count_queued
 from tidegate_sinks.postgres.values.mixes import release_remapped, settle_mixes
 from tidegate_sinks.postgres.values.problems import SERIES, clear_problems, mixed_topics
 from tidegate_sinks.postgres.values.value_writer import ValueWriter
@@ -134,6 +135,7 @@ async def replace_values(
             counts.is_limited = second.is_limited
         if lease is not None:
             await _note_finished(connection, schema, selection, mappings)
+            await count_queued(connection, schema)
         return counts
 
 

@@ -91,10 +91,11 @@ async def release_remapped(connection: Connection, schema: Schema, is_selected: 
     await connection.execute(schema.statement(_DELETE_EMPTY))
 
 
-async def recall_ids(connection: Connection, schema: Schema, all_series: Iterable[Series], advisor: Advisor) -> None:
-    """Give the advisor the steady ids of the topics that are new to it."""
-    topics = {one.sent.sensor.sender[:2] for one in all_series if not (one.known or one.sent.is_stored)}
-    if keys := [digest(edge, shortened(topic)) for edge, topic in topics if not advisor.knows(edge, topic)]:
+async def recall_ids(
+    connection: Connection, schema: Schema, topics: Iterable[tuple[str, str]], advisor: Advisor
+) -> None:
+    """Give the advisor the steady ids of pairs of edge and topic."""
+    if keys := [digest(edge, shortened(topic)) for edge, topic in topics]:
         stored = [json.loads(text) for (text,) in await fetch(connection, schema.statement(_READ_IDS), keys)]
         advisor.turns.recall((tuple(owner), tuple(steady)) for owner, steady in stored)
 

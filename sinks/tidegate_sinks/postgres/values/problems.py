@@ -24,6 +24,7 @@ from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.definitions import NEEDS_ATTENTION, PROBLEMS
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.value_rows import digest, received_ms
+from tidegate_sinks.postgres.values.rateless import rateless_counters
 from tidegate_values.mappings import TopicMapping
 from tidegate_values.payloads import Problem
 
@@ -166,6 +167,7 @@ async def current_notices(connection: Connection, schema: Schema) -> list[SinkNo
         for (what,) in await fetch(connection, schema.statement(READ_UNFINISHED))
     ]
     rows += [(REPLICATION, "", "", advice) for advice in await advice_on_publications(connection, schema)]
+    rows += await rateless_counters(connection, schema)
     return [SinkNotice(*row) for row in (*rows, *await fetch(connection, schema.statement(_READ_NOTICES)))]
 
 

@@ -33,7 +33,7 @@ from tidegate_sinks.postgres.value_rows import (
 from tidegate_sinks.postgres.values.changes import COUNT_RETRIED, HOUR_NUMBER, Hours, list_hours, open_hours
 from tidegate_sinks.postgres.values.earlier_values import read_otherwise, remember_mappings
 from tidegate_sinks.postgres.values.holds import store_holds
-from tidegate_sinks.postgres.values.kinds import store_kinds
+from tidegate_sinks.postgres.values.kinds import queue_counters, store_kinds
 from tidegate_sinks.postgres.values.mixes import recall_ids, store_ids, store_mixes
 from tidegate_sinks.postgres.values.pasts import answer
 from tidegate_sinks.postgres.values.problems import Findings
@@ -141,12 +141,11 @@ class ValueWriter:
             await store_kinds(connection, self._schema, series, is_remap=False)
             await store_holds(connection, self._schema, series, is_remap=False)
             await mark_parallel(connection, self._schema, series)
+            await queue_counters(connection, self._schema, series, hours := admitted.encoder.hours())
             if expects_duplicates:
-                had_duplicates |= await self._insert_new(
-                    connection, series, admitted.encoder.hours(), is_retry=is_retry
-                )
+                had_duplicates |= await self._insert_new(connection, series, hours, is_retry=is_retry)
             else:
-                await self._copy_rest(connection, series, admitted.encoder.hours())
+                await self._copy_rest(connection, series, hours)
             await self._store_remarks(connection, admitted, may_repeat=expects_duplicates)
         return had_duplicates
 
@@ -188,7 +187,7 @@ class ValueWriter:
         encoder.add_answered()
         if encoder.ready:
             await self._copy_while_encoding(connection, encoder.ready, iter(()))
-        await recall_ids(connection, self._schema, encoder.series, self._advisor)
+        await recall_ids(connection, self._schema, encoder.new_topics(), self._advisor)
         findings = Findings()
         await self._catalog.admit(connection, encoder.series, findings)
         return _Admitted(encoder, findings)
@@ -220,6 +219,7 @@ class ValueWriter:
                     first.rows = first.rows or []
                     first.rows += one.rows
                 first.points += one.points
+                first.earliest_ms = min(first.earliest_ms, one.earliest_ms)
                 first.sends_only_changes |= one.sends_only_changes
                 later = {key: max(ms, first.meanings.get(key, ms)) for key, ms in one.meanings.items()}
                 first.meanings = {**first.meanings, **later}
