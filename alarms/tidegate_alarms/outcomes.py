@@ -35,7 +35,7 @@ class Mismatch(Enum):
     GUARD = "check while."
     GUARDS = (
         "write the guard's field as SOURCE/FIELD to choose one sensor. "
-        "If several clients set one guard, run `tidegate mapping set TOPIC --merge --no-per-client` for its topic."
+        "If several clients set one guard, run `tidegate mapping set TOPIC --no-per-client` for its topic."
     )
 
 

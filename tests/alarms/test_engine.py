@@ -218,7 +218,7 @@ def test_the_alarms_of_a_client_that_another_has_followed_carry_the_mapping_that
     raised = [one for one in rig.records() if one.state == "raised"]
     assert [(one.rule, one.device) for one in raised] == [("warm", "ESP-1a7"), ("silent", "ESP-1a7")]
     for alarm in raised:
-        assert "`tidegate mapping set freezers/1 --merge --no-per-client`" in alarm.hint
+        assert "`tidegate mapping set freezers/1 --no-per-client`" in alarm.hint
         assert alarm.text.endswith(f". {alarm.hint}")
     assert "celsius is above -15 (last value -9). The client id 'ESP-2b8' has" in describe(raised[0])
     assert rig.open() == []

@@ -203,7 +203,7 @@ def test_a_sink_service_gets_its_own_login_and_install_succeeds_only_if_it_works
         server.must("acl", "remove", "sink-postgres", "--allow", "read", "--stream", "tidegate.mappings")
         remedy = "tidegate reader repair"
         log = server.root / "tidegate-sink-postgres.log"
-        wait_until(lambda: remedy in log.read_text(), PATIENCE_S, "the sink stops, and names the remedy")
+        wait_until(lambda: remedy in log.read_text(), PATIENCE_S, "the sink names the remedy")
         server.must("sink", "postgres", "uninstall")
 
 

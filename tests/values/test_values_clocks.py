@@ -24,7 +24,7 @@ def test_a_steady_offset_is_reported_until_the_suggested_mapping_is_set(period_s
     last = problems(times_s)[-1]
     assert last.needs_attention
     assert words in last.detail
-    assert "`tidegate mapping set plant/oven/data --merge --time '$event'`" in last.detail
+    assert "`tidegate mapping set plant/oven/data --time '$event'`" in last.detail
     assert not any(problems(times_s, time="$event"))
 
 

@@ -28,6 +28,8 @@ lazy from tidegate_values.mappings import WHOLE_GATEWAY, TopicMappings
 MappingUse = Literal["optional", "required", "ignored"]
 
 _LACKING_MAX: Final = 100_000
+_LACKING_TOPICS_MAX: Final = 20
+"""If a copy lacks more topics, nothing keeps it up to date. Then no event gets values, and none waits for them."""
 _WAIT_S_MAX: Final = 15.0
 _REPAIR_HINT: Final = "an operator can run `tidegate reader repair`"
 _RETRY_S: Final = 5.0
@@ -76,6 +78,7 @@ class MappingFollower:
         if self._is_required and (failure := self._obstacle()):
             with self._reading:
                 self._lacking = ()  # the next read waits for the copy again
+                self._publish()
             kind = RefusedError if isinstance(failure, RefusedError) else UnreachableError
             raise kind(f"the gateway's mappings can't be read: {failure}", hint=failure.hint)
 
@@ -102,7 +105,7 @@ class MappingFollower:
         self._follow_if_listed(NOTICED_S)
         with self._reading:
             if self._stream != MAPPINGS_STREAM:
-                self._await_copy({(event.edge, event.topic) for event in events})
+                self._await_copy({(event.edge, event.topic) for event in events}.difference(self._lacking))
             mappings = self._reader.mappings = self.mappings
             is_held_back = self._is_required and self._obstacle()
         if events[0].mappings is not mappings:
@@ -111,16 +114,16 @@ class MappingFollower:
         return not is_held_back
 
     def _await_copy(self, origins: Collection[tuple[str, str]]) -> None:
-        """Wait until the login's copy covers these sites and topics, unless the events get no values anyway."""
+        """Wait until the login's copy covers these sites and topics, unless their events get no values anyway."""
         end_s, ticket = time.monotonic() + min(self._options.timeout_s, _WAIT_S_MAX), self._asked + 1
-        while not self._obstacle() and (origins := self._uncovered(origins, ticket)) and time.monotonic() < end_s:
+        while (origins := self._uncovered(origins, ticket)) and not self._obstacle() and time.monotonic() < end_s:
             if self._reader.stop.is_set():
                 break
             self._asked = ticket
             self._reading.wait(_POLL_TIMEOUT_S)
-        if len(self._lacking) < _LACKING_MAX:
-            self._lacking += self._uncovered(set(origins).difference(self._lacking), self._asked)
-        self._publish()
+        if origins and len(self._lacking) < _LACKING_MAX:
+            self._lacking += tuple(origins)
+            self._publish()
 
     def _uncovered(self, origins: Collection[tuple[str, str]], ticket: int) -> tuple[tuple[str, str], ...]:
         """A copy does not record all topics of a crowded site. For those, it has only to be read to its present end."""
@@ -136,26 +139,28 @@ class MappingFollower:
         # Nobody can change the mappings while their stream has no leader, so those that were read are still right.
         if self._failure and (self._loaded is None or not isinstance(self._failure, UnreachableError)):
             return self._failure
-        for site, topic in self._lacking:
-            problem = f"{self._stream} does not cover the topic {topic[:200]!r} of the site {site!r}"
-            return UnreachableError(problem, hint=_REPAIR_HINT)
+        if len(self._lacking) > (0 if self._is_required else _LACKING_TOPICS_MAX):
+            return self._lack_of(*self._lacking[0])
         return None
+
+    def _lack_of(self, site: str, topic: str) -> TidegateError:
+        problem = f"{self._stream} does not cover the topic {topic[:200]!r} of the site {site!r}"
+        return UnreachableError(problem, hint=_REPAIR_HINT)
 
     def _publish(self) -> None:
         """Derive `mappings` and `problem` from the state."""
-        mappings, obstacle = self._loaded or None, self._obstacle()
-        if error := obstacle or self._failure:
-            outcome = "can't be read" if obstacle else "may be outdated"
-            problem = f"the gateway's mappings {outcome}: {error}" + (f"; {error.hint}" if error.hint else "")
-            mappings = TopicMappings(unknown={WHOLE_GATEWAY: problem}) if obstacle else mappings
-        else:
-            first, *others = mappings.unknown.values() if mappings and mappings.unknown else [""]
-            problem = first + (f"; `tidegate mapping list` shows {len(others):,} more" if others else "")
+        mappings = self._loaded or TopicMappings()
+        if obstacle := self._obstacle():
+            mappings = TopicMappings(unknown={WHOLE_GATEWAY: _described("can't be read", obstacle)})
+        elif lacking := {one[1]: _described("are incomplete", self._lack_of(*one)) for one in self._lacking}:
+            mappings = TopicMappings(mappings, {**lacking, **mappings.unknown})
+        outdated = _described("may be outdated", self._failure) if self._failure else None
+        problem = next(iter(mappings.unknown.values()), outdated)
         if problem and problem != self.problem and not self._reader.stop.is_set():
             _log.warning("%s", problem)
-        if mappings is not self.mappings and mappings != self.mappings:
-            self.mappings = mappings
-        self.problem = problem or None
+        if (mappings or None) != self.mappings:
+            self.mappings = mappings or None
+        self.problem = problem
 
     def close(self) -> None:
         """Wait for the thread, which ends when the reader's `stop` is set."""
@@ -241,16 +246,15 @@ class MappingFollower:
                 self._copy, self._is_at_end = records.copy if isinstance(records, CopiedRecords) else None, is_at_end
                 if all(reading.positions.get(one, -1) >= end for one, end in asked_ends.items()):
                     self._answered = ticket
-                if is_at_end and (is_changed or self._lacking):
-                    self._load(records.mappings() if is_changed else self._loaded)
+                if is_at_end and (is_changed or self._uncovered(self._lacking, self._asked) != self._lacking):
+                    self._load(records.mappings())
                     is_changed = False
                 self._reading.notify_all()
 
-    def _load(self, mappings: TopicMappings | None) -> None:
+    def _load(self, mappings: TopicMappings) -> None:
         with self._reading:
             self._lacking, self._failure = self._uncovered(self._lacking, self._asked), None
-            if mappings != self._loaded:
-                self._loaded = mappings
+            self._loaded = mappings
             self._publish()
             self._has_tried.set()
 
@@ -259,3 +263,7 @@ class MappingFollower:
             self._failure = detached(error)
             self._publish()
             self._has_tried.set()
+
+
+def _described(outcome: str, error: TidegateError) -> str:
+    return f"the gateway's mappings {outcome}: {error}" + (f"; {error.hint}" if error.hint else "")

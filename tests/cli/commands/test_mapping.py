@@ -307,13 +307,14 @@ def test_an_event_that_a_logins_copy_does_not_cover_is_held_back_and_then_delive
     monkeypatch.setattr("tidegate.reading.mapping_follower._WAIT_S_MAX", 1)
     anna, stream = office.user("anna"), office.core.new_stream(1)
     office.run(f"acl add anna --allow read --stream {stream}")
+    office.produce(stream, "7", topic="covered")
     office.run(f"mapping set 'plant/#' {SETTINGS}")
     office.produce(stream, PAYLOAD)
     with (
         BlockingConsumer(stream, **anna) as optional,
-        BlockingConsumer(stream, mappings="required", **anna) as consumer,
+        BlockingConsumer(stream, mappings="required", start={0: 1}, **anna) as consumer,
     ):
-        assert values_of(next(iter(optional))) == []
+        assert [fields(next(iter(optional))) for _ in range(2)] == [{"value": 7}, {}]
         assert "reader repair" in optional.mappings_problem
         assert "reader repair" in caplog.text
         with pytest.raises(UnreachableError, match="does not cover the topic 'plant/line-1/data'"):

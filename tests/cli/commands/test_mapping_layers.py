@@ -83,9 +83,9 @@ def test_the_mappings_of_0_6_0_keep_their_meaning_until_they_are_told_to_inherit
     released("set", "freezers/7", "--field", "c offset=0.5")
     (old := tmp_path / "old.toml").write_text(released("list", "--toml"))
     (new := tmp_path / "new.toml").write_text(office.run("mapping list --toml").stdout)
-    for line in (f"set --toml {old}", "set freezers/7 --merge --ignore rssi", "remove freezers/7", f"set --toml {new}"):
+    for line in (f"set --toml {old}", "set freezers/7 --ignore rssi", "remove freezers/7", f"set --toml {new}"):
         office.run(f"mapping {line}")
         assert numbers(core=office.core.address) == ([-18, -18] if "remove" in line else [-179.5, -18])
     assert released_numbers(office) == ([-179.5, -18], False)
-    office.run("mapping set freezers/7 --merge --inherit")
+    office.run("mapping set freezers/7 --inherit")
     assert numbers(core=office.core.address) == [-17.5, -18]

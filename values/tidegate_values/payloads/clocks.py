@@ -75,5 +75,5 @@ def _problem(event: Event, found: PayloadValues) -> Problem:
     return Problem(
         "clock",
         f"The device's time is steadily {size} {'behind' if lag_s > 0 else 'ahead'}. Correct its clock or time zone, "
-        f"or {remedy}: `tidegate mapping set {shlex.quote(event.topic)} --merge {settings}`.",
+        f"or {remedy}: `tidegate mapping set {shlex.quote(event.topic)} {settings}`.",
     )

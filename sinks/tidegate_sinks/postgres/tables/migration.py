@@ -28,5 +28,8 @@ INSERT INTO {{holds}} SELECT id, kept.* FROM {{series}} AS s, LATERAL (
 _ADD_NUMBERS_SINCE: Final = f"""
 ALTER TABLE {{series}} ADD COLUMN IF NOT EXISTS numbers_since_ms bigint NOT NULL DEFAULT {NEVER_MS}"""
 
-MIGRATION: Final[list[str]] = [_KEEP_HOLDS, _ADD_NUMBERS_SINCE]
+_ADD_HEADERS: Final = """
+ALTER TABLE {pending} ADD COLUMN IF NOT EXISTS content_type text, ADD COLUMN IF NOT EXISTS client_id text"""
+
+MIGRATION: Final[list[str]] = [_KEEP_HOLDS, _ADD_NUMBERS_SINCE, _ADD_HEADERS]
 """These run after all tables exist, and before the functions and views are replaced."""

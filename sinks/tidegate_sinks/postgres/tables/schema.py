@@ -40,12 +40,8 @@ VERSION: Final = 8
 SET_REPLICA_IDENTITIES: Final = "\nDO {set_replica_identities}"
 _MAKE_HYPERTABLE: Final = "\nDO {make_events_hypertable}"
 _MAKE_VALUES_HYPERTABLE: Final = "\nDO {make_values_hypertable}"
-_ADD_HEADERS: Final = (
-    "\nALTER TABLE {pending} ADD COLUMN IF NOT EXISTS content_type text, ADD COLUMN IF NOT EXISTS client_id text"
-)
 _UPGRADE: Final = (
     *SUMMARY_UPGRADE,
-    _ADD_HEADERS,
     ADD_SENDERS,
     *MIGRATION,
     KEEP_FORMER,
