@@ -52,7 +52,7 @@ async def test_a_long_range_has_the_means_outages_and_peaks_of_a_short_one(dsn, 
     assert drawn(dsn, YEAR, 360, **chosen) == pytest.approx(drawn(dsn, DAY, 60, **chosen))
     month = with_value(drawn(dsn, MONTH, 10, **chosen))
     assert month == with_value(drawn(dsn, DAY, 10, **chosen))
-    assert month & {210, 570, 800, 930} == {"2 hours": {210}, "24 hours": {210, 570}}.get(silence, set())
+    assert month & {210, 570, 800, 930} == ({210} if "hours" in silence else set()), "no value holds for four hours"
     assert drawn(dsn, YEAR, 360, "Peaks")[60] == drawn(dsn, DAY, 1, **chosen)[90] * 2 - 6 == 500
     assert drawn(dsn, DAY, 1, "Peaks") == {}
 

@@ -28,6 +28,7 @@ CURRENT, PLOT, METER, VALVE = programs_of(manual("data/queries"), "sql")
 HOURS, DAYS, LOCAL_DAYS = programs_of(manual("data/means"), "sql")
 VALVE_PERIODS, METER_LOCAL_DAYS = programs_of(manual("data/states-and-counters"), "sql")
 KINDS = [{"name": "energy", "kind": "counter", "max_rate": "50/h"}, {"name": "state", "kind": "state"}]
+FOR_A_DAY = {"name": "celsius", "holds_for": "24h"}
 SATURDAY, SUNDAY = date(2025, 3, 29), date(2025, 3, 30)  # Berlin's clocks go forward on Sunday
 MIDNIGHT_S = datetime.fromisoformat("2025-03-29T00:00Z").timestamp()
 BY_HOURS_SINCE_MIDNIGHT = {
@@ -49,7 +50,9 @@ def dsn(postgres):
     rows += [("hub", "cellar", now_s - 20, {"celsius": 9}), ("hub", "attic", now_s - 10, {"celsius": 31})]
     rows += [("hub", "cellar", now_s - 30, {"celsius": 8})]
     events = [
-        message(offset, payload, {"fields": KINDS}, device=device, topic=topic, time_ms=round(1000 * time_s))
+        message(
+            offset, payload, {"fields": [*KINDS, FOR_A_DAY]}, device=device, topic=topic, time_ms=round(1000 * time_s)
+        )
         for offset, (device, topic, time_s, payload) in enumerate(rows)
     ]
 

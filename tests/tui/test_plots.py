@@ -13,7 +13,7 @@ from tests.tui.tail.scripted import event
 from tidegate_tui.events.counter_steps import CONTEXT_READINGS
 from tidegate_tui.events.plot import plot_lines, summary
 from tidegate_tui.events.sensors import SensorIndex
-from tidegate_tui.events.series import HOLD_MS_MAX, Period, RangeSeries, Track
+from tidegate_tui.events.series import Period, RangeSeries, Track
 from tidegate_tui.text import plain
 from tidegate_values.counters import increases
 from tidegate_values.mappings import TopicMapping, TopicMappings
@@ -99,12 +99,15 @@ def test_a_long_counter_gives_the_sdks_increase_in_bounded_memory():
     assert (series.too_old, series.track()) == (1, track)
 
 
-def test_a_state_holds_until_its_next_value_for_at_most_a_day_and_only_as_far_as_is_known():
+@pytest.mark.parametrize(("declared", "held_hours"), [({}, 40), ({"holds_for": "26h"}, 26)])
+def test_a_state_holds_until_its_next_value_or_as_declared_and_only_as_far_as_is_known(declared, held_hours):
+    mappings = TopicMappings([TopicMapping.parse({"topic": "pump", "fields": [FIELDS[0] | declared]})])
     sent = [(90, "RUN"), (50, "TRIPPED"), (49.999, "STOP"), (40, None), (3, "RUN")]
-    periods = track_of([uploaded(hours, state=word) for hours, word in sent], known_to_ms=NOW_MS - HOUR_MS).periods
+    events = [replace(uploaded(hours, state=word), mappings=mappings) for hours, word in sent]
+    periods = track_of(events, known_to_ms=NOW_MS - HOUR_MS).periods
     at_ms = [round(NOW_MS - hours * HOUR_MS) for hours, _ in sent]
     assert periods == [
-        ("RUN", at_ms[0], at_ms[0] + HOLD_MS_MAX),
+        ("RUN", at_ms[0], at_ms[0] + held_hours * HOUR_MS),
         ("TRIPPED", at_ms[1], at_ms[1]),
         ("STOP", at_ms[2], at_ms[3]),
         ("RUN", at_ms[4], NOW_MS - HOUR_MS),

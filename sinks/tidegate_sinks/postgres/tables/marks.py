@@ -86,6 +86,8 @@ def points(start: str, end: str, changed: str, others: list[str]) -> str:
 _HOUR_END: Final = "sensor.hour + interval '1 hour'"
 _QUARTER_MS: Final = HOUR_MS // 4
 _HAS_BREAK: Final = f"(SELECT {next_break('sensor', ms('sensor.hour'))} < {ms(_HOUR_END)})"
+_HOLDS_BRIEFLY: Final = f"EXISTS (SELECT FROM {{holds}} WHERE series = ANY(sensor.ids) AND hold_ms < {HOUR_MS})"
+"""A word may then stop holding between any two values of an hour, so each of them is a mark."""
 _CHOSEN: Final = f"""
     SELECT {VALUE_COLUMNS} FROM (
         SELECT *, lag(time_ms) OVER w AS start_ms,
@@ -95,7 +97,8 @@ _CHOSEN: Final = f"""
                 CASE WHEN kind = 'state' THEN ' ' || {WORD} END) AS run
             FROM ({points("sensor.hour", _HOUR_END, "ARRAY[sensor.hour]", [])}) AS p
         ) AS p WINDOW w AS ({IN_ORDER})
-    ) AS step WHERE is_end OR {_HAS_BREAK} AND {next_break("sensor", "start_ms")} <= time_ms"""
+    ) AS step WHERE is_end OR {_HOLDS_BRIEFLY}
+        OR {_HAS_BREAK} AND {next_break("sensor", "start_ms")} <= time_ms"""
 
 STORE_MARKS: Final = f"""
 DECLARE

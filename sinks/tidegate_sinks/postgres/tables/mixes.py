@@ -34,4 +34,4 @@ def unless_mixed(figure: str, start: str, end: str, *, only_own_values: bool = F
     An increase, a duration and a weighted mean also depend on the value before the period. An hour's mean does not.
     """
     periods = "mixed.of_values" if only_own_values else "mixed.of_holds"
-    return f"CASE WHEN (tstzrange({start}, {end}) && ANY({periods})) IS NOT TRUE THEN {figure} END"
+    return f"CASE WHEN {periods} IS NULL OR (tstzrange({start}, {end}) && ANY({periods})) IS NOT TRUE THEN {figure} END"

@@ -32,6 +32,7 @@ from tidegate_sinks.postgres.tables.marks import IN_ORDER, MARKS, WORD, neighbou
 from tidegate_sinks.postgres.tables.mixes import unless_mixed
 from tidegate_sinks.postgres.tables.packs import values_of
 from tidegate_sinks.postgres.tables.summary_definitions import newest_of
+from tidegate_values.holding import MEASUREMENT_MS
 
 _FIRST_TIMES: Final = ", ".join(
     f"(SELECT min(event_time) FROM {table} AS p WHERE series = successor AND event_time >= held.event_time)"
@@ -45,12 +46,11 @@ def holds(all_points: str, start: str, end: str) -> str:
 
     `sensor.successors` has the series on other topics that may have taken over the sensor's name.
     """
-    undisturbed_ms = f"(SELECT least({ms('now()')}, {next_break('sensor', ms(start))}))"
+    undisturbed_ms = f"(SELECT least({ms('now()')}, {next_break('sensor', f'{ms(start)} - {MEASUREMENT_MS}')}))"
     hold_ms = hold_of("sensor", "held.series", "time_ms", ms("received"))
     return f"""
     SELECT word, event_time, received, rank, id, series, time_ms, next_ms,
-        CASE WHEN event_time >= {start}
-            AND next_ms <= least(time_ms + {shortest_hold("sensor", "sensor.ids")}, {undisturbed_ms}) THEN next_ms
+        CASE WHEN next_ms <= least(time_ms + {shortest_hold("sensor", "sensor.ids")}, {undisturbed_ms}) THEN next_ms
         ELSE {held_until("sensor", "time_ms", "next_ms", hold_ms)} END AS until_ms
     FROM (
         SELECT *, coalesce(own_next_ms, {_SUCCEEDED_MS}) AS next_ms FROM (
