@@ -2,18 +2,18 @@
 
 import io
 import random
-from itertools import pairwise
+from itertools import accumulate, pairwise
 
 import pyarrow.parquet as pq
 import pytest
 
-from tests.sinks.postgres_rig import opened
+from tests.sinks.postgres_rig import HOUR_MS, keep_up, opened
 from tests.sinks.rig import batch_of
 from tests.support.postgres import query
 from tests.values.sensor_events import START_MS
 from tidegate import Event
 from tidegate.frames import to_arrow
-from tidegate_admin.mappings.preview import preview
+from tidegate_admin.mappings.preview import increases_of, preview
 from tidegate_alarms.engine import Engine
 from tidegate_alarms.rules import Rule
 from tidegate_alarms.snapshot import SNAPSHOT_FORMAT, Snapshot
@@ -23,6 +23,7 @@ from tidegate_sinks.postgres.remapping.remap import replace_values
 from tidegate_sinks.postgres.remapping.remap_scans import Selection
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_tui.events.sensors import SensorIndex
+from tidegate_tui.events.series import SensorSeries
 from tidegate_values.mappings import TopicMapping, TopicMappings
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres")]
@@ -35,6 +36,8 @@ MEANINGS = {
     "fahrenheit": {"unit": "°C"},
     "declared": {"min": -200, "error_codes": [85]},
     "mode": {"kind": "state"},
+    "plug": {"kind": "counter", "max_rate": "120/h"},
+    "register": {"kind": "counter", "max_rate": "60/h", "scale": 0.5, "wraps_at": 256, "unit": "kWh"},
 }
 MAPPINGS = TopicMappings(
     TopicMapping.parse({"topic": topic, "fields": [{"name": "c", **one}]}) for topic, one in MEANINGS.items()
@@ -76,9 +79,17 @@ def fleet(chance):
     }
 
 
-def events_of(chance):
+def meter(chance, wraps_at):
+    """Yield what a counter with resets, lost saves, false zeros, spikes and failed probes sends."""
+    total = chance.randrange(200)
+    for _ in range(ROUNDS):
+        total = chance.choices([total + chance.randrange(15), 0, max(total - 30, 0)], [40, 1, 1])[0] % wraps_at
+        yield chance.choices([total, 0, 255, chance.choice(FAILURES)], [20, 1, 1, 2])[0], None
+
+
+def events_of(chance, stories):
     """Return the events of a site, and their true numbers by topic and time."""
-    stories, events, truth = fleet(chance), [], {}
+    events, truth = [], {}
     for step in range(ROUNDS):
         time_ms = START_MS + step * STEP_MS
         for topic in chance.sample(sorted(stories), len(stories)):
@@ -125,17 +136,18 @@ def in_monitor(events):
     return found
 
 
-def in_alarms(runs):
-    """Return the number that a limit is compared with after each event. The service restarts after each run."""
+def in_alarms(runs, **condition):
+    """Return the number that a rule judges after each event. The service restarts after each run."""
+    rule = Rule(name="r", topic="#", field="c", **condition)
     state, found = {}, {}
     for run in runs:
-        engine = Engine([Rule(name="r", topic="#", field="c", above=1e9)], forget_after_ms=10**10, series_max=99)
+        engine = Engine([rule], forget_after_ms=10**10, series_max=99)
         engine.use(MAPPINGS)
         engine.load(state)
         for event in run:
             engine.take([event], event.receive_time_ms)
             (series,) = (one for one in engine.series() if one.topic == event.topic and one.name)
-            found[event.topic, series.time_ms] = None if series.gap else series.number
+            found[event.topic, series.time_ms] = None if series.gap else series.step(rule, 0).number
         state = SNAPSHOT_FORMAT.validate_json(Snapshot(1, "", [], engine.state()).to_json()).sites
     return found
 
@@ -147,6 +159,14 @@ def in_sql(dsn):
     return found
 
 
+async def write(dsn, chance, events):
+    """The sink restarts a few times, and takes batches of any size."""
+    for run in in_runs(chance, events, 4):
+        async with opened(dsn) as target:
+            for batch in in_runs(chance, run, chance.choice([0, 5, 30])):
+                await target.write(batch_of(batch))
+
+
 async def remap(dsn):
     settings = PostgresSettings(core=["127.0.0.1:1"], dsn=dsn)
     await replace_values(settings, MAPPINGS, Selection(), is_dry_run=False, show=lambda *_: None)
@@ -155,18 +175,15 @@ async def remap(dsn):
 @pytest.mark.parametrize("seed", range(8))
 async def test_every_reader_gets_the_same_values_and_qualities(dsn, seed, monkeypatch):
     chance = random.Random(seed)
-    events, truth = events_of(chance)
+    events, truth = events_of(chance, fleet(chance))
     assert {key: number for key, (number, _) in in_frame(events).items()} == truth
 
     events = events[chance.randrange(len(events) // 2) :]
     expected = in_frame(events)
     assert in_parquet(in_runs(chance, events, 5)) == in_preview(events) == in_monitor(events) == expected
-    assert in_alarms(in_runs(chance, events, 12)) == {key: number for key, (number, _) in expected.items()}
+    assert in_alarms(in_runs(chance, events, 12), above=1e9) == {key: number for key, (number, _) in expected.items()}
 
-    for run in in_runs(chance, events, 4):
-        async with opened(dsn) as target:
-            for batch in in_runs(chance, run, chance.choice([0, 5, 30])):
-                await target.write(batch_of(batch))
+    await write(dsn, chance, events)
     stored = {key: one for key, one in expected.items() if one != (None, "good")}  # a text before any number
     assert in_sql(dsn) == stored
 
@@ -176,3 +193,38 @@ async def test_every_reader_gets_the_same_values_and_qualities(dsn, seed, monkey
     async with opened(dsn) as target:  # a replay
         await target.write(batch_of(events[chance.randrange(len(events)) :]))
     assert in_sql(dsn) == stored
+
+
+@pytest.mark.parametrize("seed", range(8))
+async def test_every_reader_gets_the_same_increases(dsn, seed):
+    chance = random.Random(seed)
+    events, _ = events_of(chance, {"plug": list(meter(chance, 10**9)), "register": list(meter(chance, 256))})
+    events = events[chance.randrange(len(events) // 3) :]
+    frame = to_arrow(events, rows="values").to_pylist()
+    assert [one for (one,) in increases_of(preview(events, MAPPINGS))] == [one["increase"] for one in frame]
+    await write(dsn, chance, events)
+    await keep_up(dsn, MAPPINGS)
+    assert in_sql(dsn) == in_frame(events)
+    rises = in_alarms(in_runs(chance, events, 6), rises_by=1e9, within="30d")
+    (index := SensorIndex()).add(events)
+
+    for key in (one.key for one in index.sensors()):
+        rows = [one for one in frame if one["topic"] == key.topic and one["value"] is not None]
+        totals = list(accumulate(one["increase"] or 0 for one in rows))
+        plot = SensorSeries(key, [STEP_MS], kind="counter")
+        for event in events:
+            plot.add(event)
+        assert [one.last for one in plot.track().points] == totals
+
+        # An alarm can't wait for later readings, so only its last rise is the same. That is None after a jump.
+        rise = rises[key.topic, ms(rows[-1]["time"])]
+        assert rise == totals[-1] or rise is rows[-1]["increase"] is None
+
+        hours = query(dsn, "SELECT hour, increase FROM readings_hourly_counters WHERE topic = %s", key.topic)
+        assert {ms(hour) for hour, _ in hours} == {ms(one["time"]) // HOUR_MS * HOUR_MS for one in rows}
+        for hour, increase in hours:
+            own = [at for at, one in enumerate(rows) if 0 <= ms(one["time"]) - ms(hour) < HOUR_MS]
+            if increase is None:  # a step of the hour, or the one before it, has no number
+                assert any(one["increase"] is None for one in rows[max(own[0] - 1, 0) : own[-1] + 1])
+            else:
+                assert increase == sum(rows[at]["increase"] or 0 for at in own)
