@@ -1,5 +1,6 @@
 """Reports the stored counters that lack `max_rate`, each with the command that resumes it."""
 
+import json
 import shlex
 from typing import Final
 
@@ -13,18 +14,19 @@ _READ_COUNTERS: Final = f"""
     WHERE kind = 'counter' AND rate_per_ms IS NULL
     AND NOT EXISTS (SELECT FROM {{kinds}} WHERE series = k.series AND since_ms > k.since_ms) ORDER BY 1, 2 LIMIT 100
 """
-_READ_FILTERS: Final = """
-    SELECT settings::json->>'topic' FROM {mappings} WHERE settings LIKE '%"counter"%' ORDER BY first_used DESC
-"""
+_READ_MAPPINGS: Final = """SELECT settings FROM {mappings} WHERE settings LIKE '%"counter"%' ORDER BY first_used DESC"""
 
 
 async def rateless_counters(connection: Connection, schema: Schema) -> list[tuple[str, str, str, str]]:
     """Return the fields of a notice for each mapping that has such counters."""
     counters = await fetch(connection, schema.statement(_READ_COUNTERS))
-    filters = await fetch(connection, schema.statement(_READ_FILTERS)) if counters else []
+    filters = []
+    for (settings,) in await fetch(connection, schema.statement(_READ_MAPPINGS)) if counters else ():
+        layers = stored if isinstance(stored := json.loads(settings), list) else [stored]
+        filters += [one["topic"] for one in layers if "counter" in (f.get("kind") for f in one.get("fields", ()))]
     fields: dict[str, dict[str, None]] = {}
     for topic, field in counters:
-        own = next((one for (one,) in filters if filter_matches(one.split("/"), topic.split("/"))), topic)
+        own = next((one for one in filters if filter_matches(one.split("/"), topic.split("/"))), topic)
         fields.setdefault(own, {})[f"{shlex.quote(field)} kind=counter max_rate=N/h"] = None
     notices = []
     for topic, entries in fields.items():
