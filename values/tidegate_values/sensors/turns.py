@@ -243,7 +243,7 @@ class Turns:
         if content != earlier:
             steady = self.steady.get(one.owner, ("", 0))[0]
             since_ms = min(_times_ms(message.found)) if steady else 0
-            one.left = None if steady in {"", content} else one.left or (since_ms, one.time_ms or since_ms)
+            one.left = None if steady in {"", content} else one.left or (since_ms, one.time_ms or since_ms - 1)
         one.raw, one.content, one.layout, one.run = raw, content, hash(message.names), one.run + 1
         if not one.trust:
             return

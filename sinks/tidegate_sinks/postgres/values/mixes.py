@@ -20,10 +20,13 @@ from tidegate_values.sensors.doubts import Mix, verdict_on
 from tidegate_values.sensors.joined import shortened
 
 _SECONDS: Final = {ALWAYS_MS: float("-inf"), LATEST_MS: float("inf")}
+# After a restart, the advisor only knows that a replaced id has ended before the new one began.
 _STORE: Final = """
     INSERT INTO {mixes} AS old
-    SELECT series, key, to_timestamp(since), to_timestamp(until), 'open', place, known, kind, detail, 1,
-        to_timestamp(received), to_timestamp(received)
+    SELECT series, key, to_timestamp(since), coalesce((
+        SELECT max(event_time) FROM {values}
+        WHERE series = given.series AND event_time < to_timestamp(since) AND round(1000 * (since - until)) = 1
+    ), to_timestamp(until)), 'open', place, known, kind, detail, 1, to_timestamp(received), to_timestamp(received)
     FROM unnest(
         $1::bigint[], $2::bigint[], $3::float8[], $4::float8[], $5::float8[], $6::text[], $7::text[], $8::text[],
         $9::text[]
