@@ -10,18 +10,18 @@ from tests.tui import pictures
 from tests.tui.driving import SMALL, feed_of, monitor, screen_text
 from tests.tui.pictures import NOW_MS
 from tests.tui.tail.scripted import event
-from tidegate_tui.events.counter_steps import CONTEXT_READINGS
+from tidegate_tui.events.counter_steps import SORTED_READINGS
 from tidegate_tui.events.plot import plot_lines, summary
 from tidegate_tui.events.sensors import SensorIndex
 from tidegate_tui.events.series import Period, RangeSeries, Track
 from tidegate_tui.text import plain
-from tidegate_values.counters import increases
+from tidegate_values.counters import add_up, counter_of, steps_of
 from tidegate_values.mappings import TopicMapping, TopicMappings
 from tidegate_values.payloads import values_of
 
 HOUR_MS = 3_600_000
 WEEK_MS = 7 * 24 * HOUR_MS
-FIELDS = [{"name": "state", "kind": "state"}, {"name": "m3", "kind": "counter", "wraps_at": 1000}]
+FIELDS = [{"name": "state", "kind": "state"}, {"name": "m3", "kind": "counter", "wraps_at": 1000, "max_rate": "600/h"}]
 MAPPINGS = TopicMappings([TopicMapping.parse({"topic": "pump", "fields": FIELDS})])
 
 
@@ -68,33 +68,37 @@ def test_a_reading_without_a_time_is_corrected_by_the_known_error_of_the_edges_c
 
 
 def test_a_counter_is_drawn_as_its_increase_through_a_rollover_and_a_reset():
-    totals = [970, 980, 990, 0, 10, 500, 510, 520, 5, 15]
+    totals = [970, 980, 990, 0, 10, 300, 310, 320, 5, 15]
     events = [uploaded(len(totals) - at, m3=total) for at, total in enumerate(totals)]
     track = track_of(events)
-    assert [point.last for point in track.points] == [0, 10, 20, 30, 40, 530, 540, 550, 555, 565]
-    assert summary(track, "m³") == "counter, increase 565 m³"
+    assert [point.last for point in track.points] == [0, 10, 20, 30, 40, 330, 340, 350, 355, 365]
+    assert summary(track, "m³") == "counter, increase 365 m³"
     undeclared = track_of([uploaded(len(totals) - at, m3=total, declared=False) for at, total in enumerate(totals)])
     assert [point.last for point in undeclared.points] == totals
 
 
-def test_a_step_that_nothing_explains_is_not_counted_and_the_legend_says_so():
-    events = [uploaded(9 - at, m3=total) for at, total in enumerate([500, 510, 0, 520, 530])]
-    assert summary(track_of(events)) == "counter, increase 20, 2 steps not counted"
+@pytest.mark.parametrize(
+    ("totals", "increase"),
+    [([500, 511, 0, 520, 530], "30"), ([500, 511, 400, 410, 420], "unknown: max_rate does not explain 1 step")],
+)
+def test_the_legend_counts_across_a_false_0_and_gives_no_number_after_a_lost_save(totals, increase):
+    events = [uploaded(9 - at / 10, m3=total) for at, total in enumerate(totals)]
+    assert summary(track_of(events)) == f"counter, increase {increase}"
 
 
 @pytest.mark.slow
 def test_a_long_counter_gives_the_sdks_increase_in_bounded_memory():
     chance, total, events = random.Random(3), 0, []
-    for at in range(8 * CONTEXT_READINGS):
+    for at in range(8 * SORTED_READINGS):
         total = (total + chance.randrange(4)) % 1000
         events.append(uploaded(100 - at / 100, m3=0 if at % 701 == 700 else total))
     values = [value for one in events for value in values_of(one) if value.name == "m3"]
-    steps = increases([(value.time_ms, value.number, value.meaning) for value in values])[1:]
+    steps = steps_of((value.time_ms, value.number, counter_of(value.meaning)) for value in values)
     plotted = collected(events)
     (series,) = plotted.series
     track = series.track()
-    assert (track.points[-1].last, track.uncounted) == (sum(filter(None, steps)), steps.count(None))
-    assert len(series._steps._samples) < 4 * CONTEXT_READINGS
+    assert (track.points[-1].last, track.uncounted) == (add_up(steps, 0, NOW_MS).increase, 0)
+    assert len(series._steps._readings) == SORTED_READINGS
     plotted.add([uploaded(120, m3=1)], NOW_MS)
     assert (series.too_old, series.track()) == (1, track)
 

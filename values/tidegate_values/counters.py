@@ -344,14 +344,3 @@ def _digits(counter: Counter, number: float) -> int:
 def _difference(one: float, other: float) -> float:
     """Subtract the numbers as they are written, so that 12.4 less 12.3 is 0.1."""
     return one - other if one.is_integer() and other.is_integer() else float(Decimal(repr(one)) - Decimal(repr(other)))
-
-
-# The SQL rules in `marks` still import these.
-SLACK_MS, NOISE_SHARE, PACE_FACTOR, JUMP_FACTOR, TICKS, TICK_ERROR = 1_000, 0.1, 3, 1_000, (1, 0.1, 0.01, 0.001), 1e-6
-NEAR_HOURS, NEAR_FALLS_MAX = 3, 20
-Sample = tuple[int, float, Meaning]
-
-
-def increases(samples: Sequence[Sample]) -> list[float | None]:
-    """Return each sample's increase."""
-    return [step.increase for step in steps_of((time, number, counter_of(one)) for time, number, one in samples)]

@@ -93,8 +93,8 @@ def summary(track: Track, unit: str = "") -> str:
         return ""
     last = f"{value_text(track.points[-1].last)} {safe_text(unit)}".rstrip()
     if track.kind == "counter":
-        uncounted = f", {units.number_of(track.uncounted, 'steps')} not counted" if track.uncounted else ""
-        return f"counter, increase {last}{uncounted}"
+        unknown = f"unknown: max_rate does not explain {units.number_of(track.uncounted, 'steps')}"
+        return f"counter, increase {unknown if track.uncounted else last}"
     low, high = min(point.lowest for point in track.points), max(point.highest for point in track.points)
     return f"last {last}, min {value_text(low)}, max {value_text(high)}"
 

@@ -13,6 +13,7 @@ from tidegate_tui.events import sparkplug
 from tidegate_tui.events.counter_steps import CounterSteps
 from tidegate_tui.events.fields import read_history
 from tidegate_tui.events.sensors import FUTURE_MS_MAX, SensorKey
+from tidegate_values.counters import Step, counter_of
 from tidegate_values.event import Event
 from tidegate_values.holding import MEASUREMENT_MS, field_hold_ms
 from tidegate_values.mapping_fields import Kind
@@ -60,7 +61,7 @@ class Track:
     """The measurements, or a counter's increase since its first point."""
     periods: Sequence[Period] = ()
     uncounted: int = 0
-    """How many steps of a counter the increase leaves out, because they are implausible or unexplained."""
+    """How many steps of a counter are unexplained. The line leaves them out, so it is no figure then."""
     is_mixed: bool = False
     """Whether the values may be from several sensors. Then the track has only the readings, and no figures."""
 
@@ -160,7 +161,7 @@ class SensorSeries:
             if not self._steps.accepts(time_ms):
                 self.too_old += 1
             elif self.add_value(time_ms, number):
-                self._count(self._steps.add((time_ms, number, value.meaning)), self._slots)
+                self._count(self._steps.add((time_ms, number, counter_of(value.meaning))), self._slots)
         elif number is not None:
             self.add_value(time_ms, number)
 
@@ -205,12 +206,12 @@ class SensorSeries:
             points.append(Point(time_ms=index * self._widths_ms[0], lowest=total, highest=total, last=total))
         return Track("counter", points, uncounted=sum(slot.uncounted for slot in counted.values()))
 
-    def _count(self, steps: Sequence[tuple[int, float | None]], slots: dict[int, _Slot]) -> None:
+    def _count(self, steps: Sequence[Step], slots: dict[int, _Slot]) -> None:
         """Add each step of a counter to the slot in which it ends."""
-        for time_ms, increase in steps:
+        for time_ms, increase, outcome, _ in steps:
             if (slot := slots.get(time_ms // self._widths_ms[0])) is not None:
                 slot.increase += increase or 0
-                slot.uncounted += increase is None
+                slot.uncounted += outcome == "unexplained"
 
     def _put(self, new: _Slot) -> bool:
         index = new.last_ms // self._widths_ms[0]

@@ -117,7 +117,8 @@ class SensorPlotScreen(MonitorScreen):
         rows: list[tuple[str | float | None, ...]] = []
         for sensor, points, track in zip(self._sensors, self._points, self._tracks, strict=True):
             name, unit = sensor.shown_key[:4], sensor.unit
-            increases = {point.time_ms: point.last for point in track.points if track.kind == "counter"}
+            is_counted = track.kind == "counter" and not track.uncounted
+            increases = {point.time_ms: point.last for point in track.points if is_counted}
             rows += [
                 (*name, one.time_ms, one.lowest, one.highest, one.last, unit, increases.get(one.time_ms), None, None)
                 for one in points
