@@ -5,4 +5,5 @@ payloads/    the one function that turns an event into values
 mappings     what the operator declares about topics, and `mapping_fields` about fields
 sensors/     which sensor a value belongs to
 counters     by how much a counter has risen
+holding      how long a value stands for its sensor
 """
