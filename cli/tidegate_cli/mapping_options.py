@@ -11,7 +11,7 @@ lazy from tidegate_values.mappings import NamedSensor, TopicMapping
 
 ENTRY_HELP: Final = {
     "fields": "What a field means, such as 'temp* error_codes=-1270,ERR scale=0.1 unit=°C min=-40 max=85'. "
-    "The error_codes are as the device sends them. Then scale and offset apply, and from_unit=°F converts to unit. "
+    "The error_codes are as the device sends them. Then scale and offset apply, and the number is converted to unit. "
     "min and max limit the result. kind is state or counter, and a counter needs max_rate, "
     "and may have wraps_at and wraps_to. "
     "holds_for says how long a value holds, such as 26h. A key without a value, as in scale=, removes that setting. "

@@ -86,6 +86,7 @@ def declared(payload, entry, **mapping):
         ("12 C", "from_unit=°F unit=°C", "bad °C; !mapping"),
         ("12 V", "unit=°C", "bad °C; !mapping"),
         ("12 gal", "unit=l", "bad l; !mapping"),
+        ("12 Stk", "scale=1 unit=pcs", "12 pcs"),
         ("12 gal", "unit=gal", "12 gal"),
         ("12 gal", "scale=4 unit=l", "48 l"),
         ("12 mA", "scale=0.625 offset=-2.5 unit=bar", "5 bar"),

@@ -169,6 +169,8 @@ class Reader(Collector):
                 scope = own
         if layout.units and (value_key := value_key or self._only_number(members, layout)):
             own = own.with_unit(unit_in(members, layout) or own.unit)
+        elif layout.units:
+            self.has_loose_unit = True
         return scope, (value_key, own) if value_key and own is not scope else None
 
     @staticmethod

@@ -32,7 +32,7 @@ def apply_meanings(found: Collector, mapping: TopicMapping) -> None:
     """Convert the values of the declared fields. `raw` stays what the device sent."""
     event, meanings, source = found.event, mapping.meanings, found.source_fields
     site = event.edge
-    loose_units = _loose_units(found) if found.guesses else {}
+    loose_units = _loose_units(found) if found.has_loose_unit else {}
     for index, value in enumerate(found.values):
         sensor = None
         if meanings.has_sensors:
@@ -40,11 +40,13 @@ def apply_meanings(found: Collector, mapping: TopicMapping) -> None:
             sensor = mapping.sensor_name(site, event.topic, device, source.spellings, value.time_ms)
         if meaning := meanings.find(value.name, tuple.__new__(Place, (source[:2], site, sensor, value.time_ms))):
             conflict = ""
-            if meaning.unit and value.number is not None:
-                if value.unit and not found.is_default_unit(value.unit):
-                    meaning, conflict = _in_stated_unit(meaning, value.unit)
-                elif loose_units and (loose := loose_units.get(_owner(value))):
-                    meaning, conflict = _in_loose_unit(meaning, *loose)
+            if meaning.unit and value.unit and not found.is_default_unit(value.unit):
+                meaning, conflict = _in_stated_unit(meaning, value.unit)
+            elif loose_units and (loose := loose_units.get(_owner(value))):
+                meaning, conflict = _in_loose_unit(meaning, *loose)
+            elif value.number in {None, 0, 1} and meaning.kind == "counter":  # a word in place of `7 Wh` has no unit
+                meaning = _without_unit(meaning)
+            conflict = "" if value.number is None else conflict
             found.values[index] = declared = _declared(value, meaning, conflict)
             if conflict:
                 found.report("mapping", f"{quoted(value.name)} has no number. {conflict}")
@@ -62,12 +64,11 @@ def _in_stated_unit(meaning: Meaning, stated: str) -> tuple[Meaning, str]:
     """
     wanted = meaning.from_unit or meaning.unit or ""
     needed, (scale, offset) = conversion(stated, wanted), meaning.scaling
-    is_scaled = meaning.scaling != UNCHANGED
-    if needed == UNCHANGED or (needed is None and is_scaled):
+    if needed == UNCHANGED or (needed is None and any(one.scale or one.offset for one in meaning.entries)):
         return meaning, ""
     if needed is None:
-        return meaning, f"Its unit {stated!r} can't be converted to {wanted}. Correct the unit, or add a scale."
-    has_scale = isclose(scale, needed.scale, rel_tol=0.01)
+        return meaning, f"Its unit {stated!r} can't be converted to {wanted}. If that is the same, add scale=1."
+    is_scaled, has_scale = meaning.scaling != UNCHANGED, isclose(scale, needed.scale, rel_tol=0.01)
     if is_scaled and (isclose(offset, needed.offset, abs_tol=0.5) if needed.offset else has_scale):
         return meaning, ""
     if meaning.from_unit:
@@ -75,6 +76,12 @@ def _in_stated_unit(meaning: Meaning, stated: str) -> tuple[Meaning, str]:
     if not is_scaled or (needed.offset and not (offset or has_scale)):  # a scale alone converts no temperature
         return Meaning(meaning.entries, stated), ""
     return meaning, f"The mapping's scale and offset may or may not convert its {stated!r} to {wanted}. Add from_unit."
+
+
+@lru_cache(maxsize=1_000)
+def _without_unit(meaning: Meaning) -> Meaning:
+    """Return the meaning with an empty `from_unit`, which says that the field's other values may be converted."""
+    return Meaning(meaning.entries, "")
 
 
 @lru_cache(maxsize=1_000)
@@ -89,7 +96,7 @@ def _in_loose_unit(meaning: Meaning, unit: str, numbers: int) -> tuple[Meaning, 
 def _loose_units(found: Collector) -> dict[object, tuple[str, int]]:
     """Return the units that the built-in rules have given to no value, each with the count of numbers beside it."""
     units = [one for one in found.values if isinstance(one.raw, str) and LAYOUTS[(last_key(one.name),)].units]
-    numbers = Counter(_owner(one) for one in found.values if one.number is not None) if units else Counter()
+    numbers = Counter(_owner(one) for one in found.values if one.number is not None)
     return {_owner(one): (str(one.raw)[:TEXT_CHARS_MAX], numbers[_owner(one)]) for one in units}
 
 

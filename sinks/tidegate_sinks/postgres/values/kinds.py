@@ -90,6 +90,8 @@ def _corrected(timeline: _Timeline, meanings: Mapping[Meaning | None, int]) -> _
     timeline = dict(timeline) if meanings else {}
     for meaning, latest_ms in meanings.items():
         start_ms = ALWAYS_MS if meaning is None else meaning.since_ms
+        if meaning and meaning.from_unit == "" and start_ms in timeline and timeline[start_ms].kind == meaning.kind:
+            continue  # a failed reading does not show from which unit the counter is converted
         timeline = {since_ms: row for since_ms, row in timeline.items() if not start_ms <= since_ms <= latest_ms}
         if meaning is not None and (meaning.kind != "measurement" or start_ms != ALWAYS_MS):
             timeline[start_ms] = _Declared(meaning.kind, *counter_of(meaning) or ())
