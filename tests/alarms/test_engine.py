@@ -347,7 +347,7 @@ def test_a_doubt_lasts_through_a_restart_and_its_mapping_leaves_no_silent_sensor
             rig.restart()
             assert [one[:2] for one in rig.engine.doubts(recent_only=True)] == [("shop", "freezers/1")]
     rig.advance(60)
-    assert (rig.alarms(), list(rig.engine.doubts(recent_only=True))) == ([(10, 20, None)], [])
+    assert (rig.alarms(), list(rig.engine.doubts(recent_only=True))) == ([(0, 10, None)], [])
 
 
 def test_an_error_code_clears_nothing_and_an_alarm_has_the_converted_number():

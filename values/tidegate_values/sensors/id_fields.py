@@ -9,6 +9,7 @@ from enum import IntEnum
 from functools import lru_cache
 from typing import Final, NamedTuple
 
+from tidegate_values.payloads.identity import text_of
 from tidegate_values.payloads.keys import LAYOUTS, ends_in_remark, spelling_of
 from tidegate_values.payloads.source import CIRCUMSTANCES, KINDS_OF_MESSAGE
 from tidegate_values.sensors.doubts import TOPIC, place_of
@@ -65,7 +66,7 @@ def rank_of(names: Names, index: int, raw: object, *, has_source: bool) -> tuple
         case "place" | "sensor" as role:
             rank = Rank.HINT if has_source else Rank.NAME if role == "place" else Rank.ID
             return rank, None if role == "place" and isinstance(raw, str) else _BUS_ADDRESSES
-        case "unknown" if str(raw) in _FEW:
+        case "unknown" if not isinstance(raw, float) and text_of(raw) in _FEW:
             return Rank.HINT, _FEW
         case "unknown" if isinstance(raw, str) and not has_source:
             if _HEXADECIMAL_ID.match(raw):

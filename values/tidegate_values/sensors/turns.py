@@ -15,7 +15,7 @@ from tidegate_values.event import Event
 from tidegate_values.mapping_paths import name_pattern
 from tidegate_values.mappings import LATEST_MS, TopicMappings
 from tidegate_values.payloads.flat import FlatValues
-from tidegate_values.payloads.identity import text_of
+from tidegate_values.payloads.identity import place_of
 from tidegate_values.payloads.model import WHOLE_PAYLOAD, PayloadValues
 from tidegate_values.sensors import doubts
 from tidegate_values.sensors.doubts import TOPIC, Mix, Turn
@@ -164,7 +164,8 @@ class Turns:
         if (plan := self._plans.get(key := hash((sensor[:3], sensor.sender[1::4], names, *extra)))) == ():
             return ()
         raws = [*map(_RAW, islice(found.raw_items(), VALUES_MAX)), *extra.values()]
-        names += tuple(map(EXTRA.__add__, extra))
+        if extra:
+            names += tuple(EXTRA + one for one in extra)
         if plan is None:
             put(self._plans, key, plan := self._plan(sensor, event, found, names, raws), self._size_max())
         reports: list[Mix | Turn] = []
@@ -226,11 +227,11 @@ class Turns:
         return tuple(plan)
 
     def _take(self, one: _Id, raw: object, message: _Message) -> Iterator[Mix | Turn]:
-        earlier, content, is_turn = one.content, shortened(str(raw)), True
+        earlier, content, is_turn = one.content, shortened(place_of(raw)), True
         if one.allowed and content not in one.allowed:  # it is a reading
             one.rank, one.rest = Rank.NONE, LATEST_MS
             self._plans.pop(message.plan_key, None)
-        if one.rest or not text_of(raw):
+        if one.rest or not content:
             return
         seed = {earlier: None} if earlier and not one.earlier_run and one.layout == hash(message.names) else {}
         was_known = one.is_known or one.run >= STEADY
