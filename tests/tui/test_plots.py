@@ -153,3 +153,16 @@ async def test_an_operator_plots_a_level_a_counter_and_a_state_together():
         counted = [(row["last"], row["increase"]) for row in rows if row["field"] == "m3"]
         assert counted == [(970, 0), (980, 10), (990, 20), (0, 30)]
         assert [row["state"] for row in rows if row["field"] == "state"] == ["RUN", "RUN", "TRIPPED", "TRIPPED"]
+
+
+@pytest.mark.parametrize("ids", [[1, 2] * 6, [1] * 6 + [2] * 6])
+def test_a_series_that_mixes_sensors_has_its_readings_and_no_figures(ids):
+    payloads = [{"id": one, "level": one, "m3": at, "state": f"s{one}"} for at, one in enumerate(ids)]
+    events = [replace(event(one, number=at, topic="pump"), mappings=MAPPINGS) for at, one in enumerate(payloads)]
+    tracks = {one.key.field: one.track(NOW_MS - 60_000) for one in collected(events, 60_000).series}
+    assert {summary(tracks[name]) for name in ("level", "m3", "state")} == {
+        "no figures, because it seems to mix several sensors"
+    }
+    assert [point.last for point in tracks["level"].points] == ids
+    (later,) = (one.track(NOW_MS - 56_000) for one in collected(events, 60_000).series if one.key.field == "level")
+    assert later.is_mixed == (ids[-1] != ids[-2])

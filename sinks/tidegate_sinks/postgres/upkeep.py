@@ -35,7 +35,6 @@ from tidegate_sinks.postgres.tables.schema import SET_REPLICA_IDENTITIES, Schema
 from tidegate_sinks.postgres.turns import turn
 from tidegate_sinks.postgres.values.deferral import defer_withheld
 from tidegate_sinks.postgres.values.earlier_values import DELETE_OLD_MAPPINGS
-from tidegate_sinks.postgres.values.hosts import DELETE_UNUSED_HISTORIES
 from tidegate_sinks.postgres.values.increases import count_queued
 from tidegate_sinks.postgres.values.mixes import HAS_MIXES, settle_mixes
 from tidegate_sinks.postgres.values.packing import Packing
@@ -345,4 +344,3 @@ class Upkeep:
         async with turn(connection, self._schema):
             await expire_problems(connection, self._schema, self._settings)
             await connection.execute(self._statement(DELETE_OLD_MAPPINGS))
-            await connection.execute(self._statement(DELETE_UNUSED_HISTORIES))

@@ -132,7 +132,8 @@ CREATE TABLE IF NOT EXISTS {doubts} (
     key bigint PRIMARY KEY, recent bytea NOT NULL, receive_ms bigint NOT NULL, sequence bigint NOT NULL,
     noticed_time timestamptz NOT NULL
 ) WITH (fillfactor = 50)""",
-    # What a sink of 0.5.0 has decided about a topic's sensors, as JSON. The row stays while `series` exists.
+    # As JSON: what a sink of 0.5.0 has decided about a topic's sensors, or the last steady id of a sensor, whose `site`
+    # also stands for the topic. The row stays while `series` exists.
     "histories": """
 CREATE TABLE IF NOT EXISTS {histories} (
     site bigint, key bigint, series bigint NOT NULL, history text NOT NULL, PRIMARY KEY (site, key)

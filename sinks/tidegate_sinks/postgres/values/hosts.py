@@ -39,12 +39,6 @@ _READ_NAMES: Final = f"""
 _READ_JOINED: Final = """
     SELECT key, history FROM {histories} WHERE (site, key) IN (SELECT * FROM unnest($1::bigint[], $2::bigint[]))
 """
-DELETE_UNUSED_HISTORIES: Final = """
-    DELETE FROM {histories} WHERE (site, key) IN (
-        SELECT site, key FROM {histories} AS h WHERE NOT EXISTS (SELECT FROM {series} WHERE id = h.series)
-        FOR UPDATE SKIP LOCKED
-    )
-"""
 
 
 class Host(NamedTuple):

@@ -61,7 +61,17 @@ async def delete_empty_series(connection: Connection, schema: Schema, series_ids
 
 async def forget(connection: Connection, schema: Schema, series_ids: Sequence[int]) -> None:
     """Delete the summaries of series that are deleted."""
-    for table in ("{changes}", "{hours}", "{spans}", "{kinds}", "{increases}", "{uncounted}", "{holds}", "{mixes}"):
+    for table in (
+        "{changes}",
+        "{hours}",
+        "{spans}",
+        "{kinds}",
+        "{increases}",
+        "{uncounted}",
+        "{holds}",
+        "{mixes}",
+        "{histories}",
+    ):
         statement = schema.statement(f"DELETE FROM {table} WHERE series = ANY($1::bigint[])")
         await connection.execute(statement, [list(series_ids)])
 
