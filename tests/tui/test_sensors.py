@@ -235,7 +235,7 @@ async def test_the_screen_says_that_sensors_are_in_doubt_and_shows_the_mapping()
     async with app.run_test(size=SMALL) as pilot:
         await shows(app, "1 topic in doubt")
         await pilot.press("d")
-        await shows(app, "--merge", "'$..id'")
+        await shows(app, "--source", "'$..id'")
 
 
 @pytest.mark.slow

@@ -33,8 +33,8 @@ def under(options, events):
 
 def commands(doubt):
     printed, other = map(shlex.split, re.search(r"`tidegate mapping set (.*)`.* give (.*)\.$", doubt.detail).groups())
-    assert printed[:2] == ["it's", "--merge"]
-    return printed[2:], other
+    assert printed[0] == "it's"
+    return printed[1:], other
 
 
 @pytest.mark.parametrize(
@@ -97,7 +97,7 @@ def test_a_technicians_message_is_no_doubt():
 
 def test_a_fleet_on_one_topic_is_reported_under_the_gateways_declaration():
     _, (doubt,) = read(map(EventFactory(per_client=False).send, "abab"))
-    assert "--merge --per-client`" in doubt.detail
+    assert " --per-client`" in doubt.detail
 
 
 def test_ids_that_a_new_mapping_has_joined_are_not_reported_as_apart():

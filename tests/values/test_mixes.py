@@ -82,7 +82,7 @@ def check_is_doubted_and_settled(events):
     mixes = mixes_in(events)
     assert set() < fields_with_two_sensors(events) <= {name for one in mixes for name in one.fields}
     for mix in mixes:
-        options = re.search(r"`tidegate mapping set t --merge (.*)`.* give (.*)\.$", mix.doubt.detail).groups()
+        options = re.search(r"`tidegate mapping set t (.*)`.* give (.*)\.$", mix.doubt.detail).groups()
         for words, verdict in zip(map(shlex.split, options), ("apart", "one"), strict=True):
             mappings = mappings_of(source=words[1::2])
             mapped = [replace(one, mappings=mappings) for one in events]

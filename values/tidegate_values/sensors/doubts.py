@@ -248,7 +248,7 @@ def _command(sender: Sender, options: list[str]) -> str:
     topic = node_topic(sender.topic)
     topic += "/#" if topic != sender.topic else ""
     is_typable = 0 < len(topic) <= _TOPIC_CHARS_MAX and topic.isprintable() and "`" not in topic and topic[0] != "-"
-    return f"`tidegate mapping set {shlex.join([topic if is_typable else 'TOPIC', '--merge', *options])}`"
+    return f"`tidegate mapping set {shlex.join([topic if is_typable else 'TOPIC', *options])}`"
 
 
 def _quoted(name: str) -> str:
