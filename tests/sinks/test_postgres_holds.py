@@ -19,7 +19,7 @@ from tidegate_sinks.postgres.remapping.remap import replace_values
 from tidegate_sinks.postgres.remapping.remap_scans import Selection
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.schema import Schema
-from tidegate_values.mappings import TopicMappings
+from tidegate_values.mappings import TopicMapping, TopicMappings
 from tidegate_wire.uplink.status_report import StatusReport, StreamStatus
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres")]
@@ -305,7 +305,7 @@ async def test_hours_that_were_final_under_0_6_0_keep_their_figures(dsn, has_exp
         query(dsn, Schema("readings").script(writer=None, readers=(), deletes_events=False))
         await replay(target, feed.events[-1:])
     set_complete(dsn, 200)
-    await keep_up(dsn)
+    await keep_up(dsn, [TopicMapping.parse({"topic": "valve/+", "fields": [{"name": "n", **STATE}]})])
     assert hourly(dsn)[-2:] == [(110, 1, 6, 110.1), (120, 2, 6, 120.1)]
     assert final_figures(dsn) == before
 

@@ -2,7 +2,7 @@
 
 import json
 import time
-from contextlib import nullcontext
+from contextlib import contextmanager, nullcontext
 
 import pytest
 
@@ -33,13 +33,17 @@ def test_values_hold_as_the_edge_has_filtered_them_also_in_a_backlog_and_at_an_e
     port, bridge, nowhere = free_ports(3)
     start_s = round(time.time()) - 20 * 86_400
 
+    @contextmanager
     def edge(uplink, streams, version=None):
         config = tmp_path / "edge.toml"
         tables = (f'[[streams]]\nname = "{name}"\ntopics = ["{name}"]\n{text}\n' for name, text in streams.items())
         config.write_text("".join(tables))
         words = topology.edge("farm", f"127.0.0.1:{port}", f"127.0.0.1:{uplink}", tmp_path / "farm")
         with parts_of(version.python_path()) if version else nullcontext():
-            return TidegatePart([*words, "--config", str(config)], tmp_path, name="edge")
+            part = TidegatePart([*words, "--config", str(config)], tmp_path, name="edge")
+        with part:
+            part.wait_ready()
+            yield
 
     def publish(day):
         """Send a value to each stream, and repeat it where a deadband leaves that out."""
@@ -61,6 +65,7 @@ def test_values_hold_as_the_edge_has_filtered_them_also_in_a_backlog_and_at_an_e
     ):
         with edge(bridge, STREAMS, V0_6_0):
             publish(0)
+            wait_until(lambda: row_count(dsn) == 4, DEADLINE_S, "the first events arrive")
         wait_for({"timed": [24], "open": [24], "paced": [2], "plain": [2]})
         with edge(bridge, STREAMS):
             publish(2)
