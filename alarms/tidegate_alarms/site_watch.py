@@ -331,7 +331,7 @@ class SiteWatch:
         if series is None and not (memory or rules.plan(name, sensor).is_used):
             return None
         mapping = event.mapping
-        is_declared = mapping is not None and bool(mapping.source or mapping.device or not mapping.guess)
+        is_declared = mapping is not None and bool(mapping.source or mapping.device or mapping.guess is False)
         earlier = held.undeclared(event, sensor, name) if is_declared else []
         if series and series.topic != sender.topic and series not in earlier:  # a replacement has taken over the name
             earlier.append(series)

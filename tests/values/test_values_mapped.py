@@ -136,7 +136,7 @@ def test_the_most_specific_name_wins_in_any_order():
 
 
 def test_a_record_has_version_3_and_only_the_settings_that_differ_from_their_defaults():
-    mapping = TopicMapping.parse({"topic": "t", "device": "id", "guess": True, "sensors": []})
+    mapping = TopicMapping.parse({"topic": "t", "device": "id", "keep": [], "sensors": []})
     assert json.loads(encode_mapping(mapping)) == {"version": 3, "inherit": True, "mapping": {"device": "id"}}
 
 

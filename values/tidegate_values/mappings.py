@@ -161,7 +161,9 @@ class TopicMapping(BaseModel):
     time_step: _Text | None = Field(
         default=None, examples=["interval"], description="Where the time between two records of a list is."
     )
-    time_unit: Literal["s", "ms", "us"] = Field(default="s", description="The unit of time_offset and time_step.")
+    time_unit: Literal["s", "ms", "us"] | None = Field(
+        default=None, description="The unit of time_offset and time_step. Unset: s."
+    )
     unit: _Text | None = Field(
         default=None, examples=["'kWh'"], description="Where a record's unit is, or the unit in single quotes."
     )
@@ -180,7 +182,9 @@ class TopicMapping(BaseModel):
     ignore: _Texts = Field(
         default=(), examples=[["rssi"]], description="Leave out the fields with these names. * matches any text."
     )
-    guess: bool = Field(default=True, description="Whether the built-in rules guess what the mapping leaves unset.")
+    guess: bool | None = Field(
+        default=None, description="Whether the built-in rules guess what the mapping leaves unset. Unset: yes."
+    )
     fields: tuple[FieldMeaning, ...] = Field(default=(), max_length=1_000, description="What fields mean.")
     sensors: tuple[NamedSensor, ...] = Field(default=(), description="The names of sensors.")
 
@@ -220,10 +224,8 @@ class TopicMapping(BaseModel):
 
         The same goes for a shipped filter that ends in `#`.
         """
-        return any(
-            one.per_client or (one.topic[-1] if one.is_shipped else one.topic) != WHOLE_GATEWAY
-            for one in self.givers("per_client")[:1]
-        )
+        filters = (one.topic[-1] if one.is_shipped else one.topic for one in self.givers("per_client"))
+        return bool(self.per_client) or any(one != WHOLE_GATEWAY for one in filters)
 
     @cached_property
     def meanings(self) -> Meanings:

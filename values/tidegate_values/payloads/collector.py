@@ -124,7 +124,7 @@ class Collector(PayloadValues):
         time_ms = event.event_time_ms
         if mapping is not None:
             self.is_mapped, self.uses_own_times = True, mapping.time != EVENT_TIME
-            self.guesses = mapping.guess
+            self.guesses = mapping.guess is not False
         if not 0 <= time_ms < TIME_MS_END:
             time_ms = min(max(event.receive_time_ms or 0, 0), TIME_MS_END - 1)
             self.report("time", "The event's time is implausible, so its values have the time of its arrival.")

@@ -315,7 +315,7 @@ class _Record:
             if text is not None:
                 if (number := number_of(self._one(text))) is None:
                     return self._missing(scope, setting, text)
-                shift += factor * number * _MS_PER_UNIT[mapping.time_unit]
+                shift += factor * number * _MS_PER_UNIT[mapping.time_unit or "s"]
         if not shift:
             return scope
         time_ms, repeated = self._found.declared_time_ms(scope.time_ms + shift), self._found.repeated_times
