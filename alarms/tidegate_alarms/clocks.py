@@ -123,7 +123,7 @@ class DeviceClock:
         elif self.skipped and (self._has_stepped_back(last, heard_ms) or self._stands(last, heard_ms, *self.skipped)):
             return self.restart([self.skipped, (last, heard_ms)])
         elif (age_ms := min(heard_ms, self.time_ms) - last.time_ms) > TOLERANCE_MS:
-            self.skipped, self.is_backfilling = (last, heard_ms), self.skipped is not None or age_ms > _ZONE_MS_MAX
+            self.is_backfilling, self.skipped = self.skipped is not None or age_ms > _ZONE_MS_MAX, (last, heard_ms)
             return Placed([])
         return self.restart([(last, heard_ms)])
 

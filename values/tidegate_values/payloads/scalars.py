@@ -19,9 +19,10 @@ _STATES: Final = {
     **dict.fromkeys(("true", "on", "yes", "open", "online"), 1.0),
     **dict.fromkeys(("false", "off", "no", "closed", "offline"), 0.0),
 }
-_SIGN: Final = r"[-+\u2212\u2013\uff0d]"
+_SIGNS: Final = r"-+\u2212\u2013\uff0d"
+_SIGN: Final = f"[{_SIGNS}]"
 _TO_ASCII: Final = str.maketrans("\u2212\u2013\uff0d\uff0e０１２３４５６７８９", "---.0123456789")  # noqa: RUF001
-NUMBER_START: Final = rf"\s*+(?:(?:{_SIGN}|[(<>=\s])*+[\d.\uff0e]++(?!:|-\S)|(?i:{'|'.join(_STATES)})\s*+\Z)"
+NUMBER_START: Final = rf"\s*+(?:[{_SIGNS}(<>=\s]*+[\d.\uff0e]++(?!:|-\S)|(?i:{'|'.join(_STATES)})\s*+\Z)"
 """A pattern that matches every text that is or looks like a number, and neither a date nor most words."""
 _DECIMAL: Final = re.compile(r"[-+]?(?:[0-9]++\.?[0-9]*+|\.[0-9]++)(?:[eE][-+]?[0-9]++)?")
 _HEXADECIMAL_ID: Final = re.compile(r"[0-9]{3,}+[eE][0-9]++|[0-9]++[eE][0-9]{3,}+")
@@ -114,7 +115,7 @@ def number_and_unit_of(text: str, *, may_group: bool = True) -> tuple[float | No
         return None, None
     digits, space, unit = found.groups()
     is_known = not unit or _ANY_UNIT.fullmatch(" " * bool(space) + unit) or is_unit(unit)
-    if not is_known or _NO_QUANTITY.fullmatch(text):
+    if not is_known or (text.isalnum() and _NO_QUANTITY.fullmatch(text)):
         return None, None
     if digits.rfind(",") > digits.rfind("."):
         digits = digits.replace(".", "").replace(",", ".")
