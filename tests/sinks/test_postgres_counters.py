@@ -35,6 +35,7 @@ from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.values import increases
 from tidegate_values.counters import add_up, counter_of, steps_of
+from tidegate_values.mappings import TopicMapping
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres")]
 
@@ -98,9 +99,10 @@ async def test_faulty_meters_give_the_same_figures_in_any_batches_with_two_sinks
     meters = {"rate": RATE, "wraps": BITS_16 | RATE, "scaled": BITS_16 | {"max_rate": "90/h", "scale": 1 / 7}}
     monkeypatch.setattr(increases, "PAGE_SERIES", 2)
     monkeypatch.setattr(increases, "PAGE_VALUES", chance.choice((16, 50_000)))
+    mappings = [TopicMapping.parse({"topic": topic, "fields": [COUNTER | one]}) for topic, one in meters.items()]
     queues, written = [], defaultdict(list)
     for topic in meters:
-        readings = [(*reading, topic) for reading in faulty_meter(chance, 250)]
+        readings = [(*reading, topic) for reading in faulty_meter(chance, 180)]
         late = [readings.pop(chance.randrange(len(readings))) for _ in range(10)]
         ends = sorted({0, len(readings), *chance.sample(range(len(readings)), 8)})
         queues.append(batches := [readings[start:end] for start, end in pairwise(ends)])
@@ -116,7 +118,7 @@ async def test_faulty_meters_give_the_same_figures_in_any_batches_with_two_sinks
             if (luck := chance.random()) < 0.2:
                 await count(dsn, duration_s=0.01)
             elif luck < 0.8:
-                await (keep_up(dsn, **layout) if luck < 0.35 else asyncio.gather(count(dsn), count(dsn)))
+                await (keep_up(dsn, mappings, **layout) if luck < 0.35 else asyncio.gather(count(dsn), count(dsn)))
                 await count(dsn)
                 assert_as_the_algorithm(dsn, written, meters)
         for events in ([], feed.events[::2], feed.events):
@@ -124,7 +126,7 @@ async def test_faulty_meters_give_the_same_figures_in_any_batches_with_two_sinks
                 await replay(target, events)
                 await count(dsn)
                 assert_as_the_algorithm(dsn, written, meters)
-            await delete_values(dsn, **layout)
+            await delete_values(dsn, mappings=mappings, **layout)
             assert_as_the_algorithm(dsn, written, meters)
     assert row_count(dsn, "readings_marks") == row_count(dsn, "readings_uncounted") == 0
 

@@ -13,7 +13,7 @@ from tidegate_sinks.postgres.tables.schema import Schema
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres")]
 
-CALLED = ["readings_analyze", "readings_convert", "readings_rebuild", "readings_share"]
+CALLED = ["readings_analyze", "readings_convert", "readings_copying", "readings_rebuild", "readings_share"]
 
 
 def executable(dsn, role):
@@ -42,7 +42,7 @@ async def test_a_sink_creates_them_closed_also_for_compact_history(dsn):
     async with opened(dsn):
         assert executable(dsn, "public") == []
     await keep_up(dsn, compact_history=True)
-    assert (len(executable(dsn, "tidegate")), executable(dsn, "public")) == (9, [])
+    assert (len(executable(dsn, "tidegate")), executable(dsn, "public")) == (11, [])
 
 
 async def test_a_sink_closes_those_of_0_6_0_and_the_roles_keep_what_they_could_do(dsn):

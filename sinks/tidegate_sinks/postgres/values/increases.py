@@ -59,11 +59,11 @@ _POINTS: Final = f"""
             SELECT series, point FROM unnest(sensor.ids) AS wanted, LATERAL (
                 SELECT series, {point_of("v")} AS point {values_in_hour("wanted", "sensor.hour")} AND value IS NOT NULL
                 AND event_time >= to_timestamp((after[1] - 1) / 1000) AND {point_of("v")} > after
-                ORDER BY event_time, point LIMIT $2::integer
+                ORDER BY event_time, point LIMIT size
             ) AS v
             UNION SELECT series, point {of_sensor("{spans}", "hour = sensor.hour")},
-                LATERAL (VALUES (first_good), (last_good)) AS ends (point) WHERE point > after
-            ORDER BY point LIMIT $2
+                LATERAL (VALUES (first_good), (last_good)) AS ends (point) WHERE is_lost
+            ORDER BY point LIMIT size
         ) AS page"""
 # One statement sees the values of exactly those writers whose rows it takes from the queue.
 _TAKE: Final = f"""
@@ -80,11 +80,7 @@ _TAKE: Final = f"""
             SELECT ctid AS place, since, extent FROM {{uncounted}} WHERE series = id AND since <= {_LAST_TIME} OFFSET 0
         ) AS found
     ), taken AS (DELETE FROM {{uncounted}} WHERE ctid = ANY(ARRAY(SELECT place FROM entries)))
-    SELECT ids, {ms("sensor.hour")}, extent, is_resumed, start.series, start.point, start.state, page.*,
-        CASE WHEN NOT is_resumed THEN {readings_in("sensor.hour")} END,
-        CASE WHEN NOT is_resumed THEN (
-            SELECT sum((SELECT count(value) {values_in_hour("wanted", "sensor.hour")})) FROM unnest(ids) AS wanted
-        ) END,
+    SELECT ids, {ms("sensor.hour")}, extent, is_resumed, start.series, start.point, start.state, page.*, had, is_lost,
         (SELECT json_agg(found)::text {of_sensor("{increases}", "counted_in = sensor.hour")}),
         (SELECT bool_and(0 = ALL(in_hour[2:])) {of_sensor("{increases}", "hour = sensor.hour")}),
         NOT EXISTS (SELECT {of_sensor("{increases}", "counted_in > sensor.hour AND isfinite(counted_in)")}),
@@ -95,7 +91,14 @@ _TAKE: Final = f"""
         SELECT coalesce(extent = {Extent.APPENDED} AND {ms("since")} >= (max(last_point))[1], false) AS is_resumed,
             max(last_point) {of_sensor("{increases}", "counted_in = sensor.hour")}
     ) AS own (is_resumed, point),
-    LATERAL (SELECT CASE WHEN is_resumed THEN own.point ELSE ARRAY[{ms("sensor.hour")}] END AS after) AS position,
+    LATERAL (SELECT CASE WHEN NOT is_resumed THEN {readings_in("sensor.hour")} END AS had OFFSET 0) AS ever,
+    LATERAL (
+        SELECT coalesce(had > sum((SELECT count(value) {values_in_hour("wanted", "sensor.hour")})), false) AS is_lost
+        FROM unnest(ids) AS wanted WHERE NOT is_resumed
+    ) AS lost, LATERAL (
+        SELECT CASE WHEN is_resumed THEN own.point ELSE ARRAY[{ms("sensor.hour")}] END AS after,
+            CASE WHEN NOT is_lost THEN $2::integer END AS size
+    ) AS position,
     LATERAL ({_POINTS}) AS page LEFT JOIN LATERAL ({start_before("sensor.hour", "is_resumed")}) AS start ON true
 """
 _READ_KINDS: Final = """
@@ -128,8 +131,9 @@ class _Hour(NamedTuple):
     series: list[int]
     points: list[list[float]]
     had: int | None
-    has: int | None
-    """The hour's readings ever and now, unless it is resumed."""
+    """The number of readings that the hour has ever had, unless it is resumed."""
+    is_lost: bool
+    """Whether some of them were deleted. The points then are all others, and the ends of the hour's spans."""
     stored: str | None
     is_plain: bool | None
     """Whether its stored steps are all rises."""
@@ -223,14 +227,12 @@ def _count(hour: _Hour, stored: list[_Row], kinds: _Kinds) -> list[_Row] | None:
         state = State.from_json(json.loads(hour.earlier_state)) if hour.earlier_state else _started_at(earlier)
         from_ms = state.waiting[0].first_ms if state.waiting else earlier[0]
     readings, rows = list(map(kinds.reading, hour.series, hour.points, strict=True)), []
-    is_lost = (hour.had or 0) > (hour.has or 0)
-    is_kept = is_lost or any(counter and counter.rate_per_ms is None for *_, counter in readings)
-    if (is_kept and old and old["count"] == hour.had and from_ms in {None, old["from_ms"]}) or (
-        hour.is_resumed and not readings
-    ):
+    is_kept = hour.is_lost or any(counter and counter.rate_per_ms is None for *_, counter in readings)
+    is_same = old and old["count"] == hour.had and from_ms in {None, old["from_ms"]}
+    if (is_kept and is_same) or (hour.is_resumed and not readings):
         return None
     if readings:
-        if is_lost and not hour.is_plain:
+        if hour.is_lost and not hour.is_plain:
             state, steps = _started_at(readings[-1]), [*provisional(state), Step(readings[-1][0], None, "unexplained")]
         else:
             state, steps = count(state, _across_units(readings, [series or hour.series[0], *hour.series], kinds))
@@ -238,7 +240,7 @@ def _count(hour: _Hour, stored: list[_Row], kinds: _Kinds) -> list[_Row] | None:
         start, series = _time(hour.start_ms), hour.series[-1]
         by_hour = {datetime.fromisoformat(row["hour"]): dict(row) for row in stored if hour.is_resumed}
         own = by_hour.setdefault(start, {"hour": start, "count": 0, "from_ms": from_ms})
-        own["count"] = hour.had if is_lost else own["count"] + len(readings)
+        own["count"] = hour.had if hour.is_lost else own["count"] + len(readings)
         own |= {"last_point": hour.points[-1], "state": json.dumps(state)}
         _add(by_hour, [step for step in steps if step.time_ms not in other_times])
         rows = [row | {"series": series, "counted_in": start} for row in by_hour.values()]
