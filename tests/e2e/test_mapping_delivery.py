@@ -7,7 +7,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from tests.alarms.receivers import webhook
-from tests.e2e.test_customer_readers import login_of, send, server
+from tests.e2e.two_customers import login_of, send, server
 from tests.support.postgres import Postgres, query
 from tests.support.processes import TidegatePart
 from tests.support.server import PATIENCE_S

@@ -262,3 +262,9 @@ async def test_a_user_searches_two_boilers_and_plots_them_over_an_hour():
         await shows(app, "Last 1 h", "last 21, min 5")
         assert feed.histories[-1] == ("events", NOW_MS - 3_600_000)
         assert len(app.monitor_screen.export().rows) == 8
+
+
+def test_a_row_says_that_the_mappings_are_unreadable_until_they_are_read():
+    withheld = replace(reading({"c": 200}, age_s=9), mappings=TopicMappings(unknown={"#": "the login lacks a right"}))
+    assert list(listed(withheld).values()) == ["mappings unreadable"]
+    assert list(listed(withheld, reading({"c": 4})).values()) == [4]
