@@ -299,7 +299,7 @@ class EventRows(_Rows):
             _log.warning("the column %r has several sensors of one device; ask for a field such as %r", name, example)
 
     def _device_and_numbers(self, event: Event) -> tuple[str, dict[str, float | None]]:
-        if not self._fields and event.mapping is None:
+        if not self._fields and ((mapping := event.mapping) is None or mapping.is_shipped):
             return event.device, {}
         found = read_values(event)
         runs = self._sensors.by_sensor(event, found)

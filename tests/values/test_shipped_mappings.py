@@ -64,12 +64,20 @@ def test_a_hubs_new_client_id_continues_the_sensor_unless_the_operator_says_othe
     assert sensors_and_doubts(events_of(*MESSAGES[vendor], restarting, without="per_client"))[0] == 2
 
 
+def test_zigbee2mqtt_keeps_the_label_that_stored_files_have_across_a_restart():
+    events = events_of(*MESSAGES["zigbee2mqtt-device"], lambda number: f"mqttjs_{number // 12}be1c07a")
+    sensors = Sensors()
+    assert ({sensors.identify(one, read_values(one)).label for one in events}, sensors.doubts()) == ({"mqttjs_*"}, [])
+
+
 def test_two_instances_of_chirpstack_publish_for_one_sensor():
     assert sensors_and_doubts(events_of(*MESSAGES["chirpstack"], in_turns)) == (1, [])
     assert sensors_and_doubts(events_of(*MESSAGES["chirpstack"], in_turns, per_client=False)) == (1, [])
 
 
-@pytest.mark.parametrize("vendor", ["tasmota-sensor", "shelly-status", "shelly-notification"])
+@pytest.mark.parametrize(
+    "vendor", ["tasmota-sensor", "shelly-1", "shelly-status", "shelly-notification", "zigbee2mqtt"]
+)
 def test_two_devices_on_one_topic_stay_apart(vendor):
     assert sensors_and_doubts(events_of(*MESSAGES[vendor], in_turns)) == (2, [])
 
@@ -88,7 +96,7 @@ def test_what_the_topic_does_not_identify_stays_a_doubt():
             "object": {"probe_id": f"p{number % 2}", "c": reading(number)}
         }
 
-    assert sensors_and_doubts(events_of(*MESSAGES["zigbee2mqtt"], in_turns))[1]
+    assert sensors_and_doubts(events_of(*MESSAGES["zigbee2mqtt"], lambda number: f"mqttjs_{number % 2}be1c07a"))[1]
     assert sensors_and_doubts(events_of("tele/bridge/SENSOR", endpoints))[1]
     assert sensors_and_doubts(events_of(MESSAGES["chirpstack"][0], probes))[1]
     for topic, _ in MESSAGES.values():
@@ -99,7 +107,7 @@ def delays_ms(events):
     return {event.event_time_ms - one.time_ms for event in events for one in read_values(event).values if one.number}
 
 
-@pytest.mark.parametrize("vendor", [*HUBS[:-1], "shelly-notification", "shelly-1-info"])
+@pytest.mark.parametrize("vendor", [*HUBS, "zigbee2mqtt", "zigbee2mqtt-device", "shelly-notification", "shelly-1-info"])
 def test_the_values_have_the_time_that_the_vendor_states(vendor):
     assert delays_ms(events_of(*MESSAGES[vendor])) == {DELAY_MS}
     assert delays_ms(events_of(*MESSAGES[vendor], fields=[{"name": "*", "min": -99}])) == {DELAY_MS}

@@ -190,5 +190,5 @@ MESSAGES = {
     "zigbee2mqtt-device": ("zigbee2mqtt/freezer", zigbee_with_device),
 }
 """A topic, and the function that makes its payloads."""
-HUBS = ["chirpstack", "chirpstack-3", "things-stack", "zigbee2mqtt", "zigbee2mqtt-device", "shelly-1"]
+HUBS = ["chirpstack", "chirpstack-3", "things-stack"]
 """Their topics identify the sensor, whatever the client id is."""

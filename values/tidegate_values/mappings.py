@@ -220,12 +220,8 @@ class TopicMapping(BaseModel):
 
     @cached_property
     def settles_clients(self) -> bool:
-        """Whether client ids on its topics need no doubt. `per_client = false` for `#` is only a default.
-
-        The same goes for a shipped filter that ends in `#`.
-        """
-        filters = (one.topic[-1] if one.is_shipped else one.topic for one in self.givers("per_client"))
-        return bool(self.per_client) or any(one != WHOLE_GATEWAY for one in filters)
+        """Whether client ids on its topics need no doubt. `per_client = false` for `#` is only a default."""
+        return bool(self.per_client) or any(one.topic != WHOLE_GATEWAY for one in self.givers("per_client"))
 
     @cached_property
     def meanings(self) -> Meanings:
