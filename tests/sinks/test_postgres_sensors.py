@@ -168,9 +168,11 @@ async def test_a_declared_source_starts_its_own_series_and_a_name_gathers_its_hi
         await write_each(target, [site.send(id=c % 2, c=c) for c in range(4)])
         site.mappings = mappings_of(source="id")
         await write_each(target, [site.send(id=c % 2, c=c) for c in (4, 5)])
-    assert (series(dsn), await notices(dsn)) == ({"t hub c": [0, 1, 2, 3], "t hub 0/c": [4], "t hub 1/c": [5]}, [])
+    await keep_up(dsn, site.mappings)
+    assert series(dsn) == {"t hub c": [0, 1, 2, 3], "t hub 0/c": [4], "t hub 1/c": [5]}
+    assert [one.kind for one in await notices(dsn)] == ["mixed"]
     await remap(dsn, source="id", sensors=[{"name": "freezer", "site": "shop", "source": "1"}])
-    assert series(dsn) == {"t hub 0/c": [0, 2, 4], "t freezer c": [1, 3, 5]}
+    assert (series(dsn), await notices(dsn)) == ({"t hub 0/c": [0, 2, 4], "t freezer c": [1, 3, 5]}, [])
 
 
 async def test_sources_that_are_declared_to_be_one_join_under_the_plain_name(dsn):

@@ -127,7 +127,8 @@ async def test_an_id_that_keeps_returning_is_reported_and_a_counter_is_not(dsn):
         await target.write(batch_of(events[-1:]))
         assert [(one.kind, one.topic) for one in await notices(dsn)] == [("ambiguous", "hub")]
         await target.write(batch_of([message(30, {"id": 41, "c": 1}, {"device": "id"}, topic="hub")]))
-    assert query(dsn, PROBLEMS) == [("hub", "ambiguous", 1, False)]
+    await keep_up(dsn, [TopicMapping.parse({"topic": "hub", "device": "id"})])
+    assert query(dsn, PROBLEMS) == [("hub", "mixed", 1, True)]
     assert query(dsn, "SELECT value FROM readings_fields WHERE device = '41' AND field = 'c'") == [(1,)]
 
 

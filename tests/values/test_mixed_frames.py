@@ -59,6 +59,6 @@ def test_no_payload_breaks_the_search_for_ids():
     for topic in range(300):
         for at, one in enumerate([document(2), document(2)] * 3 * chance.randint(1, 3)):
             place = {"topic": str(topic), "sequence": at + 1, "received": START_MS + at, "device": f"auto-{at:016x}"}
-            event = Event.of(cbor2.dumps(one), **place)
+            event = Event.of(cbor2.dumps(one), headers={"content-type": "application/cbor"}, **place)
             sensors.by_sensor(event, read_values(event))
     assert len(sensors.doubts()) > 0

@@ -218,7 +218,8 @@ def test_no_real_payload_is_a_doubt():
                 for at, one in enumerate(messages, 1)
             ]
             doubted |= {(shape["name"], one.place) for one in mixes_in(events)}
-    assert doubted == {("edgex", "id"), ("meshtastic", "id")}  # the test repeats the ids of their messages
+    # The test repeats the ids of these messages, which are new each time in reality.
+    assert doubted == {("edgex", "id"), ("edgex", "readings.ahu-1,FanSpeed/id"), ("meshtastic", "id")}
 
 
 def test_a_replay_and_a_call_for_each_value_are_no_evidence():
