@@ -102,9 +102,10 @@ async def test_a_measurement_holds_for_two_hours_and_a_switch_for_a_day(dsn):
         await delete_values(dsn)
 
 
-async def test_a_state_holds_until_it_changes_or_has_a_gap_and_up_to_the_watermark(dsn):
+@pytest.mark.parametrize("declared", [{}, {"holds_for": "9000000y"}])
+async def test_a_state_holds_until_it_changes_or_has_a_gap_and_up_to_the_watermark(dsn, declared):
     async with opened(dsn) as target:
-        await Feed(target).write([(0.5, "OPEN"), (72.5, "SHUT"), (200, "OPEN")], STATE)
+        await Feed(target).write([(0.5, "OPEN"), (72.5, "SHUT"), (200, "OPEN")], STATE | declared)
     add_gap(dsn, time_ms(130.5) / 1000, time_ms(131) / 1000)
     await keep_up(dsn)
     set_complete(dsn, 300.25)

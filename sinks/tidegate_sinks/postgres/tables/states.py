@@ -83,7 +83,8 @@ _LONGEST_HOLD: Final = f"""(
 # An hour that has only words is not in the table of hours. Its last word is carried into the silent hours after it.
 _STATE_HOURS: Final = f"""
     SELECT generate_series(hour, CASE WHEN next_hour = hour + interval '1 hour' THEN hour ELSE greatest(hour, least(
-        next_hour - interval '1 hour', to_timestamp(({ms("hour")} + {HOUR_MS} + {_LONGEST_HOLD}) / 1000), now(),
+        next_hour - interval '1 hour',
+        to_timestamp(least({ms("hour")} + {HOUR_MS} + {_LONGEST_HOLD}, {ms("now()")}) / 1000),
         CASE WHEN next_hour <= now() OR cardinality(sensor.successors) > 0 THEN NULL
             ELSE coalesce(complete_up_to, hour) END
     )) END, '1 hour') AS hour

@@ -9,23 +9,27 @@ from collections.abc import Sequence
 from typing import Final
 
 from tidegate_sinks.postgres.database import Connection
-from tidegate_sinks.postgres.rows import as_lists
+from tidegate_sinks.postgres.rows import bigint_array
 from tidegate_sinks.postgres.tables.holding import HOUR_MS, ms
 from tidegate_sinks.postgres.tables.packs import values_of
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.value_rows import ANY_UNIT, Series
 from tidegate_sinks.postgres.values.spans import WHERE_WHOLE
 from tidegate_sinks.values import TIME_MS_MAX
+from tidegate_values.durations import INT64_MAX
 from tidegate_values.holding import field_hold_ms
 from tidegate_values.mapping_fields import ALWAYS_MS
 
 _CLOCK_SET_MS: Final = 946_684_800_000
 """A time before the year 2000 comes from a clock that was not set. Its state must not hold for decades."""
 
+# The holds come as whole numbers, which are the fastest to send. 0 stands for none, and the largest for no limit.
 _STORE: Final = f"""
     WITH differing AS MATERIALIZED (
-        SELECT * FROM unnest($1::bigint[], $2::bigint[], $3::bigint[], $4::float8[])
-            AS given (id, start_ms, latest_ms, new_ms)
+        SELECT * FROM unnest($1::bigint[], $2::bigint[], $3::bigint[], $4::bigint[])
+            AS given (id, start_ms, latest_ms, sent_ms), LATERAL (
+                SELECT CASE sent_ms WHEN {INT64_MAX} THEN 'infinity' ELSE nullif(sent_ms, 0)::float8 END AS new_ms
+            ) AS hold
         WHERE coalesce((
             SELECT (declared_ms, hold_ms) IS DISTINCT FROM (start_ms, new_ms) FROM {{holds}}
             WHERE series = id AND since_ms <= latest_ms ORDER BY since_ms DESC LIMIT 1
@@ -60,6 +64,8 @@ async def store_holds(connection: Connection, schema: Schema, all_series: Sequen
             hold_ms = field_hold_ms(meaning, sends_only_changes=one.sends_only_changes)
             # Values without a number don't show whether their field is a switch.
             if hold_ms or ((one.meanings or is_remap) and one.unit != ANY_UNIT):
-                rows.append((one.id, meaning.since_ms if meaning else ALWAYS_MS, latest_ms, hold_ms and float(hold_ms)))
+                rows.append(
+                    (one.id, meaning.since_ms if meaning else ALWAYS_MS, latest_ms, int(min(hold_ms or 0, INT64_MAX)))
+                )
     if rows:
-        await connection.execute(schema.statement(_STORE), as_lists(rows))
+        await connection.execute(schema.statement(_STORE), list(map(bigint_array, zip(*rows, strict=True))))
