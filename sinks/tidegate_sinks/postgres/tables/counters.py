@@ -32,6 +32,7 @@ from tidegate_sinks.postgres.tables.kind_views import (
     sensors_of,
 )
 from tidegate_sinks.postgres.tables.mixes import unless_mixed
+from tidegate_sinks.postgres.tables.packs import values_in_hour
 
 
 class Extent(IntEnum):
@@ -70,9 +71,9 @@ def is_counter(series: str) -> str:
 
 
 def of_sensor(table: str, condition: str, end: str = "OFFSET 0") -> str:
-    """A FROM clause with the sensor's rows `found` in a table. `end` applies to each series `wanted`."""
+    """A FROM clause with the sensor's rows `one` in a table. `end` applies to each series `wanted`."""
     return f"""FROM unnest(sensor.ids) AS wanted,
-            LATERAL (SELECT * FROM {table} AS t WHERE series = wanted AND {condition} {end}) AS found"""
+            LATERAL (SELECT * FROM {table} AS t WHERE series = wanted AND {condition} {end}) AS one"""
 
 
 def readings_in(hour: str) -> str:
@@ -93,7 +94,7 @@ def start_before(hour: str, is_resumed: str = "false") -> str:
         SELECT series, last_point AS point, state {of_sensor("{increases}", has_state, f"ORDER BY hour {last}")}
         UNION ALL SELECT series, last_good, NULL
         {of_sensor("{spans}", f"hour < {hour} AND last_good IS NOT NULL", f"ORDER BY hour {last}")}
-        UNION ALL SELECT series, {point_of("found")}, NULL
+        UNION ALL SELECT series, {point_of("one")}, NULL
         {of_sensor("{values}", f"event_time < {hour} AND value IS NOT NULL", f"ORDER BY event_time {last}")}
         ORDER BY point DESC, state LIMIT 1"""
 
@@ -116,9 +117,9 @@ BEGIN
     ELSIF TG_RELID <> {{spans_name}}::regclass THEN
         RAISE insufficient_privilege USING MESSAGE = 'only the tables of a sink may change its increases';
     ELSIF TG_OP = 'DELETE' THEN
-        DELETE FROM {{increases}} WHERE ctid = ANY(ARRAY(SELECT found.ctid FROM changed, LATERAL (
+        DELETE FROM {{increases}} WHERE ctid = ANY(ARRAY(SELECT one.ctid FROM changed, LATERAL (
             SELECT ctid FROM {{increases}} WHERE (series, counted_in) = (changed.series, changed.hour) OFFSET 0
-        ) AS found));
+        ) AS one));
     ELSIF EXISTS (SELECT FROM {{kinds}}) THEN
         {_LIST} series, hour, {Extent.HOUR} FROM changed, LATERAL (
             SELECT {sibling_ids("s")} AS ids FROM {{series}} AS s WHERE id = series AND {is_counter("s.id")} OFFSET 0
@@ -126,10 +127,12 @@ BEGIN
         WHERE {_counted_in("changed.hour")}
             IS DISTINCT FROM (SELECT sum(count) {of_sensor("{hours}", "hour = changed.hour")})
         ON CONFLICT DO NOTHING;
-        INSERT INTO {{marks}} (series, event_time, id, receive_time, value) SELECT v.* FROM changed, LATERAL (
-            SELECT series, event_time, id, receive_time, value FROM {{values}} WHERE series = changed.series
-            AND event_time >= hour AND event_time < hour + interval '1 hour' AND {_IS_FORMER} OFFSET 0
-        ) AS v WHERE to_regclass({{former_name}}) IS NOT NULL ON CONFLICT DO NOTHING;
+        IF to_regclass({{former_name}}) IS NOT NULL THEN
+            INSERT INTO {{marks}} (series, event_time, id, receive_time, value) SELECT v.* FROM changed, LATERAL (
+                SELECT series, event_time, id, receive_time, value {values_in_hour("changed.series", "changed.hour")}
+                AND {_IS_FORMER} OFFSET 0
+            ) AS v ON CONFLICT DO NOTHING;
+        END IF;
     END IF;
     RETURN NULL;
 END"""

@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from tidegate_sinks.postgres.tables.counter_queue import QUEUE_FUNCTIONS
 from tidegate_sinks.postgres.tables.counters import ADD_KIND_TRIGGER, COUNTER_FUNCTIONS, COUNTER_TABLES, COUNTER_VIEWS
 from tidegate_sinks.postgres.tables.former_figures import FORMER_FUNCTIONS
 from tidegate_sinks.postgres.tables.marks import STORE_MARKS
@@ -34,6 +35,7 @@ SET plan_cache_mode = force_generic_plan SET enable_seqscan = off SET jit = off"
         STORE_MARKS,
     ),
     **COUNTER_FUNCTIONS,
+    **QUEUE_FUNCTIONS,
     **FORMER_FUNCTIONS,
 }
 ADD_MARK_TRIGGERS: Final = ADD_KIND_TRIGGER + "".join(

@@ -22,9 +22,8 @@ from typing import Any, Final, NamedTuple
 
 from tidegate_sinks.postgres.database import Connection, fetch, transaction
 from tidegate_sinks.postgres.rows import as_lists
-from tidegate_sinks.postgres.tables.counters import Extent, of_sensor, readings_in, start_before
-from tidegate_sinks.postgres.tables.holding import HOUR_MS, is_plausible_time, ms, point_of, sibling_ids
-from tidegate_sinks.postgres.tables.packs import values_in_hour, values_of
+from tidegate_sinks.postgres.tables.counters import Extent
+from tidegate_sinks.postgres.tables.holding import HOUR_MS
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.turns import turn
 from tidegate_sinks.postgres.values.changes import list_uncounted
@@ -42,64 +41,12 @@ _READ_FORMER: Final = f"""
 _COPY_FORMER: Final = "SELECT {copying}($1::bigint)"
 _NEXT_PAGE: Final = "SELECT DISTINCT series FROM {uncounted} WHERE series > $1::bigint ORDER BY 1 LIMIT $2::integer"
 
-_LAST_TIME: Final = "hour + interval '59:59.999999'"
-"""Unlike the start of the next hour, it also bounds the hour -infinity."""
-_OLDEST: Final = of_sensor(values_of("wanted", nearest="ASC"), "event_time >= 'epoch'", "ORDER BY event_time LIMIT 1")
-_NEXT_HOUR: Final = f"""
-        SELECT min(least(
-            (SELECT min(hour) FROM {{hours}} WHERE series = id AND hour >= first),
-            (SELECT min(due) FROM {{changes}} WHERE series = id AND due >= first)
-        )) AS hour FROM unnest(sensor.ids) AS id, LATERAL (
-            SELECT CASE WHEN isfinite(sensor.hour) THEN greatest(sensor.hour + interval '1 hour', 'epoch')
-            ELSE (SELECT date_trunc('day', min(event_time), 'UTC') {_OLDEST}) END AS first OFFSET 0
-        ) AS bound"""
-_POINTS: Final = f"""
-        SELECT coalesce(array_agg(series ORDER BY point), '{{{{}}}}') AS series,
-            coalesce(array_agg(point ORDER BY point), '{{{{}}}}') AS points FROM (
-            SELECT series, point FROM unnest(sensor.ids) AS wanted, LATERAL (
-                SELECT series, {point_of("v")} AS point {values_in_hour("wanted", "sensor.hour")} AND value IS NOT NULL
-                AND event_time >= to_timestamp((after[1] - 1) / 1000) AND {point_of("v")} > after
-                ORDER BY event_time, point LIMIT size
-            ) AS v
-            UNION SELECT series, point {of_sensor("{spans}", "hour = sensor.hour")},
-                LATERAL (VALUES (first_good), (last_good)) AS ends (point) WHERE is_lost
-            ORDER BY point LIMIT size
-        ) AS page"""
-# One statement sees the values of exactly those writers whose rows it takes from the queue.
-_TAKE: Final = f"""
-    WITH due AS MATERIALIZED (
-        SELECT ids, date_trunc('hour', min(first), 'UTC') AS hour FROM (
-            SELECT DISTINCT coalesce((SELECT {sibling_ids("s")} FROM {{series}} AS s WHERE id = given), ARRAY[given])
-            FROM unnest($1::bigint[]) AS given
-        ) AS sensor (ids), unnest(ids) AS id,
-            LATERAL (SELECT min(since) AS first FROM {{uncounted}} WHERE series = id) AS m
-        GROUP BY 1 HAVING to_regclass({{former_name}}) IS NULL
-            OR NOT EXISTS (SELECT FROM {{uncounted}} WHERE series = ANY(ids) AND extent = {Extent.FORMER})
-    ), entries AS MATERIALIZED (
-        SELECT ids, hour, found.* FROM due, unnest(ids) AS id, LATERAL (
-            SELECT ctid AS place, since, extent FROM {{uncounted}} WHERE series = id AND since <= {_LAST_TIME} OFFSET 0
-        ) AS found
-    ), taken AS (DELETE FROM {{uncounted}} WHERE ctid = ANY(ARRAY(SELECT place FROM entries)))
-    SELECT ids, {ms("sensor.hour")}, extent, is_resumed, start.series, start.point, start.state, page.*, had, is_lost,
-        (SELECT json_agg(found)::text {of_sensor("{increases}", "counted_in = sensor.hour")}),
-        (SELECT bool_and(0 = ALL(in_hour[2:])) {of_sensor("{increases}", "hour = sensor.hour")}),
-        NOT EXISTS (SELECT {of_sensor("{increases}", "counted_in > sensor.hour AND isfinite(counted_in)")}),
-        (SELECT {ms("hour")} FROM ({_NEXT_HOUR}) AS next WHERE {is_plausible_time("hour")}),
-        EXISTS (SELECT {of_sensor("{uncounted}", f"since > {_LAST_TIME}")})
-    FROM (SELECT ids, hour, min(since) AS since, max(extent) AS extent FROM entries GROUP BY 1, 2) AS sensor,
-    LATERAL (
-        SELECT coalesce(extent = {Extent.APPENDED} AND {ms("since")} >= (max(last_point))[1], false) AS is_resumed,
-            max(last_point) {of_sensor("{increases}", "counted_in = sensor.hour")}
-    ) AS own (is_resumed, point),
-    LATERAL (SELECT CASE WHEN NOT is_resumed THEN {readings_in("sensor.hour")} END AS had OFFSET 0) AS ever,
-    LATERAL (
-        SELECT coalesce(had > sum((SELECT count(value) {values_in_hour("wanted", "sensor.hour")})), false) AS is_lost
-        FROM unnest(ids) AS wanted WHERE NOT is_resumed
-    ) AS lost, LATERAL (
-        SELECT CASE WHEN is_resumed THEN own.point ELSE ARRAY[{ms("sensor.hour")}] END AS after,
-            CASE WHEN NOT is_lost THEN $2::integer END AS size
-    ) AS position,
-    LATERAL ({_POINTS}) AS page LEFT JOIN LATERAL ({start_before("sensor.hour", "is_resumed")}) AS start ON true
+_TAKE: Final = """
+    SELECT * FROM {dequeue}($1::bigint[], $2::integer) AS hours (
+        ids bigint[], start_ms float8, extent integer, is_resumed bool, earlier_series bigint, earlier_point float8[],
+        earlier_state text, series bigint[], points float8[], had bigint, is_lost bool, stored text, is_plain bool,
+        is_last bool, next_ms float8, has_later_entries bool
+    )
 """
 _READ_KINDS: Final = """
     SELECT series, since_ms, nullif(unit, ''), kind = 'counter', zero, one, low, high, rate_per_ms
