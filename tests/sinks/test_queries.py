@@ -59,6 +59,7 @@ def dsn(postgres):
     async def write():
         async with opened(dsn) as target:
             await target.write(batch_of(events))
+        await keep_up(dsn)
 
     dsn = postgres.new_database()
     asyncio.run(write())
@@ -187,6 +188,7 @@ async def test_a_counters_steps_count_as_the_page_says(postgres):
     at = datetime.fromisoformat("2026-03-02T00:10Z")
     rows = [("plant-7", "m", "t", at + timedelta(hours=n), {"energy": int(one)}) for n, (one, _) in enumerate(steps)]
     dsn = await database_with(postgres, rows, [KINDS[0] | {"wraps_at": 65536}])
+    await keep_up(dsn)
     hours = query(dsn, "SELECT increase FROM readings_hourly_counters ORDER BY hour")
     assert ["nothing" if added is None else f"{added:g}" for (added,) in hours] == [added for _, added in steps]
     assert query(dsn, "SELECT increase, rollovers, resets, left_out FROM readings_daily_counters") == [(102, 1, 1, 1)]

@@ -82,8 +82,9 @@ def test_a_rain_gauge_keeps_its_dry_days_and_a_drizzle_after_a_drizzle():
 
 
 def test_a_gap_that_may_hide_a_daily_reset_or_a_rollover_has_no_number():
-    today = [None if 26 < at < 60 else at % 24 / 10 for at in range(96)]
-    assert by_period(counted(PLUG, today, HOUR_MS), DAY_MS) == [2.3, 0.2, None, 2.3]
+    today = [None if 50 < at < 84 else at % 24 / 10 for at in range(120)]
+    assert by_period(counted(PLUG, today, HOUR_MS), DAY_MS) == [2.3, 2.3, 0.2, None, 2.3]
+    assert counted(RATE, [1000, 1010, 3, 10, *[None] * 200, 20])[-1].increase == 10
     assert counted(RATE | {"wraps_at": 1000}, [10, 20, *[None] * 9, 130])[-1].outcome == "unexplained"
     assert counted(RATE, [10, 20, *[None] * 9, 130])[-1].increase == 110
 

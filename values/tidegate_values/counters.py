@@ -96,7 +96,8 @@ class State(NamedTuple):
     tick: int = 0
     """The greatest common divisor of the trusted totals, in `_DIGITS`."""
     reset_ms: int | None = None
-    """When the counter was last reset."""
+    is_daily: bool = False
+    """When the counter was last reset, and whether that was at the same time of day as the reset before."""
     is_stuck: bool = False
     """The total came from nowhere and has not moved, so it may be an error code."""
     waiting: tuple[Run, ...] = ()
@@ -243,8 +244,8 @@ def _take(
         length_ms = (last_ms - first_ms) // (readings - 1)
     tick = state.tick if is_stuck else math.gcd(state.tick, _digits(state.counter, total))
     total = state.total if increase == 0 and outcome == "rise" else total
-    reset_ms = first_ms if outcome == "reset" else state.reset_ms
-    return State(state.counter, last_ms, total, length_ms, increase or 0.0, tick, reset_ms, is_stuck)
+    reset = (first_ms, _is_on_schedule(state, run)) if outcome == "reset" else (state.reset_ms, state.is_daily)
+    return State(state.counter, last_ms, total, length_ms, increase or 0.0, tick, *reset, is_stuck)
 
 
 def _bridge(state: State, runs: list[Run], increase: float, outcome: Outcome, steps: list[Step]) -> State:
@@ -314,8 +315,8 @@ def _hides_restart(state: State, run: Run, increase: float) -> bool:
     zero, _, low, high, rate = state.counter
     if rate is None or not _is_gap(state, run):
         return False
-    allowed, reset_ms = _allowed(state, run.first_ms - state.time_ms), state.reset_ms
-    is_due = reset_ms is not None and (state.time_ms - reset_ms) // _DAY_MS < (run.first_ms - reset_ms) // _DAY_MS
+    allowed, reset_ms = _allowed(state, run.first_ms - state.time_ms), state.reset_ms or 0
+    is_due = state.is_daily and (state.time_ms - reset_ms) // _DAY_MS < (run.first_ms - reset_ms) // _DAY_MS
     if is_due and state.total > zero and run.number - zero <= allowed:
         return True
     return low is not None and high is not None and increase + high - low <= allowed
