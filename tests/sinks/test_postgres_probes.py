@@ -4,9 +4,10 @@ import time
 
 import pytest
 
-from tests.sinks.postgres_rig import HOUR_MS, keep_up, opened, reading, write_each
+from tests.sinks.postgres_rig import HOUR_MS, connected, keep_up, opened, reading, write_each
 from tests.sinks.rig import batch_of
 from tests.support.postgres import query, row_count
+from tidegate_sinks.postgres.database import transaction
 from tidegate_sinks.postgres.remapping.remap import replace_values
 from tidegate_sinks.postgres.remapping.remap_scans import Selection
 from tidegate_sinks.postgres.settings import PostgresSettings
@@ -17,7 +18,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres")]
 
 START_MS = round(time.time() * 1000) // HOUR_MS * HOUR_MS - 48 * HOUR_MS
 AS_OF_0_6 = """
-    UPDATE readings_series SET numbers_since_ms = DEFAULT;
+    DELETE FROM readings_numeric;
     UPDATE readings_values AS v SET value = (convert_from(payload, 'UTF8')::jsonb->>'c')::float8, bad_quality = NULL
     FROM readings AS e WHERE e.event_time = v.event_time AND payload <> '{"c": true}'
 """
@@ -60,8 +61,9 @@ async def test_the_events_of_one_millisecond_count_in_their_order(dsn, size):
 async def test_an_error_code_of_an_earlier_sink_proves_nothing_and_a_remap_repairs_it(dsn, monkeypatch):
     async with opened(dsn) as target:
         await write_each(target, readings(-18, -127, -127, -127))
-        query(dsn, AS_OF_0_6)
-        assert numbers(dsn) == [-18, -127, -127, -127]
+    query(dsn, AS_OF_0_6)
+    assert numbers(dsn) == [-18, -127, -127, -127]
+    async with opened(dsn) as target:
         await write_each(target, readings(-127, "offline", first=4))
     assert numbers(dsn) == [-18, -127, -127, -127, None, None]
     monkeypatch.setattr("tidegate_sinks.postgres.remapping.remap.PAGE_EVENTS", 2)
@@ -77,6 +79,15 @@ async def test_the_series_of_an_earlier_sink_show_whether_they_are_switches(dsn,
     async with opened(dsn) as target:
         await write_each(target, readings(False, False, first=1))
     assert numbers(dsn)[1:] == [expected] * 2
+
+
+async def test_a_transaction_that_is_rolled_back_hides_no_number(dsn):
+    async with opened(dsn) as target:
+        await write_each(target, readings(True))
+        async with connected(dsn) as connection, transaction(connection, rolls_back=True):
+            await target._writer._values.write(connection, readings(0, first=1), expects_duplicates=False)
+        await write_each(target, readings(0, False, first=1))
+    assert numbers(dsn) == [1, 0, None]
 
 
 async def test_the_past_is_found_in_a_pack_and_outlasts_the_values(dsn):

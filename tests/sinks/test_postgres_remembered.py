@@ -17,7 +17,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres")]
 
 async def test_the_checksum_of_a_series_covers_each_column_that_the_catalog_reads(dsn):
     changes = ["id = 1", "field = 'x'", "unit = 'W'", "source = 's'", "source_id = NULL", "source_id = 's'"]
-    changes.append("numbers_since_ms = 5")
     flags = ("is_shared", "is_unit_open", "is_declared", "is_named", "may_be_mixed")
     changes += [f"{flag} = NOT {flag}" for flag in flags]
     async with opened(dsn) as target:

@@ -394,21 +394,16 @@ class ValueEncoder:
             else:
                 if name not in pasts and (key := field_key(sent, name)) in self._without_numbers:
                     pasts[name] = self._without_numbers[key]
-                past, is_stored = pasts.get(name), name not in pasts
-                is_numeric = False
+                past, is_stored, is_numeric = pasts.get(name), name not in pasts, False
                 if is_stored or meaning or metric or quality != "good" or not changes_nothing(raw, number, past):
                     given = value if isinstance(value, Value) else Value(*value)
                     judged, past = judge(given, past)
                     if is_stored and not isinstance(past, float):  # a measurement is one after any past
                         waiting = given
                     else:
-                        number, quality, pasts[name], is_numeric = (
-                            judged.number,
-                            judged.quality,
-                            past,
-                            has_numbers(past),
-                        )
-                        unit = unit if judged is given or given.number is not None else None
+                        pasts[name], is_numeric = past, has_numbers(past)
+                        unit = unit if judged is given or number is not None else None
+                        number, quality = judged.number, judged.quality
                 if number is None and quality == "good" and word is None and waiting is None:
                     if metric is None or not isinstance(raw, str):
                         continue

@@ -7,7 +7,6 @@ last. The steps also run on new tables, and whenever the owner runs the script, 
 from typing import Final
 
 from tidegate_sinks.postgres.tables.holding import ms
-from tidegate_sinks.postgres.value_rows import NEVER_MS
 from tidegate_values.durations import DAY_MS
 from tidegate_values.mapping_fields import ALWAYS_MS
 
@@ -25,11 +24,8 @@ INSERT INTO {{holds}} SELECT id, kept.* FROM {{series}} AS s, LATERAL (
     )
 ) AS kept WHERE NOT current_setting('tidegate.relations')::jsonb ? {{holds_name}} ON CONFLICT DO NOTHING"""
 
-_ADD_NUMBERS_SINCE: Final = f"""
-ALTER TABLE {{series}} ADD COLUMN IF NOT EXISTS numbers_since_ms bigint NOT NULL DEFAULT {NEVER_MS}"""
-
 _ADD_HEADERS: Final = """
 ALTER TABLE {pending} ADD COLUMN IF NOT EXISTS content_type text, ADD COLUMN IF NOT EXISTS client_id text"""
 
-MIGRATION: Final[list[str]] = [_KEEP_HOLDS, _ADD_NUMBERS_SINCE, _ADD_HEADERS]
+MIGRATION: Final[list[str]] = [_KEEP_HOLDS, _ADD_HEADERS]
 """These run after all tables exist, and before the functions and views are replaced."""

@@ -1,8 +1,8 @@
 """Recovers from the stored values what `tidegate_values.quality` needs to know about a field.
 
 A field's past follows from its previous value, and from whether it has sent numbers. A stored 0 or 1 may have been a
-boolean, so each series has `numbers_since_ms`: the receive time of its first number. Sinks before tables 8 did not set
-that, and have stored error codes as good numbers. So an earlier value only shows that its field has sent numbers.
+boolean, so the table `numeric` has the receive time of each series' first number. Sinks before tables 8 did not write
+it, and have stored error codes as good numbers. So an earlier value only shows that its field has sent numbers.
 """
 
 from collections.abc import Sequence
@@ -15,7 +15,7 @@ from tidegate_sinks.postgres.tables.holding import rank_of, sibling_ids
 from tidegate_sinks.postgres.tables.packs import values_of
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.tables.summary_definitions import HAS_SAME_NAME
-from tidegate_sinks.postgres.value_rows import NEVER_MS, Question, field_key
+from tidegate_sinks.postgres.value_rows import NEVER_MS, Question, Series, field_key
 from tidegate_sinks.postgres.values.problems import Findings
 from tidegate_sinks.postgres.values.series import SeriesCatalog
 from tidegate_values.quality import ENDED, SWITCH, Past
@@ -23,14 +23,12 @@ from tidegate_values.quality import ENDED, SWITCH, Past
 _PLACE: Final = f"event_time, {in_ms('coalesce(receive_time, event_time)')} AS receive_ms, {rank_of('v')} AS rank"
 _LAST: Final = "ORDER BY event_time DESC, receive_ms DESC, rank DESC LIMIT 1"
 _READ: Final = f"""
-    SELECT since_ms, previous.receive_ms, previous.value
+    SELECT coalesce((SELECT min(since_ms) FROM {{numeric}} WHERE series = ANY(ids)), {NEVER_MS}), receive_ms, value
     FROM unnest($1::bigint[], $2::bigint[], $3::bigint[], $4::bigint[]) WITH ORDINALITY
         AS given (series, time_ms, received_ms, id, number),
     LATERAL (SELECT timestamptz 'epoch' + time_ms * interval '1 ms' AS time) AS own, LATERAL (
-        SELECT array_agg(sensor.id) AS ids, min(sensor.numbers_since_ms) AS since_ms
-        FROM {{series}} AS s, {{series}} AS sensor WHERE s.id = given.series AND sensor.id = ANY(
-            {sibling_ids("s")} || ARRAY(SELECT id FROM {{series}} AS other WHERE s.is_named AND {HAS_SAME_NAME})
-        )
+        SELECT {sibling_ids("s")} || ARRAY(SELECT id FROM {{series}} AS other WHERE s.is_named AND {HAS_SAME_NAME})
+        AS ids FROM {{series}} AS s WHERE s.id = given.series OFFSET 0
     ) AS sensor LEFT JOIN LATERAL (
         SELECT last.* FROM unnest(ids) AS wanted, LATERAL (
             SELECT * FROM (
@@ -41,6 +39,25 @@ _READ: Final = f"""
         ) AS last {_LAST}
     ) AS previous ON true ORDER BY number
 """
+_STORE: Final = """
+    WITH stored AS (
+        INSERT INTO {numeric} AS held SELECT id, min(ms) FROM unnest($1::bigint[], $2::bigint[]) AS given (id, ms)
+        GROUP BY 1 ORDER BY 1
+        ON CONFLICT (series) DO UPDATE SET since_ms = excluded.since_ms WHERE excluded.since_ms < held.since_ms
+    ) SELECT series, since_ms FROM {numeric} WHERE series = ANY($1)
+"""
+
+
+async def store_first_numbers(
+    connection: Connection, schema: Schema, catalog: SeriesCatalog, all_series: Sequence[Series]
+) -> None:
+    """Note since when the admitted series send numbers. What is written now may be rolled back, so it is not cached."""
+    new = {one: one.known for one in all_series if one.known and one.numbers_since_ms < one.known.numbers_since_ms}
+    if rows := [(known.id, one.numbers_since_ms) for one, known in new.items()]:
+        before = dict(await fetch(connection, schema.statement(_STORE), *as_lists(rows)))
+        for one, known in new.items():
+            known.numbers_since_ms = before.get(known.id, NEVER_MS)
+            catalog.without_numbers.pop(field_key(one.sent, one.name), None)
 
 
 async def answer(connection: Connection, schema: Schema, catalog: SeriesCatalog, questions: Sequence[Question]) -> None:

@@ -27,7 +27,7 @@ from tidegate_sinks.postgres.database import Connection, fetch
 from tidegate_sinks.postgres.rows import as_lists, bigint_array, storable_text
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.schema import Schema
-from tidegate_sinks.postgres.value_rows import ANY_UNIT, NEVER_MS, Known, Origin, Sent, Series, field_key, received_ms
+from tidegate_sinks.postgres.value_rows import ANY_UNIT, Known, Origin, Sent, Series, field_key, received_ms
 from tidegate_sinks.postgres.values.hosts import Host, find_hosts
 from tidegate_sinks.postgres.values.problems import MIXED, SHARED, Findings, quoted
 from tidegate_sinks.postgres.values.series_limits import SeriesLimits
@@ -42,16 +42,15 @@ _REMEMBERED_MAX: Final = 500_000
 _WITHOUT_NUMBERS_S: Final = 300.0
 """For this long, a field without numbers is taken to have none. Only another sink or a remap can add one unseen."""
 
-_COLUMNS: Final = """
-    id, field, nullif(unit, ''), source, is_shared, is_unit_open, source_id, is_declared, is_named, numbers_since_ms,
-    may_be_mixed
-"""
+_COLUMNS: Final = (
+    "id, field, nullif(unit, ''), source, is_shared, is_unit_open, source_id, is_declared, is_named, may_be_mixed"
+)
 """What a statement selects for a `_Row`."""
 _CHECKSUM: Final = """hashtextextended(
     coalesce(source_id, ''),
     hashtextextended(
         source,
-        hashtextextended(coalesce(unit, ''), hashtextextended(field, id) # numbers_since_ms)
+        hashtextextended(coalesce(unit, ''), hashtextextended(field, id))
         # (is_shared::int + 2 * is_unit_open::int + 4 * may_be_mixed::int)
     ) # (is_declared::int + 2 * is_named::int + 4 * (source_id IS NULL)::int)
 )"""
@@ -92,15 +91,14 @@ _LOCK_EDGES: Final = """
 _STORE: Final = f"""
     INSERT INTO {{series}} (
         edge, stream, device, topic, id, field, unit, source, is_shared, is_unit_open, source_id, is_declared, is_named,
-        numbers_since_ms, may_be_mixed
+        may_be_mixed
     )
     SELECT *, false FROM unnest(
         $1::text[], $2::text[], $3::text[], $4::text[], $5::bigint[], $6::text[], $7::text[], $8::text[],
-        $9::boolean[], $10::boolean[], $11::text[], $12::boolean[], $13::boolean[], $14::bigint[]
+        $9::boolean[], $10::boolean[], $11::text[], $12::boolean[], $13::boolean[]
     ) AS given (edge, stream, device, topic, id) ORDER BY id
     ON CONFLICT (id) DO UPDATE SET unit = excluded.unit, source = excluded.source, is_unit_open = excluded.is_unit_open,
-        source_id = excluded.source_id, is_declared = excluded.is_declared, is_named = excluded.is_named,
-        numbers_since_ms = excluded.numbers_since_ms
+        source_id = excluded.source_id, is_declared = excluded.is_declared, is_named = excluded.is_named
     RETURNING {_COLUMNS}, {_CHECKSUM}
 """
 
@@ -117,7 +115,6 @@ class _Row:
     is_declared: bool = False
     """Whether the device is more than a client id, so that no other client id continues the series."""
     is_named: bool = False
-    numbers_since_ms: int = NEVER_MS
     may_be_mixed: bool = False
     checksum: int = 0
 
@@ -128,7 +125,7 @@ class _Row:
 
     def columns(self) -> tuple[Any, ...]:
         first = self.id, self.field, self.unit, self.source, self.is_shared, self.is_unit_open
-        return *first, self.source_id, self.is_declared, self.is_named, self.numbers_since_ms, self.may_be_mixed
+        return *first, self.source_id, self.is_declared, self.is_named, self.may_be_mixed
 
 
 class _Wanted:
@@ -164,12 +161,11 @@ class _Wanted:
         return min(rows, key=lambda row: (row.unit != self.unit, row.id), default=None)
 
     def changes(self, row: _Row) -> bool:
-        """Whether the values tell the row its source, its unit, its first number, or that its device is declared."""
+        """Whether the values tell the row its source, its unit, or that its device is declared."""
         is_unit_new = row.is_unit_open and row.unit is None and not self.takes_any_unit
         is_id_new = bool(self.source) and row.source_id is None
         is_role_new = self.is_declared > row.is_declared or self.is_named > row.is_named
-        is_number_new = self.series.numbers_since_ms < row.numbers_since_ms
-        return is_unit_new or is_id_new or is_number_new or is_role_new or self.source not in {"", row.source}
+        return is_unit_new or is_id_new or is_role_new or self.source not in {"", row.source}
 
     def field(self, *, is_shared: bool) -> str:
         """The name for a new row. It is that of the same field in another unit, and of no other source."""
@@ -196,9 +192,6 @@ class SeriesCatalog:
         """Add the series that the table lacks, within the limits. Then `known` is set in each series that it has."""
         remembered = [one.known for one in all_series if one.known]
         stale = await self._stale_checksums(connection, remembered) if remembered else set()
-        stale.update(
-            one.known.checksum for one in all_series if one.known and one.numbers_since_ms < one.known.numbers_since_ms
-        )
         if stale or len(remembered) < len(all_series):
             found = {one.key: one.known for one in all_series if one.known and one.known.checksum not in stale}
             await self._look_up(connection, all_series, found, findings)
@@ -249,7 +242,7 @@ class SeriesCatalog:
             if row.source and not (one.source or series.sent.declared_source):
                 advice = (*advice, about_joined_to_id(series.sent.sender, row.source))
             host = series.origin[2], series.source, advice
-            known = Known(row.id, row.checksum, *host, row.is_declared, row.numbers_since_ms)
+            known = Known(row.id, row.checksum, *host, is_declared=row.is_declared)
             found[series.key] = self.known[series.key] = known
 
     async def _wanted(
@@ -317,7 +310,6 @@ class SeriesCatalog:
             if one.changes(row):
                 row.is_declared |= one.is_declared
                 row.is_named |= one.is_named
-                row.numbers_since_ms = min(row.numbers_since_ms, one.series.numbers_since_ms)
                 if one.source:
                     row.source, row.source_id = one.source, one.source_id
                 if not one.takes_any_unit:

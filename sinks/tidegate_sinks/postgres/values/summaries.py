@@ -69,6 +69,7 @@ async def forget(connection: Connection, schema: Schema, series_ids: Sequence[in
         "{increases}",
         "{uncounted}",
         "{holds}",
+        "{numeric}",
         "{mixes}",
         "{histories}",
     ):

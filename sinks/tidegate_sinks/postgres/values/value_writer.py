@@ -35,7 +35,7 @@ from tidegate_sinks.postgres.values.earlier_values import read_otherwise, rememb
 from tidegate_sinks.postgres.values.holds import store_holds
 from tidegate_sinks.postgres.values.kinds import queue_counters, store_kinds
 from tidegate_sinks.postgres.values.mixes import recall_ids, store_ids, store_mixes
-from tidegate_sinks.postgres.values.pasts import answer
+from tidegate_sinks.postgres.values.pasts import answer, store_first_numbers
 from tidegate_sinks.postgres.values.problems import Findings
 from tidegate_sinks.postgres.values.series import SeriesCatalog
 from tidegate_sinks.postgres.values.summaries import mark_parallel
@@ -137,6 +137,7 @@ class ValueWriter:
                 await self._store_times(connection, encoder)
                 admitted = await self._admit(connection, self._encoded(again))
                 admitted.encoder.advice[:0] = encoder.advice
+            await store_first_numbers(connection, self._schema, self._catalog, admitted.encoder.series)
             series = self._merged(admitted)
             await store_kinds(connection, self._schema, series, is_remap=False)
             await store_holds(connection, self._schema, series, is_remap=False)
@@ -154,6 +155,7 @@ class ValueWriter:
         await self._schema.notice_layout(connection)
         admitted = await self._admit(connection, self._encoded(events))
         await self._store_remarks(connection, admitted, may_repeat=False)
+        await store_first_numbers(connection, self._schema, self._catalog, admitted.encoder.series)
         series = self._merged(admitted)
         await store_kinds(connection, self._schema, series, is_remap=True)
         await store_holds(connection, self._schema, series, is_remap=True)
