@@ -84,7 +84,7 @@ async def test_a_line_is_weighted_by_time_and_ends_at_a_gap_a_bad_value_or_a_sil
     assert list(lines(dsn, HOURLY, 3).values()) == [[(0, mean), (60, None)]]
     assert list(lines(dsn, HOURLY, 5).values()) == [[(0, None), (240, 4), (300, None)]], "no time is covered yet"
     assert list(lines(dsn, HOURLY, 3, silence=["2 hours"]).values()) == [[(0, mean), (60, 3), (120, None)]]
-    assert list(lines(dsn, "Values", 2, silence=["24 hours"]).values()) == [[*line[:7], *line[8:]]]
+    assert list(lines(dsn, "Values", 2, silence=["24 hours"]).values()) == [[*line[:7], (170, None), *line[8:]]]
 
 
 async def test_each_unit_and_each_topic_has_a_line_of_its_own(dsn):
