@@ -38,7 +38,7 @@ HOUR_S, DAY_S = 3600, 86_400
 START_S = 1_700_006_400
 SEEDS = int(os.environ.get("TIDEGATE_SUMMARY_SEEDS", "2"))
 RELATIONS = [f"readings_{name}" for name in ("values", "series", *VIEWS)]
-KINDS = [{"name": "door", "kind": "state"}, {"name": "kwh", "kind": "counter"}]
+KINDS = [{"name": "door", "kind": "state"}, {"name": "kwh", "kind": "counter", "max_rate": "2/min"}]
 IS_VIEW = "SELECT relkind = 'v' FROM pg_class WHERE relname = 'readings_values'"
 ALL_VALUES = "SELECT t::text FROM readings_values AS t ORDER BY 1"
 

@@ -29,7 +29,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres")]
 
 START_S, HOUR_S = 1_772_409_600, 3600  # 2026-03-02
 SEEDS = int(os.environ.get("TIDEGATE_SUMMARY_SEEDS", "1"))
-KINDS = {"fields": [{"name": "energy", "kind": "counter"}, {"name": "state", "kind": "state"}]}
+KINDS = {"fields": [{"name": "energy", "kind": "counter", "max_rate": "99/h"}, {"name": "state", "kind": "state"}]}
 LAYOUTS = {"plain": {}, "partitioned": {"partition_tables": True}, "compact": {"compact_history": True}}
 RELATIONS = ("", "_last", "_rejected", "_series", "_values", "_times", "_kinds", *(f"_{view}" for view in VIEWS))
 

@@ -16,10 +16,12 @@ HAS_FORMER_RULES: Final = """EXISTS (
     )"""
 """Whether the views are those of 0.6.0. That version's script also restores them in upgraded tables."""
 
+# A logical replica gets the figures from its publisher.
 FORMER_LITERALS: Final = {
     "keep_former": f"""
 BEGIN
-    IF {HAS_FORMER_RULES} THEN
+    IF {HAS_FORMER_RULES}
+    AND NOT EXISTS (SELECT FROM pg_subscription_rel WHERE srrelid = {{kinds_name}}::regclass) THEN
         EXECUTE format('CREATE OR REPLACE VIEW %s AS %s', {{former_name}}, pg_get_viewdef({{hourly_counters_name}}));
         EXECUTE format(
             'ALTER VIEW %s OWNER TO %s',
