@@ -220,14 +220,15 @@ class Collector(PayloadValues):
         number, unit = number_and_unit_of(text, may_group=not comma)
         if number is None:
             return None, unit, self._malformed(name, raw)
-        may_be_byte = MAYBE_HEXADECIMAL.fullmatch(text)
-        is_code = (may_be_byte or text.isdecimal()) and len(text) % 2 == 0 and _HEXADECIMAL.search(name)
-        is_id = unit and text.isalnum() and LAYOUTS[(last_key(name),)].has_names  # such as the room 12A
-        if self.guesses and (is_code or is_id):
-            return None, None, None
-        if may_be_byte and not ((meaning := self._meaning(name)) and meaning.unit):
-            doubt = f"{text!r} of {quoted(name)} may be hexadecimal, or have a unit."
-            return None, None, Problem("ambiguous", f"{doubt} Give the field a unit in a mapping, or ignore it.")
+        if text.isalnum():
+            may_be_byte = MAYBE_HEXADECIMAL.fullmatch(text)
+            is_code = (may_be_byte or text.isdecimal()) and len(text) % 2 == 0 and _HEXADECIMAL.search(name)
+            is_id = unit and LAYOUTS[(last_key(name),)].has_names  # such as the room 12A
+            if self.guesses and (is_code or is_id):
+                return None, None, None
+            if may_be_byte and not ((meaning := self._meaning(name)) and meaning.unit):
+                doubt = f"{text!r} of {quoted(name)} may be hexadecimal, or have a unit."
+                return None, None, Problem("ambiguous", f"{doubt} Give the field a unit in a mapping, or ignore it.")
         if "," in text and not comma:
             if MAYBE_THOUSANDS.match(text) and ("." not in text or name == WHOLE_PAYLOAD):
                 doubt = f"The comma in {text!r} of {quoted(name)} may mark decimals or thousands."
