@@ -3,12 +3,14 @@
 from dataclasses import replace
 from datetime import UTC, datetime
 
-from tests.sinks.postgres_rig import expire, message
+from tests.sinks.postgres_rig import connected, expire, message
 from tests.sinks.rig import batch_of
 from tests.support.postgres import query, row_count
 from tidegate_sinks.postgres.remapping.remap import replace_values
 from tidegate_sinks.postgres.remapping.remap_scans import Selection
 from tidegate_sinks.postgres.settings import PostgresSettings
+from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_sinks.postgres.values import increases
 from tidegate_values.mappings import TopicMapping, TopicMappings
 
 HOUR_S, DAY_S = 3600, 86_400
@@ -44,6 +46,13 @@ def set_complete(dsn, time_s):
 
 def since(time_s):
     return datetime.fromtimestamp(START_S + time_s, UTC).isoformat()
+
+
+async def count(dsn, **options):
+    """Count as the sink does every few seconds, without closing any hour."""
+    async with connected(dsn) as connection:
+        await (schema := Schema("readings")).notice_layout(connection)
+        await increases.count_queued(connection, schema, **options)
 
 
 async def remap(dsn, *fields):

@@ -21,18 +21,18 @@ from tests.sinks.feed import (
     HOURLY,
     START_S,
     Feed,
+    count,
     delete_values,
     remap,
     set_complete,
     since,
 )
-from tests.sinks.postgres_rig import connected, expire, insert_raw, keep_up, opened, replay
+from tests.sinks.postgres_rig import expire, insert_raw, keep_up, opened, replay
 from tests.support.counters import BITS_16, CASES, RATE, M, meaning_of
 from tests.support.postgres import query, row_count
 from tidegate_sinks.postgres.erasing.erase import erase, preview
 from tidegate_sinks.postgres.erasing.scope import Scope
 from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.values import increases
 from tidegate_values.counters import add_up, counter_of, steps_of
 from tidegate_values.mappings import TopicMapping
@@ -42,13 +42,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres")]
 SEEDS = int(os.environ.get("TIDEGATE_SUMMARY_SEEDS", "3"))
 COUNTER = {"name": "n", "kind": "counter", **RATE}
 FINAL = f"SELECT {HOUR}, increase, final FROM readings_hourly_counters ORDER BY 1"
-
-
-async def count(dsn, **options):
-    """Count as the sink does every few seconds, without closing any hour."""
-    async with connected(dsn) as connection:
-        await (schema := Schema("readings")).notice_layout(connection)
-        await increases.count_queued(connection, schema, **options)
 
 
 def assert_as_the_algorithm(dsn, written, settings):
@@ -305,6 +298,14 @@ async def test_a_late_value_counts_only_the_hours_that_it_changes(dsn):
     await keep_up(dsn)
     assert len(before - set(query(dsn, versions))) == 2
     assert query(dsn, HOURLY) == [(0, 5), *((n, 6) for n in range(1, 20))]
+
+
+async def test_no_view_is_compiled_on_new_partitioned_tables(dsn):
+    async with opened(dsn, partition_tables=True) as target:
+        await Feed(target, COUNTER).write([(DAY_S * n, M + n) for n in range(3)])
+    await keep_up(dsn, partition_tables=True, compact_history=True)
+    for view in ("hourly", "daily"):
+        assert "JIT" not in str(query(dsn, f"EXPLAIN SELECT * FROM readings_{view}_counters"))
 
 
 async def test_a_table_of_another_role_cannot_use_the_trigger_function(dsn):

@@ -49,8 +49,12 @@ async def test_a_sink_closes_those_of_0_6_0_and_the_roles_keep_what_they_could_d
     write_as_released(V0_6_0.python_path(), dsn, [message(0, {"a": 1})])
     (writer, writing), (user, inserting) = new_role(dsn), new_role(dsn)
     query(dsn, f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {writer}; GRANT INSERT ON readings TO {user}")
+    assert len(executable(dsn, "public")) == 8
+    async with opened(dsn):
+        assert executable(dsn, "public") == []
+    query(dsn, "GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA public TO PUBLIC")  # as a dump without grants leaves them
     await keep_up(writing)
-    assert len(executable(dsn, "public")) == 8, "only their owner can close them"
+    assert len(executable(dsn, "public")) == 10, "only their owner can close them"
     await keep_up(dsn)
     assert [executable(dsn, role) for role in ("public", user, writer)] == [[], [], CALLED]
     query(inserting, "INSERT INTO readings VALUES ('e', 's', 1, 'd', 't', now(), now(), '2', '2', 'i')")

@@ -14,6 +14,7 @@ import psycopg
 import pytest
 
 from tests.sinks.dashboard import QUERIES, ask, choose
+from tests.sinks.feed import count
 from tests.sinks.postgres_rig import keep_up, message, opened
 from tests.sinks.readings import add_gap
 from tests.sinks.rig import batch_of
@@ -122,6 +123,7 @@ async def database_with(postgres, rows, kinds=KINDS):
     query(
         dsn, "INSERT INTO readings_complete SELECT DISTINCT edge, '{events}'::text[], date '2027-01-01' FROM readings"
     )
+    await count(dsn)
     return dsn
 
 
@@ -188,7 +190,6 @@ async def test_a_counters_steps_count_as_the_page_says(postgres):
     at = datetime.fromisoformat("2026-03-02T00:10Z")
     rows = [("plant-7", "m", "t", at + timedelta(hours=n), {"energy": int(one)}) for n, (one, _) in enumerate(steps)]
     dsn = await database_with(postgres, rows, [KINDS[0] | {"wraps_at": 65536}])
-    await keep_up(dsn)
     hours = query(dsn, "SELECT increase FROM readings_hourly_counters ORDER BY hour")
     assert ["nothing" if added is None else f"{added:g}" for (added,) in hours] == [added for _, added in steps]
     assert query(dsn, "SELECT increase, rollovers, resets, left_out FROM readings_daily_counters") == [(102, 1, 1, 1)]
@@ -206,6 +207,7 @@ async def test_the_released_delete_leaves_the_views_as_if_the_readings_had_never
     assert not is_compact or query(dsn, "SELECT hour FROM readings_packed")
     delete = Path(__file__).with_name("released_delete.sql").read_text()
     query(dsn, delete)
+    await count(dsn)
     for view in ("fields", "hourly", "current", "periods", *KIND_VIEWS):
         assert set(query(dsn, f"TABLE readings_{view}")) == set(query(expected, f"TABLE readings_{view}")), view
     query(dsn, delete.replace("2026-03-02 08:00Z", "-infinity").replace("2026-03-02 10:00Z", "infinity"))

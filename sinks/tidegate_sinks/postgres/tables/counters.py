@@ -107,6 +107,7 @@ _LIST: Final = "INSERT INTO {uncounted} SELECT"
 _IS_FORMER: Final = (
     f"(SELECT true FROM {{uncounted}} WHERE series = changed.series AND extent = {Extent.FORMER} LIMIT 1)"
 )
+# After a user's DELETE, the next step begins at another reading. Retention leaves that step as it is.
 # The view of 0.6.0 reads a closed hour from its marks, so it gets some until its figures are stored.
 _NOTICE: Final = f"""
 BEGIN
@@ -117,9 +118,12 @@ BEGIN
     ELSIF TG_RELID <> {{spans_name}}::regclass THEN
         RAISE insufficient_privilege USING MESSAGE = 'only the tables of a sink may change its increases';
     ELSIF TG_OP = 'DELETE' THEN
-        DELETE FROM {{increases}} WHERE ctid = ANY(ARRAY(SELECT one.ctid FROM changed, LATERAL (
-            SELECT ctid FROM {{increases}} WHERE (series, counted_in) = (changed.series, changed.hour) OFFSET 0
-        ) AS one));
+        WITH gone AS (
+            DELETE FROM {{increases}} WHERE ctid = ANY(ARRAY(SELECT one.ctid FROM changed, LATERAL (
+                SELECT ctid FROM {{increases}} WHERE (series, counted_in) = (changed.series, changed.hour) OFFSET 0
+            ) AS one)) RETURNING series, counted_in
+        ) {_LIST} series, counted_in, {Extent.HOUR} FROM gone
+        WHERE current_setting('tidegate.upkeep', true) IS DISTINCT FROM 'on' ON CONFLICT DO NOTHING;
     ELSIF EXISTS (SELECT FROM {{kinds}}) THEN
         {_LIST} series, hour, {Extent.HOUR} FROM changed, LATERAL (
             SELECT {sibling_ids("s")} AS ids FROM {{series}} AS s WHERE id = series AND {is_counter("s.id")} OFFSET 0
@@ -145,11 +149,11 @@ FOR EACH ROW EXECUTE FUNCTION {tallying}()"""
 
 # A sink of 0.6.0 lists an hour only as changed.
 _STALE_HOURS: Final = f"""
-    SELECT ARRAY(
+    SELECT array_agg(hour) FROM (
         SELECT date_trunc('hour', since, 'UTC') {of_sensor("{uncounted}", "true")}
         UNION SELECT due FROM ({CHANGED} AND due <= now() - interval '1 hour' OFFSET 0) AS listed
         WHERE nullif({readings_in("due")}, 0) IS DISTINCT FROM {_counted_in("due")}
-    )"""
+    ) AS hours (hour)"""
 _COUNTS: Final = "rollovers", "resets", "left_out", "unexplained"
 
 
@@ -163,7 +167,7 @@ def _view(name: str, period: Period) -> str:
         ) THEN sum(in_{period}[1])::float8 END AS increase
     {of_sensor("{increases}", f"hour >= {START} AND hour < {END} AND in_hour IS NOT NULL")} GROUP BY 1"""
     columns = {"unit": "text", "increase": "float8", **dict.fromkeys(_COUNTS, "bigint"), "waits": "boolean"}
-    is_complete = f"{END} <= complete_up_to AND waits IS NOT TRUE AND {END} <= ALL(stale.hours)"
+    is_complete = f"{END} <= complete_up_to AND waits IS NOT TRUE AND ({END} > ANY(stale.hours)) IS NOT TRUE"
     return f"""
 CREATE OR REPLACE VIEW {{{name}}} AS
 SELECT {LABELS[period]}, {NAMES}, {unless_mixed("increase", START, END)} AS increase, total.unit, {", ".join(_COUNTS)},
