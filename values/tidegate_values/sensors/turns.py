@@ -109,7 +109,8 @@ class _Id:
     earlier_run: int = 0
     """How many messages in a row have had this content, and the one before it."""
     news: int = 0
-    """How many new contents have followed each other."""
+    changes: int = 0
+    """How many new contents have followed each other, and how many changes since a steady one."""
     counts: int = 0
     """How much more often a change was a step up by one than anything else."""
     rest: int = 0
@@ -240,6 +241,7 @@ class Turns:
             # A state stays for a while. One with a plain word may also leave only briefly, as for a defrost.
             is_turn = one.rank == Rank.ID or one.run < STEADY or (one.earlier_run < STEADY and not earlier.isalpha())
             one.counts += 1 if earlier.isdecimal() and content == str(int(earlier) + 1) else -1
+            one.changes = 1 if one.run >= STEADY else one.changes + 1
             one.earlier_run, one.run = one.run, 0
         if content != earlier:
             steady = self.steady.get(one.owner, ("", 0))[0]
@@ -252,9 +254,10 @@ class Turns:
         if one.earlier_run:
             own = id_field(message.names, message.index)
             mixed = self._compare(one, own, message, seed, is_turn=is_turn, has_changed=has_changed)
-            is_likely = one.news <= 2 and (one.trust > Rank.HINT or (own.is_address and one.run == 1))
             if one.run < STEADY:
-                is_likely &= one.trust == Rank.ID or (one.run == 1 and not content.isalpha())
+                is_name = one.run == 1 and not content.isalpha() and (one.trust == Rank.NAME or own.is_address)
+                # A third new content suggests a counter, and four sensors would be proven after eight changes.
+                is_likely = (one.trust == Rank.ID or is_name) and one.news <= 2 and one.changes <= 8
                 yield Turn(own.readings, content, earlier if has_changed else "", was_known and has_changed, is_likely)
             mix = message.mix(one, mixed) if mixed else None
         if one.run == STEADY and one.trust == Rank.ID:
@@ -284,7 +287,7 @@ class Turns:
                 is_id |= count <= (4 if one.counts > 0 else _CONTENTS_MAX // 2)
             one.is_proven |= is_id and readings.returns >= count
         if has_changed:
-            one.is_known, one.news = is_known, 0 if is_known and one.counts < 4 else one.news + 1
+            one.is_known, one.news = is_known, 0 if is_known else one.news + 1
             one.rest = 0 if is_known or one.is_proven or one.news % _CONTENTS_MAX else _REST_MESSAGES
         return tuple(shared) if one.is_proven else ()
 
