@@ -144,5 +144,5 @@ def test_ids_that_return_with_different_fields_hold_no_alarm():
     rig = Rig(AT_ONCE)
     for minute in range(30):
         send(rig, minute, 1, 4 if minute == 20 else -18)
-        rig.send(minute + 0.5, {"id": 2, "volts": 3})
+        rig.send(minute + 0.1, {"id": 2, "volts": 3})
     assert (rig.alarms(rule="warm"), rig.open()) == ([(20, 20, 21)], [])
