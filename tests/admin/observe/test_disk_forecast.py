@@ -214,6 +214,15 @@ def test_a_layout_that_is_not_applied_is_reported_with_the_sinks_own_next_step()
     assert (found.text, found.hint) == (f"{headline}: {detail}", "")
 
 
+def test_a_counter_without_a_rate_is_reported_with_its_command_and_the_meaning_of_its_placeholder():
+    snapshot = Server().run(HOUR_MS).snapshot()
+    (group,), detail = snapshot.groups, "Run `tidegate mapping set meters/+ --field 'kwh kind=counter max_rate=N/h'`."
+    report = replace(group.sink_reports[0], notices=(SinkNotice("counter", "", "meters/+", detail),))
+    (found,) = sink_notices(replace(snapshot, groups=(replace(group, sink_reports=(report,)),)))
+    assert found.text == f"The postgres sink of group copy has a counter without max_rate at topic meters/+: {detail}"
+    assert found.hint.startswith("N is the most that it can rise in an hour.")
+
+
 def random_server(seed):
     random = Random(seed)
     days = {"stream": random.choice([3, 7, 30])} | random.choice([{}, {"events": 10}, {"events": 60, "values": 365}])

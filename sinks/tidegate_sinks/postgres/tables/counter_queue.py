@@ -70,10 +70,6 @@ BEGIN
     ) AS position,
     LATERAL ({_POINTS}) AS page LEFT JOIN LATERAL ({start_before("sensor.hour", "is_resumed")}) AS start ON true;
 END"""
-QUEUE_FUNCTIONS: Final = {
-    "dequeue": (
-        """(bigint[], integer) RETURNS SETOF record SET search_path FROM CURRENT
-SET plan_cache_mode = force_generic_plan SET enable_seqscan = off SET extra_float_digits = 1""",
-        _TAKE,
-    )
-}
+_SIGNATURE: Final = """(bigint[], integer) RETURNS SETOF record
+SET search_path FROM CURRENT SET plan_cache_mode = force_generic_plan"""
+QUEUE_FUNCTIONS: Final = {"dequeue": (_SIGNATURE, _TAKE)}

@@ -29,10 +29,10 @@ from tidegate_sinks.postgres.turns import turn
 from tidegate_sinks.postgres.values.changes import list_uncounted
 from tidegate_sinks.values import TIME_MS_MAX
 from tidegate_values.counters import Counter, Reading, State, Step, add_up, count, provisional
+from tidegate_values.durations import DAY_MS
 
 PAGE_SERIES: Final = 100
 PAGE_VALUES: Final = 50_000
-_DAY_MS: Final = 24 * HOUR_MS
 
 _READ_FORMER: Final = f"""
     SELECT ARRAY(SELECT DISTINCT series FROM {{uncounted}} WHERE extent = {Extent.FORMER})
@@ -208,7 +208,7 @@ def _add(by_hour: dict[datetime, _Row], steps: Iterable[Step]) -> Iterable[_Row]
     for start_ms, group in groupby(steps, lambda step: step.time_ms // HOUR_MS * HOUR_MS):
         own, row = list(group), by_hour.setdefault(start := _time(start_ms), {"hour": start})
         known = [Decimal(repr(step.increase)) for step in own if step.increase is not None]
-        for column, length_ms in (("in_hour", HOUR_MS), ("in_day", _DAY_MS)):
+        for column, length_ms in (("in_hour", HOUR_MS), ("in_day", DAY_MS)):
             first_ms = start_ms // length_ms * length_ms
             _, *counts = add_up(own, first_ms, first_ms + length_ms)
             total, *earlier = row.get(column) or (None, 0, 0, 0, 0)
