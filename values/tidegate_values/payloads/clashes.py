@@ -20,9 +20,9 @@ def withhold_clashes(found: Collector) -> None:
     seen: dict[object, set[float]] = defaultdict(set)
     for value in found.values:
         if value.number is not None:
-            seen[value.name, value.unit, value.device, value.time_ms].add(value.number)
+            seen[_field(value), value.time_ms].add(value.number)
     if clashing := {key for key, numbers in seen.items() if len(numbers) > 1}:
-        times_ms = [None if (*_field(one), one.time_ms) in clashing else one.time_ms for one in found.values]
+        times_ms = [None if (_field(one), one.time_ms) in clashing else one.time_ms for one in found.values]
         _retime(found, times_ms, "Several records give {} different numbers for the same time.")
 
 

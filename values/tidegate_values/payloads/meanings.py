@@ -45,7 +45,7 @@ def apply_meanings(found: Collector, mapping: TopicMapping) -> None:
             elif loose_units and (loose := loose_units.get(_owner(value))):
                 meaning, conflict = _in_loose_unit(meaning, *loose)
             elif value.number in {None, 0, 1} and meaning.kind == "counter":  # a word in place of `7 Wh` has no unit
-                meaning = _without_unit(meaning)
+                meaning = _converting_from(meaning, "")
             conflict = "" if value.number is None else conflict
             found.values[index] = declared = _declared(value, meaning, conflict)
             if conflict:
@@ -54,6 +54,12 @@ def apply_meanings(found: Collector, mapping: TopicMapping) -> None:
             if is_counted and meaning.wraps_at is not None and (value.number or 0) > meaning.wraps_at:
                 detail = f"The counter {quoted(value.name)} has passed its wraps_at of {meaning.wraps_at}"
                 found.report("mapping", f"{detail}, so its rollovers are not recognised.")
+
+
+@lru_cache(maxsize=1_000)
+def _converting_from(meaning: Meaning, unit: str) -> Meaning:
+    """An empty unit says that this value states none, although the field's other values may be converted."""
+    return Meaning(meaning.entries, unit)
 
 
 @lru_cache(maxsize=1_000)
@@ -74,17 +80,10 @@ def _in_stated_unit(meaning: Meaning, stated: str) -> tuple[Meaning, str]:
     if meaning.from_unit:
         return meaning, f"Its unit is {stated!r}, but the mapping has from_unit={wanted}."
     if not is_scaled or (needed.offset and not (offset or has_scale)):  # a scale alone converts no temperature
-        return Meaning(meaning.entries, stated), ""
+        return _converting_from(meaning, stated), ""
     return meaning, f"The mapping's scale and offset may or may not convert its {stated!r} to {wanted}. Add from_unit."
 
 
-@lru_cache(maxsize=1_000)
-def _without_unit(meaning: Meaning) -> Meaning:
-    """Return the meaning with an empty `from_unit`, which says that the field's other values may be converted."""
-    return Meaning(meaning.entries, "")
-
-
-@lru_cache(maxsize=1_000)
 def _in_loose_unit(meaning: Meaning, unit: str, numbers: int) -> tuple[Meaning, str]:
     """A `unit` beside several numbers does not say which of them it describes, so it converts none."""
     own, conflict = _in_stated_unit(meaning, unit) if conversion(unit, meaning.unit or "") else (meaning, "")

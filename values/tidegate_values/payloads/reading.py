@@ -8,7 +8,7 @@ from tidegate_values.event import Event, has_protobuf
 from tidegate_values.mappings import TopicMapping
 from tidegate_values.payloads import mapped
 from tidegate_values.payloads.clashes import settle_repeated_hour, withhold_clashes
-from tidegate_values.payloads.collector import Scope, quoted
+from tidegate_values.payloads.collector import Scope
 from tidegate_values.payloads.decoding import NOTHING, cbor_document, other_document, rows_of, text_in
 from tidegate_values.payloads.documents import DOCUMENT_FIELDS_MAX, Reader
 from tidegate_values.payloads.model import PAYLOAD_BYTES_MAX
@@ -36,20 +36,14 @@ def document_of(found: Reader) -> Any:
         document = from_json(payload, allow_inf_nan=False)
     except ValueError as error:
         if (document := _lenient_document(event)) is NOTHING and payload:
-            _report_unread(found, text_in(payload), error)
+            text, is_ignored = text_in(payload), mapping is not None and "*" in mapping.ignore
+            if (LIKE_JSON.match(text) or LIKE_NUMBER.fullmatch(text)) and not is_ignored:
+                found.report("malformed", f"The payload looks like JSON or a number, but is neither: {error}.")
+            else:
+                found.report("unreadable", "The payload is not JSON, CBOR, Sparkplug B, line protocol or a short text.")
     else:
         found.is_json = True
     return document
-
-
-def _report_unread(found: Reader, text: str, error: ValueError) -> None:
-    is_wanted = not (found.mapping and "*" in found.mapping.ignore)
-    if is_wanted and LIKE_JSON.match(text):
-        found.report("malformed", f"The payload looks like JSON, but is not: {error}.")
-    elif is_wanted and LIKE_NUMBER.fullmatch(text):
-        found.report("malformed", f"The payload {quoted(text)} is not one number. A mapping's columns can read a list.")
-    else:
-        found.report("unreadable", "The payload is not JSON, CBOR, Sparkplug B, line protocol or a short text.")
 
 
 def read_by_rules(event: Event, mapping: TopicMapping | None, values_max: int, parsed: Any = NOTHING) -> Reader:

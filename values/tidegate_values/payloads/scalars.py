@@ -114,7 +114,7 @@ def number_and_unit_of(text: str, *, may_group: bool = True) -> tuple[float | No
     if not (found := _WITH_UNIT.fullmatch(text)):
         return None, None
     digits, space, unit = found.groups()
-    is_known = not unit or _ANY_UNIT.fullmatch(" " * bool(space) + unit) or is_unit(unit)
+    is_known = not unit or _ANY_UNIT.fullmatch(f" {unit}" if space else unit) or is_unit(unit)
     if not is_known or (text.isalnum() and _NO_QUANTITY.fullmatch(text)):
         return None, None
     if digits.rfind(",") > digits.rfind("."):
