@@ -215,10 +215,11 @@ class _KillLeader:
         return EXIT_OK if good else EXIT_BROKEN
 
     async def _choose(self) -> int:
-        """Choose the node that leads most of the stream's partitions."""
+        """Choose the node that leads most of the partitions with events. A few sites leave the others empty."""
         stream = self._stream
         self._partitions = await self._view.partitions(stream, timeout_s=PATIENT_TIMEOUT_S)
-        victim = busiest_leader(self._partitions)
+        counts = await self._view.committed_by_partition(stream)
+        victim = busiest_leader([one for one in self._partitions if counts.get(one.partition)] or self._partitions)
         if victim is not None:
             return victim
         streams = sorted(await self._view.streams())

@@ -37,14 +37,18 @@ class CoreView:
 
     async def committed(self, stream: str) -> int:
         """Count the stream's committed records. Return 0 unless every partition's leader answers."""
+        return sum((await self.committed_by_partition(stream)).values())
+
+    async def committed_by_partition(self, stream: str) -> dict[int, int]:
+        """Count each partition's committed records. Return nothing unless every partition's leader answers."""
         partitions = [StreamPartition(stream, part.partition) for part in await self.partitions(stream)]
         with suppress(TidegateError):
             found = await self._admin.list_offsets(partitions, LATEST) if partitions else {}
             ends = {partition: one.offset for partition, one in found.items() if not one.error_code}
             jumps = await read_jumps_below(self._admin, ends)
             if len(jumps) == len(partitions):
-                return sum(count_offsets(jumps[partition], 0, end) for partition, end in ends.items())
-        return 0
+                return {one.partition: count_offsets(jumps[one], 0, end) for one, end in ends.items()}
+        return {}
 
     async def aclose(self) -> None:
         """Close the connections."""
