@@ -17,6 +17,7 @@ from tests.e2e.dev_environment import Dev
 from tests.support.peers import require_peer
 from tests.support.processes import Process
 from tests.support.waiting import wait_until
+from tidegate import BlockingConsumer
 from tidegate_devtools.dev import control, faults, remote
 from tidegate_devtools.dev.data_dir import EdgeLog
 from tidegate_sim.plant import equipment_at
@@ -101,6 +102,13 @@ def test_a_second_one_on_the_same_data_is_refused_and_says_where_the_first_is(de
 def test_other_commands_find_it_without_options(dev: Dev) -> None:
     result = tidegate("tail", "events", "--count", "1", "--from", "earliest", env=dev.environment)
     assert (result.returncode, "dev-edge" in result.stdout) == (0, True), result.stderr
+
+
+def test_a_sites_events_share_one_partition_as_in_an_installed_gateway(dev: Dev) -> None:
+    """So a hub's sensors stay in order when it restarts with a new client id."""
+    events = list(BlockingConsumer("events", core=dev.status()["kafka"], start="earliest", until_end=True))
+    assert len({event.device for event in events}) >= 10
+    assert len({(event.edge, event.partition) for event in events}) == len({event.edge for event in events})
 
 
 def test_status_names_every_process(dev: Dev) -> None:

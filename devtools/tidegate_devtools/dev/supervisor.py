@@ -30,9 +30,6 @@ from tidegate_runtime.address import Address
 from tidegate_runtime.tasks import cancel_and_wait
 lazy from tidegate_devtools.dev.mappings import save_mappings
 
-_ALL_PARTITIONS: Final = ("--default-partition-by", "device")
-"""With only two edges, partitioning by edge would leave most partitions empty."""
-
 DEVICES: Final = "devices"
 """The name of the process that simulates the devices."""
 
@@ -86,7 +83,7 @@ class Parts:
         def edge(site: Site, uplink: Uplink) -> ComponentProcess:
             arguments = topology.edge(site.name, site.listen, f"127.0.0.1:{uplink.port}", data_dir.path / site.process)
             arguments += ["--config", str(site.file)] if site.file else []
-            arguments += ["--default-stream", placement.names.stream, *topology.EAGER_UPLINK, *_ALL_PARTITIONS]
+            arguments += ["--default-stream", placement.names.stream, *topology.EAGER_UPLINK]
             return ComponentProcess([*arguments, topology.ANY_STORAGE], logs, name=site.process)
 
         broker, broker_at = broker_process(logs) if options.via_broker else (None, None)
