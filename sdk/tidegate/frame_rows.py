@@ -36,6 +36,7 @@ RUN_CELLS: Final = {
 
 _TIMES_MS: Final = range(-62_135_596_800_000, 253_402_300_800_000)
 """The range of times in the years 1 to 9999."""
+_HOUR_MS: Final = 3_600_000
 _EXAMPLES_MAX: Final = 10
 _SEQUENCES: Final = range(2**63)
 
@@ -140,6 +141,8 @@ class ValueRows(_Rows):
         """The rows before the current chunk."""
         self._counters: dict[tuple[object, ...], tuple[Sensor, str, list[tuple[int, int, int, float, Meaning]]]] = {}
         """The samples of each counter: their time, their event's receive time, their row, number and meaning."""
+        self._blanks: dict[int, tuple[object, ...]] = {}
+        """By row: the counter and the hour of each sample that adds nothing."""
 
     def add(self, event: Event) -> int:
         """Add the rows of the selected samples, and return how many rows there are in the chunk."""
@@ -217,22 +220,34 @@ class ValueRows(_Rows):
 
     def _note_counter(self, event: Event, sensor: Sensor, value: Value) -> None:
         """Keep the sample that becomes the next row."""
-        if value.number is not None and value.meaning is not None:
-            key = sensor.edge, event.stream, node_topic(sensor.sender.topic), sensor.label, value.name, value.unit
-            row = self._count + len(self._chunk.names)
+        key = sensor.edge, event.stream, node_topic(sensor.sender.topic), sensor.label, value.name, value.unit
+        row = self._count + len(self._chunk.names)
+        if value.number is None or value.meaning is None:
+            self._blanks[row] = key[:-1], value.time_ms // _HOUR_MS
+        else:
             sample = value.time_ms, event.receive_time_ms or 0, row, value.number, value.meaning
             self._counters.setdefault(key, (sensor, value.name, []))[2].append(sample)
 
     def increases(self) -> dict[int, float | None]:
-        """Return by row how much a counter has grown since its last trusted total."""
+        """Return by row how much a counter has grown since its last trusted total.
+
+        A sample that is missing or left out adds 0 if the views have a number for its hour in spite of it.
+        """
         found: dict[int, float | None] = {}
-        for sensor, name, samples in self._counters.values():
+        blanks, counted = dict(self._blanks), set[tuple[object, ...]]()
+        for key, (sensor, name, samples) in self._counters.items():
             samples.sort()
             steps = steps_of((time_ms, number, counter_of(meaning)) for time_ms, _, _, number, meaning in samples)
             found |= {sample[2]: step.increase for sample, step in zip(samples, steps, strict=True)}
             for mix in self._sensors.mixes_of(sensor, name):
                 found |= {last[2]: None for first, last in pairwise(samples) if mix.is_in(first[0], last[0])}
-        return found
+            for (time_ms, _, row, *_), step in zip(samples, steps, strict=True):
+                hour = time_ms // _HOUR_MS
+                if found[row] is not None:
+                    counted.add((key[:-1], hour))
+                elif step.outcome == "left out" and all(ms // _HOUR_MS == hour for ms in step.span_ms or ()):
+                    blanks[row] = key[:-1], hour
+        return found | {row: 0.0 for row, hour in blanks.items() if hour in counted}
 
 
 class EventRows(_Rows):

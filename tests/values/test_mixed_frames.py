@@ -5,7 +5,7 @@ import random
 import cbor2
 import pytest
 
-from tests.values.sensor_events import START_MS, EventFactory
+from tests.values.sensor_events import START_MS, EventFactory, mappings_of
 from tidegate import Event
 from tidegate.frames import to_arrow
 from tidegate_values.payloads import read_values
@@ -28,6 +28,26 @@ def test_the_increases_of_a_mixed_counter(ids, settings, increases):
     events = [site.send(id=one, kwh=100 + at, after_s=60) for at, one in enumerate(ids)]
     frame = to_arrow(events, rows="values", fields=["kwh"]).to_pydict()
     assert (frame["increase"], frame["value"]) == (increases, list(range(100, 110)))
+
+
+@pytest.mark.parametrize(
+    ("sent", "increases"),
+    [
+        ([500, 501, 9636, 503, 504, 505], [None, 1, 0, 2, 1, 1]),
+        ([500, 501, 0, 0, 504, 505], [None, 1, 0, 0, 3, 1]),
+        ([500, None, "offline", 503, None, 505], [None, 0, 0, 3, 0, 2]),
+        ([500, 501, 502, 503, 504, 0, 0, 507], [None, 1, 1, 1, 1, None, None, 3]),
+        ([500, 501, *[None] * 10, 512], [None, 1, 0, 0, 0, 0, *[None] * 6, 11]),
+    ],
+)
+def test_a_reading_that_is_left_out_adds_nothing_to_an_hour_that_has_a_number(sent, increases):
+    mappings = mappings_of(fields=[COUNTER[0] | {"max_rate": "10/h"}])
+    times_ms = range(START_MS - START_MS % 3_600_000, 2**60, 600_000)
+    events = [
+        Event.of({"kwh": one}, topic="t", received=time_ms, mappings=mappings)
+        for one, time_ms in zip(sent, times_ms, strict=False)
+    ]
+    assert to_arrow(events, rows="values")["increase"].to_pylist() == increases
 
 
 def test_no_payload_breaks_the_search_for_ids():
