@@ -72,6 +72,8 @@ def fleet(chance):
         "fahrenheit": some(("53.6 °F", 12), ("12 °C", 12), (3, 3)),
     }
     return {topic: list(with_failures(chance, story)) for topic, story in stories.items()} | {
+        "unplugged": list(with_failures(chance, numbers(4.5, -18.5), [327.67, 65535])),
+        "lamp": list(with_failures(chance, numbers(0, 100, 65535, 65535), [None])),
         "cryostat": [(-110, -110), *numbers(-120, -127, -127, -140)[1:]],
         "declared": list(with_failures(chance, numbers(20, -127), [85, -999, "offline"])),
         "door": list(with_failures(chance, some((True, 1), (False, 0), ("ON", 1)), [None, "unavailable"])),
@@ -201,7 +203,8 @@ async def test_every_reader_gets_the_same_increases(dsn, seed):
     events, _ = events_of(chance, {"plug": list(meter(chance, 10**9)), "register": list(meter(chance, 256))})
     events = events[chance.randrange(len(events) // 3) :]
     frame = to_arrow(events, rows="values").to_pylist()
-    assert [one for (one,) in increases_of(preview(events, MAPPINGS))] == [one["increase"] for one in frame]
+    for (increase,), row in zip(increases_of(preview(events, MAPPINGS)), frame, strict=True):
+        assert row["increase"] == increase or (increase, row["increase"]) == (None, 0)  # a reading that is left out
     await write(dsn, chance, events)
     await keep_up(dsn, MAPPINGS)
     assert in_sql(dsn) == in_frame(events)

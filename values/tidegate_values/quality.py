@@ -4,6 +4,7 @@
 """
 
 import re
+from array import array
 from collections.abc import Sequence
 from math import inf
 from typing import Final, Literal
@@ -11,19 +12,28 @@ from typing import Final, Literal
 from tidegate_values.payloads import PayloadValues, Value
 from tidegate_values.payloads.meanings import InvalidValue, Raw
 from tidegate_values.payloads.scalars import is_word, number_and_unit_of, number_of
+from tidegate_values.units import conversion
 
-Past = float | Literal["switch", "ended"] | None
-"""A field's last value if that was a measurement, or one of the two below. None if it has had only texts."""
+Past = float | Literal["switch", "ended", "full scale"] | None
+"""A field's last value if that was a measurement, or one of the three below. None if it has had only texts."""
 SWITCH: Final = "switch"
 """The field has sent no number, but a boolean, a word such as ON, a declared state or a value that is not good."""
 ENDED: Final = "ended"
 """The field has sent numbers, and its last value was no measurement."""
+AT_FULL_SCALE: Final = "full scale"
+"""The same, and that value was one of `FULL_SCALE`."""
 
+_HIGH_CODES: Final = (327.67, 655.35, 3276.7, 6553.5, 32767.0, 65535.0)
+FULL_SCALE: Final = frozenset((*_HIGH_CODES, *array("f", _HIGH_CODES)))
+"""0x7FFF and 0xFFFF with their usual scales, also as 32-bit floats. Each is an ordinary reading of some fields too."""
+_PROBE_MAX: Final = 150
+"""A temperature or a humidity is rarely larger. Only a jump from such a number to full scale is a failure."""
 _ERROR_CODES: Final = frozenset({-127, -196.6, -327.68, -999, -999.9, -3276.8, -9999, -32768})
 """What a DS18B20 and other probes send when they fail. To an upper limit, these look like a very cold freezer."""
 _ABOVE_CODES: Final = max(_ERROR_CODES) + 1.0
 _STEP_MAX: Final = 40
 """Such a number is a measurement if the measurement just before it was at most this far away."""
+_IS_CODE: Final = "It is a known error code. If it is a reading, declare the field's {}."
 _PLACEHOLDER: Final = re.compile(
     r"unavailable|unknown|undefined|null|n/a|-?nan|not a number"
     r"|(?:(?:sensor|probe|read)[ _-]?)?(?:err|error|fault|fail|failed|failure|invalid|timeout)"
@@ -48,7 +58,9 @@ def judge(value: Value, past: Past) -> tuple[Value, Past]:
         return value, ENDED if has_numbers(past) or _as_sent(raw) is not None else SWITCH
     if number is not None and not is_word(raw):
         if _is_error_code(value, number, past):
-            return _suspect(value, "It is a known error code. If it is a reading, declare the field's min."), ENDED
+            return _suspect(value, _IS_CODE.format("min")), ENDED
+        if number in FULL_SCALE and _has_jumped(value, number, past):
+            return _suspect(value, _IS_CODE.format("max")), AT_FULL_SCALE
         return value, number
     if has_numbers(past) or value.kind == "counter":
         return _suspect(value, "It stands in place of a number. If the field is a state, declare kind=state."), ENDED
@@ -59,7 +71,12 @@ def judge(value: Value, past: Past) -> tuple[Value, Past]:
 
 def is_plain(raw: Raw, number: float | None) -> bool:
     """Whether a value is a measurement after any past, which its number then replaces. Hot loops ask this first."""
-    return (type(raw) is float or type(raw) is int) and number is not None and raw > _ABOVE_CODES < number
+    return (
+        (type(raw) is float or type(raw) is int)
+        and number is not None
+        and raw > _ABOVE_CODES < number
+        and (number < 327.0 or number not in FULL_SCALE)  # the comparison is cheaper than a hash
+    )
 
 
 def changes_nothing(raw: Raw, number: float | None, past: Past) -> bool:
@@ -108,6 +125,18 @@ def _is_error_code(value: Value, number: float, past: Past) -> bool:
         steps.setdefault(_as_sent(value.raw) or 0, abs(meaning.converted(_STEP_MAX) - meaning.converted(0)))
     distance = abs(number - past) if isinstance(past, float) else inf
     return any(round(code, 2) in _ERROR_CODES and distance > step for code, step in steps.items())  # 32-bit floats
+
+
+def _has_jumped(value: Value, number: float, past: Past) -> bool:
+    """Whether a number at full scale is a failed probe. A load that was off, or a lamp's whole steps, prove nothing."""
+    if value.kind == "counter" or (value.meaning and value.meaning.max < inf):
+        return False
+    if past == AT_FULL_SCALE:
+        return True
+    is_small = isinstance(past, float) and abs(past) <= _PROBE_MAX
+    if value.unit:
+        return (is_small or past == ENDED) and bool(value.unit.startswith("%") or conversion(value.unit, "°C"))
+    return isinstance(past, float) and is_small and bool(past % 1 or (past and number % 1))
 
 
 def _suspect(value: Value, reason: str) -> Suspect:

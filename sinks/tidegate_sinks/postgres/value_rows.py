@@ -23,7 +23,7 @@ from tidegate_values.payloads import PayloadValues, Problem, Value
 from tidegate_values.payloads.clocks import Clocks
 from tidegate_values.payloads.model import Elements, Source
 from tidegate_values.payloads.scalars import is_word
-from tidegate_values.quality import Past, changes_nothing, has_numbers, is_plain, judge
+from tidegate_values.quality import AT_FULL_SCALE, FULL_SCALE, Past, changes_nothing, has_numbers, is_plain, judge
 from tidegate_values.sensors import Doubt
 from tidegate_values.sensors.advisor import Advisor, Report
 from tidegate_values.sensors.pasts import key_of
@@ -398,12 +398,13 @@ class ValueEncoder:
                 if is_stored or meaning or metric or quality != "good" or not changes_nothing(raw, number, past):
                     given = value if isinstance(value, Value) else Value(*value)
                     judged, past = judge(given, past)
-                    if is_stored and not isinstance(past, float):  # a measurement is one after any past
+                    if is_stored and (not isinstance(past, float) or past in FULL_SCALE):  # else no past matters
                         waiting = given
                     else:
                         pasts[name], is_numeric = past, has_numbers(past)
                         unit = unit if judged is given or number is not None else None
                         number, quality = judged.number, judged.quality
+                        word = str(raw) if past == AT_FULL_SCALE else word if quality == "good" else None
                 if number is None and quality == "good" and word is None and waiting is None:
                     if metric is None or not isinstance(raw, str):
                         continue
@@ -434,7 +435,8 @@ class ValueEncoder:
                 last_ms, time_us, hour = time_ms, time_ms * 1000 - POSTGRES_EPOCH_US, time_ms // 3_600_000
             end = good_end if word is None else receive_field + NULL + text_field(word)
             if number is None:
-                end = end if quality == "good" else receive_field + text_field(quality) + NULL
+                if quality != "good":
+                    end = receive_field + text_field(quality) + (text_field(word) if word else NULL)
                 series.rows.append(_start_without_number(7, 8, series.id, 8, time_us, 8, value_id) + NULL + end)
             else:
                 series.rows.append(_start_with_number(7, 8, series.id, 8, time_us, 8, value_id, 8, number) + end)

@@ -74,7 +74,7 @@ CREATE TABLE IF NOT EXISTS {deadbands} (
 )""",
 }
 
-IS_NOT_ONLY_TEXT: Final = "(text IS NULL OR value IS NOT NULL)"
+IS_NOT_ONLY_TEXT: Final = "(text IS NULL OR value IS NOT NULL OR bad_quality IS NOT NULL)"
 """Whether the views of numbers show a value. A state such as ON has a text and a number."""
 IS_UP_TO_DATE: Final = (
     "NOT EXISTS (SELECT FROM {state} WHERE scan_time IS NOT NULL) AND NOT EXISTS (SELECT FROM {pending})"

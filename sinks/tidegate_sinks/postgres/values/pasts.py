@@ -3,6 +3,7 @@
 A field's past follows from its previous value, and from whether it has sent numbers. A stored 0 or 1 may have been a
 boolean, so the table `numeric` has the receive time of each series' first number. Sinks before tables 8 did not write
 it, and have stored error codes as good numbers. So an earlier value only shows that its field has sent numbers.
+An error code at full scale is the only value that is stored with both a bad quality and a text.
 """
 
 from collections.abc import Sequence
@@ -18,12 +19,13 @@ from tidegate_sinks.postgres.tables.summary_definitions import HAS_SAME_NAME
 from tidegate_sinks.postgres.value_rows import NEVER_MS, Question, Series, field_key
 from tidegate_sinks.postgres.values.problems import Findings
 from tidegate_sinks.postgres.values.series import SeriesCatalog
-from tidegate_values.quality import ENDED, SWITCH, Past
+from tidegate_values.quality import AT_FULL_SCALE, ENDED, SWITCH, Past
 
 _PLACE: Final = f"event_time, {in_ms('coalesce(receive_time, event_time)')} AS receive_ms, {rank_of('v')} AS rank"
 _LAST: Final = "ORDER BY event_time DESC, receive_ms DESC, rank DESC LIMIT 1"
 _READ: Final = f"""
-    SELECT coalesce((SELECT min(since_ms) FROM {{numeric}} WHERE series = ANY(ids)), {NEVER_MS}), receive_ms, value
+    SELECT coalesce((SELECT min(since_ms) FROM {{numeric}} WHERE series = ANY(ids)), {NEVER_MS}), receive_ms, value,
+        bad_quality IS NOT NULL AND text IS NOT NULL
     FROM unnest($1::bigint[], $2::bigint[], $3::bigint[], $4::bigint[]) WITH ORDINALITY
         AS given (series, time_ms, received_ms, id, number),
     LATERAL (SELECT timestamptz 'epoch' + time_ms * interval '1 ms' AS time) AS own, LATERAL (
@@ -32,7 +34,8 @@ _READ: Final = f"""
     ) AS sensor LEFT JOIN LATERAL (
         SELECT last.* FROM unnest(ids) AS wanted, LATERAL (
             SELECT * FROM (
-                SELECT {_PLACE}, value FROM {values_of("wanted", end="own.time", nearest="DESC")} AS v
+                SELECT {_PLACE}, value, bad_quality, text
+                FROM {values_of("wanted", end="own.time", nearest="DESC")} AS v
                 WHERE series = wanted AND event_time <= own.time
             ) AS v WHERE receive_ms <= received_ms
             AND (event_time, receive_ms, rank) < (own.time, received_ms, {rank_of("given")}) {_LAST}
@@ -67,8 +70,8 @@ async def answer(connection: Connection, schema: Schema, catalog: SeriesCatalog,
     rows = await fetch(connection, schema.statement(_READ), *as_lists(stored.values())) if stored else []
     found = dict(zip(stored, rows, strict=True))
     for one in questions:
-        since_ms, previous_ms, number = found.get(one, (NEVER_MS, None, None))
-        one.past = _past(one, since_ms, previous_ms, number)
+        since_ms, previous_ms, number, is_code = found.get(one, (NEVER_MS, None, None, False))
+        one.past = AT_FULL_SCALE if is_code else _past(one, since_ms, previous_ms, number)
         if since_ms == NEVER_MS and one.past == (SWITCH if one in found else None):
             catalog.without_numbers[field_key(one.series.sent, one.series.name)] = one.past
 
