@@ -5,12 +5,12 @@ import pytest
 from tests.sinks.postgres_rig import keep_up, notices, opened, replay, write_as_released, write_each
 from tests.support.commits import V0_6_0
 from tests.support.postgres import query
-from tests.values.vendor_payloads import HUBS, MESSAGES
+from tests.values.vendor_payloads import HUBS, MESSAGES, tasmota_climate
 from tidegate import Event
 from tidegate_sinks.postgres.remapping.remap import replace_values
 from tidegate_sinks.postgres.remapping.remap_scans import Selection
 from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_values.mappings import TopicMappings
+from tidegate_values.mappings import TopicMapping, TopicMappings
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres"), pytest.mark.peer("git")]
 
@@ -51,3 +51,62 @@ async def test_the_series_continue_under_their_names_and_units_when_the_hub_has_
     settings = PostgresSettings(core=["127.0.0.1:1"], dsn=dsn)
     await replace_values(settings, TopicMappings(), Selection(), is_dry_run=False, show=lambda *_: None)
     expect(6)
+
+
+def climate(units, first=0, mappings=None):
+    place = {"edge": "shop", "topic": "tele/a/SENSOR", "device": "chip", "mappings": mappings}
+    return [
+        Event.of(tasmota_climate(24, unit), received=START_MS + 60_000 * number, sequence=number + 1, **place)
+        for number, unit in enumerate(units, first)
+    ]
+
+
+def dew_points(dsn):
+    return query(
+        dsn, "SELECT unit, count, minimum, maximum FROM readings_hourly WHERE field = 'DHT11.DewPoint' ORDER BY unit"
+    )
+
+
+@pytest.mark.parametrize(
+    ("earlier", "later", "hours"),
+    [
+        ("CC", "CC", [("C", 4, 8, 8)]),
+        ("FF", "FF", [("F", 4, 46.4, 46.4)]),
+        ("CC", "CF", [("C", 3, 8, 8), ("F", 1, 46.4, 46.4)]),
+        ("CC", "FF", [("F", 2, 46.4, 46.4), (None, 2, 8, 8)]),
+        ("CF", "FF", [("F", 2, 46.4, 46.4), (None, 2, 8, 46.4)]),
+    ],
+)
+@pytest.mark.parametrize("is_one_batch", [False, True])
+async def test_a_stored_dew_point_gets_its_unit_only_if_the_device_has_had_no_other(
+    dsn, earlier, later, hours, is_one_batch
+):
+    write_as_released(V0_6_0.python_path(), dsn, climate(earlier))
+    async with opened(dsn) as target:
+        await (replay if is_one_batch else write_each)(target, climate(later, 2))
+        await replay(target, climate(earlier + later))
+    await keep_up(dsn)
+    assert dew_points(dsn) == hours
+    assert query(dsn, "SELECT unit FROM readings_current WHERE field = 'DHT11.DewPoint'") == [(later[-1],)]
+    assert await notices(dsn) == []
+
+
+async def test_a_converted_dew_point_does_not_relabel_the_stored_numbers(dsn):
+    mappings = TopicMappings([TopicMapping.parse({"topic": "tele/#", "fields": [{"name": "*DewPoint", "unit": "°F"}]})])
+    write_as_released(V0_6_0.python_path(), dsn, climate("CC"))
+    async with opened(dsn) as target:
+        await write_each(target, climate("CF", 2, mappings))
+    assert dew_points(dsn) == [("°F", 2, 46.4, 46.4), (None, 2, 8, 8)]
+
+
+async def test_the_sink_stores_a_weak_signal_and_each_reception_of_an_uplink(dsn):
+    events = []
+    for number, signals in enumerate([[-80], [-127, -101]]):
+        gateways = [{"gateway_ids": {"gateway_id": "packetbroker"}, "rssi": one} for one in signals]
+        gateways.append({"gateway_ids": {"gateway_id": "own"}, "snr": 5})
+        place = {"topic": "v3/a/devices/b/up", "received": START_MS + 60_000 * number, "sequence": number + 1}
+        events.append(Event.of({"uplink_message": {"rx_metadata": gateways}}, **place))
+    async with opened(dsn) as target:
+        await write_each(target, events)
+    stored = query(dsn, "SELECT value FROM readings_fields WHERE field LIKE '%%/rssi' ORDER BY 1")
+    assert (stored, await notices(dsn)) == ([(-127,), (-101,), (-80,)], [])

@@ -1,16 +1,19 @@
 """The shipped mappings settle what the vendors' topics leave in doubt, and change nothing else."""
 
+import json
 import os
 import subprocess
 import sys
 
 import pytest
 
-from tests.values.vendor_payloads import HUBS, MESSAGES, tasmota_sensor, zigbee
+from tests.values.vendor_payloads import HUBS, MESSAGES, fresh, iso, tasmota_climate, tasmota_sensor, zigbee
 from tidegate import Event
+from tidegate.mapping_records import encode_mapping
 from tidegate_values.mappings import TopicMapping, TopicMappings, shipped_mappings
 from tidegate_values.payloads import read_values
 from tidegate_values.payloads.flat import FlatValues
+from tidegate_values.quality import judge
 from tidegate_values.sensors import Sensors
 
 START_MS, DELAY_MS = 1_790_000_000_000, 20_000
@@ -43,7 +46,10 @@ def test_they_have_only_settings_that_start_no_series():
         "per_client",
         "time_field",
         "not_source",
+        "fields",
     }
+    entries = [entry.model_dump(exclude_defaults=True) for one in shipped_mappings() for entry in one.fields]
+    assert set().union(*entries) == {"name", "unit_like", "min", "error_codes"}
 
 
 @pytest.mark.parametrize("vendor", MESSAGES)
@@ -132,7 +138,7 @@ def test_a_cached_state_that_zigbee2mqtt_publishes_again_keeps_its_time():
 def test_another_payload_reads_as_on_any_other_topic(payload):
     def reading(topic):
         found = read_values(Event.of(payload, topic=topic, received=START_MS))
-        return found.values, found.problems, found.is_mapped, type(found)
+        return found.values, found.problems, found.is_mapped
 
     assert all(reading(topic) == reading("other") for topic, _ in MESSAGES.values())
 
@@ -145,3 +151,148 @@ def test_a_flat_payload_keeps_the_shortcut_and_loads_no_jsonpath():
         "sys.exit('jsonpath' in sys.modules)"
     )
     subprocess.run([sys.executable, "-c", program], check=True, env=os.environ)
+
+
+def read(topic, payload, **settings):
+    return read_values(next(events_of(topic, lambda *_: payload, **settings)))
+
+
+def numbers(found, start=""):
+    return [(one.name, one.number) for one in found.values if one.number is not None and one.name.startswith(start)]
+
+
+@pytest.mark.parametrize(("topic", "key"), [("tele/a/SENSOR", None), ("stat/a/STATUS10", "StatusSNS")])
+def test_tasmotas_units_apply_to_all_values_of_their_quantity(topic, key):
+    payload = {
+        "BME280": {"Temperature": 75.2, "Humidity": 36, "DewPoint": 46.4, "HeatIndex": 74, "SeaPressure": 760},
+        "MAX31855": {"ProbeTemperature": 400, "ReferenceTemperature": 70, "Error": 0},
+        "MLX90614": {"OBJTMP": 24},
+        "TX23": {"Speed": {"Act": 14.8}, "Dir": {"Deg": 247.5}},
+    }
+    units = {"PressureUnit": "mmHg", "TempUnit": "F", "SpeedUnit": "km/h"}
+
+    def with_units(payload):
+        values = read(topic, {key: payload} if key else payload).values
+        return {one.name.rpartition(".")[2]: one.unit for one in values if one.unit}
+
+    temperatures = ["Temperature", "DewPoint", "HeatIndex", "ProbeTemperature", "ReferenceTemperature"]
+    assert with_units(payload | units) == dict.fromkeys(temperatures, "F") | {"SeaPressure": "mmHg", "Act": "km/h"}
+    assert with_units(payload) == {}
+
+
+@pytest.mark.parametrize("unit", ["C", "F"])
+@pytest.mark.parametrize("settings", [{}, {"keep": "*.DewPoint"}, {"inherit": False}])
+def test_a_declared_unit_converts_the_dew_point_from_the_stated_one(unit, settings):
+    found = read("tele/a/SENSOR", tasmota_climate(24, unit), fields=[{"name": "*DewPoint", "unit": "°C"}], **settings)
+    assert [(one.number, one.unit) for one in found.values if one.name == "DHT11.DewPoint"] == [(8, "°C")]
+
+
+def test_an_operator_can_switch_unit_like_off_or_use_it_elsewhere():
+    def unit(topic, **entry):
+        found = read(topic, tasmota_climate(24), fields=[{"name": "*DewPoint", **entry}])
+        return next(one.unit for one in found.values if one.name == "DHT11.DewPoint")
+
+    assert (unit("tele/a/SENSOR", without="unit_like"), unit("a/tele/SENSOR", unit_like="Temperature")) == (None, "C")
+    mapping = TopicMapping.parse({"topic": "a", "fields": [{"name": "*DewPoint", "unit_like": "Temperature"}]})
+    assert json.loads(encode_mapping(mapping))["version"] == 4
+
+
+@pytest.mark.parametrize(
+    "extra",
+    [
+        lambda _: {"time": iso(START_MS)},
+        lambda _: {},
+        lambda at: {"time": iso(START_MS), "uplink_token": f"token{'AB'[at]}"},
+        lambda at: {"timestamp": 24634 + at},
+    ],
+)
+def test_an_uplink_keeps_each_reception_by_gateways_that_share_an_id(extra):
+    gateways = [{"gateway_ids": {"gateway_id": "packetbroker"}, "rssi": -101 - at, **extra(at)} for at in range(2)]
+    gateways.append({"gateway_ids": {"gateway_id": "own"}, "rssi": -80})
+    payload = {"uplink_message": {"rx_metadata": gateways}}
+    found = read("v3/a/devices/b/up", payload)
+    assert found.problems == ()
+    assert [number for name, number in numbers(found) if name.endswith("packetbroker/rssi")] == [-101, -102]
+    assert [one.kind for one in read("other", payload, not_source="*").problems] == ["ambiguous"]
+
+
+def test_decoded_samples_that_clash_are_still_withheld():
+    samples = [{"id": "a", "value": 1}, {"id": "a", "value": 2}]
+    found = read("v3/a/devices/b/up", {"uplink_message": {"decoded_payload": {"probes": samples}}})
+    assert (numbers(found), [one.kind for one in found.problems]) == ([], ["ambiguous"])
+
+
+def test_a_tracker_that_passes_ever_new_gateways_raises_no_doubt():
+    def uplink(number, _):
+        gateway = {"gateway_ids": {"gateway_id": f"gw-{number}", "eui": f"0016C001F153A1{number:02}"}, "rssi": -90}
+        return {"uplink_message": {"rx_metadata": [gateway]}}
+
+    assert sensors_and_doubts(events_of("v3/a/devices/b/up", uplink)) == (1, [])
+    assert sensors_and_doubts(events_of("other", uplink))[1]
+
+
+@pytest.mark.parametrize(
+    ("topic", "key"),
+    [
+        ("v3/a/devices/b/down/queued", "downlink_queued"),
+        ("v3/a/devices/b/down/failed", "downlink_failed"),
+        ("v3/a/devices/b/location/solved", "location_solved"),
+        ("v3/a/devices/b/service/data", "service_data"),
+        ("application/a/device/b/command/down", "object"),
+    ],
+)
+def test_a_hubs_other_topics_continue_with_its_new_client_id(topic, key):
+    def message(number, _):
+        return {"correlation_ids": [fresh(number)], key: {"f_port": 1, "f_cnt": number}}
+
+    assert sensors_and_doubts(events_of(topic, message, restarting)) == (1, [])
+
+
+@pytest.mark.parametrize("topic", ["zigbee2mqtt/bridge/event", "zigbee2mqtt/bridge/response/device/options"])
+def test_the_devices_that_zigbee2mqtt_reports_on_are_no_sensors(topic):
+    def message(number, _):
+        return {"data": {"id": ["plug", "bulb"][number % 2], "restart_required": False}, "status": "ok"}
+
+    assert sensors_and_doubts(events_of(topic, message)) == (1, [])
+    assert sensors_and_doubts(events_of("other", message))[1]
+
+
+def test_a_type_names_a_record_only_among_named_ones():
+    status = [{"type": "upload_battery", "battery": 100}, {"type": "upload_interval", "interval": 3600}]
+    measured = [{"type": "report_telemetry", "measurementId": 4097, "measurementValue": 20.8}]
+    found = read("a", {"m": measured + status})
+    assert found.problems == ()
+    assert numbers(found) == [
+        *numbers(read("a", {"m": measured})),
+        ("m.upload_battery/battery", 100),
+        ("m.upload_interval/interval", 3600),
+    ]
+    assert numbers(read("a", {"m": status})) == [("m.0.battery", 100), ("m.1.interval", 3600)]
+    taken = read("a", {"m": [{"id": "air", "c": 1}, {"type": "air", "c": 2}]})
+    assert (numbers(taken), [one.kind for one in taken.problems]) == ([("m.air/c", 1)], ["ambiguous"])
+
+
+def judged(topic, payload):
+    return [judge(one, 20.0)[0].number for one in read(topic, payload).values if one.raw in (-127, 999)]
+
+
+def test_a_weak_lora_signal_is_a_reading_and_a_probe_beside_it_has_still_failed():
+    gateways = [{"gatewayId": "a", "rssi": -127, "channel_rssi": -127}]
+    uplink = {"uplink_message": {"decoded_payload": {"c": -127}, "rx_metadata": gateways}}
+    assert judged("v3/a/devices/b/up", uplink) == [None, -127, -127]
+    assert judged("application/a/device/b/event/up", {"object": {"c": -127}, "rxInfo": gateways}) == [None, -127, -127]
+
+
+@pytest.mark.parametrize(
+    ("topic", "payload"),
+    [
+        ("ext_temperature/0", 999),
+        ("ext_temperature_f/0", 999),
+        ("ext_humidity/0", 999),
+        ("ext_temperatures", {"0": {"hwID": "2885186e38190123", "tC": 999}}),
+        ("info", {"ext_temperature": {"0": {"tC": 999}}}),
+    ],
+)
+def test_a_failed_probe_on_a_shellys_add_on_has_no_number(topic, payload):
+    assert judged(f"shellies/shelly1-F3DA41/{topic}", payload) == [None]
+    assert judged("shellies/shelly1-F3DA41/relay/0/power", 999) == [999]

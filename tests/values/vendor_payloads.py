@@ -114,6 +114,14 @@ def tasmota_sensor(number, time_ms):
     }
 
 
+def tasmota_climate(celsius, unit="C"):
+    def degrees(number):
+        return number if unit == "C" else round(number * 1.8 + 32, 1)
+
+    sensor = {"Temperature": degrees(celsius), "Humidity": 36, "DewPoint": degrees(celsius - 16)}
+    return {"DHT11": sensor, "TempUnit": unit}
+
+
 def tasmota_state(number, time_ms):
     point = 1 + number % 2
     wifi = {"AP": point, "SSId": f"shop{point}", "BSSId": f"30:B5:C2:5D:70:7{point}", "Channel": 5 * point, "RSSI": 90}

@@ -125,6 +125,8 @@ class FieldMeaning(BaseModel):
     """The entry applies only at this site, and only to the sensor that has this name."""
     without: tuple[str, ...] = Field(default=(), max_length=100)
     """The settings that it does not take from weaker entries, such as those of a broader mapping."""
+    unit_like: _Name | None = None
+    """The key of a field whose unit it shares, if the payload states that in a key such as `TempUnit`."""
     error_codes: tuple[Annotated[int | float | str, BeforeValidator(_error_code)], ...] = Field(
         default=(), max_length=100
     )
@@ -201,6 +203,7 @@ class Meaning:
         self.max_rate_per_s = float(amount) / _SECONDS[period] if amount else None
         self.holds_for_ms = _hold_ms(settings["holds_for"]) if "holds_for" in settings else None
         self.unit: str | None = settings.get("unit")
+        self.unit_like: str | None = settings.get("unit_like")
         self.min: float = settings.get("min", -math.inf)
         self.max: float = settings.get("max", math.inf)
         self.error_texts = frozenset(code.lower() for code in codes if isinstance(code, str))

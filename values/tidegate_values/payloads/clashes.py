@@ -17,11 +17,11 @@ _HOUR_MS: Final = 3_600_000
 
 def withhold_clashes(found: Collector) -> None:
     """Leave out the samples that give one field different numbers for the same time."""
-    seen: dict[object, set[float]] = defaultdict(set)
+    seen: dict[tuple[tuple[str, object, object], int], set[float]] = defaultdict(set)
     for value in found.values:
         if value.number is not None:
             seen[_field(value), value.time_ms].add(value.number)
-    if clashing := {key for key, numbers in seen.items() if len(numbers) > 1}:
+    if clashing := {key for key, numbers in seen.items() if len(numbers) > 1 and not found.is_one_sensor(key[0][0])}:
         times_ms = [None if (_field(one), one.time_ms) in clashing else one.time_ms for one in found.values]
         _retime(found, times_ms, "Several records give {} different numbers for the same time.")
 
@@ -67,7 +67,7 @@ def _in_order(times: Sequence[tuple[int, int]], follows: Callable[[float, float]
     return readings
 
 
-def _field(value: Value) -> tuple[object, ...]:
+def _field(value: Value) -> tuple[str, object, object]:
     return value.name, value.unit, value.device
 
 

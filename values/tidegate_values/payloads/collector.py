@@ -123,7 +123,7 @@ class Collector(PayloadValues):
         self.items_left = _ITEMS_PER_VALUE * values_max
         time_ms = event.event_time_ms
         if mapping is not None:
-            self.is_mapped, self.uses_own_times = True, mapping.time != EVENT_TIME
+            self.is_mapped, self.uses_own_times = not mapping.only_describes, mapping.time != EVENT_TIME
             self.guesses = mapping.guess is not False
         if not 0 <= time_ms < TIME_MS_END:
             time_ms = min(max(event.receive_time_ms or 0, 0), TIME_MS_END - 1)
@@ -158,6 +158,14 @@ class Collector(PayloadValues):
         is_kept = not mapping.keep or name_pattern(mapping.keep).match(name) is not None
         return is_kept and not (mapping.ignore and name_pattern(mapping.ignore).match(name))
 
+    def is_one_sensor(self, name: str) -> bool:
+        """Whether a shipped mapping settles that records with this field need no telling apart.
+
+        The receptions of one uplink are such records. An operator's `not_source` only settles doubts.
+        """
+        givers = mapping.givers("not_source") if (mapping := self.event.mapping) else ()
+        return any(one.is_shipped and name_pattern(one.not_source).match(name) for one in givers)
+
     def add(self, name: str, raw: Any, scope: Scope) -> None:
         """Add one value that is not a container."""
         if isinstance(raw, bytes):
@@ -168,7 +176,7 @@ class Collector(PayloadValues):
             self.leave_out(raw, "The mapping's keep or ignore leaves it out.")
             return
         number, unit, problem = self._number_and_unit(name, raw, scope)
-        if scope.withheld is not None:
+        if scope.withheld is not None and not (scope.withheld.kind == "ambiguous" and self.is_one_sensor(name)):
             self.leave_out(raw, scope.withheld.detail)
             if number is not None:
                 self.report(*scope.withheld)
@@ -205,7 +213,8 @@ class Collector(PayloadValues):
         if number is not None and not -NUMBER_END < number < NUMBER_END:
             problem = Problem("number", f"The number {number:g} of {quoted(name)} is implausible, so it is bad.")
         if unit is None and scope.field_units and (number is not None or not is_text):
-            key, other = spelling_of(last_key(name)), scope.unit
+            meaning, other = self._meaning(name), scope.unit
+            key = spelling_of((meaning and meaning.unit_like) or last_key(name))
             unit = next((unit for start, unit in scope.field_units if key.startswith(start)), None)
             # The unit in a key such as `TempUnit` counts less than a record's, and more than the mapping's default.
             if unit and other and (not self.is_default_unit(other) or conversion(unit, other) == UNCHANGED):

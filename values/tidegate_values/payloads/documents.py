@@ -21,6 +21,7 @@ from tidegate_values.payloads.identity import (
     counts,
     free_texts,
     labels_of,
+    place_of,
     possible_names,
 )
 from tidegate_values.payloads.keys import (
@@ -301,6 +302,8 @@ class Reader(Collector):
         self, name: str, items: Sequence[Any], records: dict[int, _Record], level: int, scope: Scope
     ) -> None:
         groups: dict[str, list[_Record]] = defaultdict(list)
+        if labels := {record.label.text for record in records.values()} - {""}:
+            records = {index: _named_by_type(record, labels) for index, record in records.items()}
         for record in records.values():
             groups[record.label.text].append(record)
         if len(groups) == 1 and _are_channels(name, unnamed := groups.get("", [])):
@@ -426,6 +429,15 @@ def _stamp(record: _Record) -> object:
         keys.remove("times")
     stamps = (record.members[key] for key in (*keys, *layout.relative_times))
     return next((one for one in stamps if one is not None and not isinstance(one, list)), None)
+
+
+def _named_by_type(record: _Record, taken: Collection[str]) -> _Record:
+    """A `type` alone is a remark, except among named records, where a record without a time has nothing else."""
+    if record.label.text or _stamp(record) is not None or record.has_time:
+        return record
+    texts = ((place_of(record.members[key]), key) for key in record.layout.weak_places)
+    labels = (Label(text, (key,)) for text, key in texts if text and number_of(text) is None and text not in taken)
+    return record._replace(label=next(labels, record.label))
 
 
 def _are_channels(name: str, records: Sequence[_Record]) -> bool:

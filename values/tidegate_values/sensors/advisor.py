@@ -11,6 +11,7 @@ from operator import itemgetter
 from typing import Final
 
 from tidegate_values.event import Event
+from tidegate_values.mapping_paths import name_pattern
 from tidegate_values.payloads.flat import FlatValues
 from tidegate_values.payloads.keys import LAYOUTS
 from tidegate_values.payloads.meanings import InvalidValue
@@ -227,7 +228,9 @@ class Advisor:
         sender, mapping = sensor.sender, event.mapping
         if found.guessed_quality and (name := _blanked_field(found)):
             yield doubts.about_quality(sender, found.guessed_quality, name)
-        name = next((value.name for value in found.values if "," in value.name), "")  # several fields name its record
+        is_settled = name_pattern(mapping.not_source if mapping else ()).match
+        # With a comma, several fields name a value's record.
+        name = next((one.name for one in found.values if "," in one.name and not is_settled(one.name)), "")
         if name and not (sensor.is_named or (mapping and (mapping.name or mapping.guess is False))):
             names = self._add(("records", *sensor.key), name.rpartition("/")[0] or name, _Seen(sensor, at, at))
             if names.are_ever_new or names.is_reported:

@@ -9,7 +9,8 @@ A series is one field of one source in one unit. Without a source, it has the id
   Such a series has a source and the id of tables 2, which no later one has.
 - A series that tables 2 filled may mix the sources, so it belongs to none once its topic is shared.
 - A unit never changes. But a series without one takes the unit of its first number, if it has held no number yet, or
-  only numbers from tables 2, whose sink read fewer spellings of units.
+  only numbers from tables 2, whose sink read fewer spellings of units. It also takes a unit that `unit_like` finds,
+  if the topic has never stated that quantity in another unit.
 
 All of that is stored in the rows, and changes only under a lock on the edge. What a catalog remembers is compared with
 the rows in each transaction. So a rollback, a restore or another sink can't mislead it.
@@ -31,12 +32,14 @@ from tidegate_sinks.postgres.value_rows import ANY_UNIT, Known, Origin, Sent, Se
 from tidegate_sinks.postgres.values.hosts import Host, find_hosts
 from tidegate_sinks.postgres.values.problems import MIXED, SHARED, Findings, quoted
 from tidegate_sinks.postgres.values.series_limits import SeriesLimits
+from tidegate_values.mapping_fields import Place
 from tidegate_values.mappings import NO_PLACE
 from tidegate_values.quality import Past
 from tidegate_values.sensors import Doubt
 from tidegate_values.sensors.advisor import Advisor
 from tidegate_values.sensors.doubts import about_joined_to_id
 from tidegate_values.sensors.sender import WITHOUT_SOURCE
+from tidegate_values.units import UNCHANGED, conversion
 
 _REMEMBERED_MAX: Final = 500_000
 _WITHOUT_NUMBERS_S: Final = 300.0
@@ -71,6 +74,10 @@ _READ_SOURCES: Final = """
     SELECT edge, stream, device, topic, max(source), bool_or(is_shared), bool_or(may_be_mixed) FROM {series}
     WHERE (edge, stream, device, topic) IN (SELECT * FROM unnest($1::text[], $2::text[], $3::text[], $4::text[]))
     GROUP BY 1, 2, 3, 4
+"""
+_READ_UNITS: Final = """
+    SELECT DISTINCT unit FROM {series}
+    WHERE (edge, stream, device, topic) = ($1::text, $2::text, $3::text, $4::text) AND unit <> ''
 """
 _READ_LISTS: Final = r"""
     SELECT DISTINCT edge, stream, device, topic, (regexp_match(field, '^(|.*?\.)0\.'))[1] FROM {series}
@@ -297,7 +304,7 @@ class SeriesCatalog:
         await self._report_positions(connection, wanted, findings)
         found, changed = {}, {}
         for one in sorted(wanted, key=lambda one: one.takes_any_unit):
-            if (row := one.best_row()) is None:
+            if (row := one.best_row() or await self._reopened_row(connection, one)) is None:
                 if not room.take(one.series, findings):
                     continue
                 plain_id, is_shared = one.series.plain_id, one.origin in shared
@@ -322,6 +329,19 @@ class SeriesCatalog:
             for _, row in changed.values():  # one that the table holds differently is read again next time
                 row.checksum = checksums.get(row.columns(), 0)
         return found
+
+    async def _reopened_row(self, connection: Connection, one: _Wanted) -> _Row | None:
+        """Return the row whose numbers were in the wanted unit all along, although it was stored without one."""
+        row = next((row for row in one.rows if row.unit is None and one.fits(row)), None)
+        if not (row and one.unit and (event := one.series.event) and (mapping := event.mapping)):
+            return None
+        meaning = mapping.meanings.find(one.name, Place((one.source,), event.edge, None, event.event_time_ms))
+        if meaning and meaning.unit_like and not meaning.unit:
+            stored = await self._select(connection, _READ_UNITS, *one.origin)
+            if {conversion(unit, one.unit) for (unit,) in stored} - {None} == {UNCHANGED}:
+                row.is_unit_open = True
+                return row
+        return None
 
     async def _report_positions(self, connection: Connection, wanted: Sequence[_Wanted], findings: Findings) -> None:
         """Report each topic whose lists tables 2 named by position, when their records first get names of their own."""
