@@ -200,7 +200,7 @@ class Collector(PayloadValues):
                 value.device = scope.device
 
     def _meaning(self, name: str) -> Meaning | None:
-        place = Place(self.source_fields[:2], self.event.edge, None, self.time_ms)
+        place = new(Place, (self.source_fields[:2], self.event.edge, None, self.time_ms))
         return self.mapping.meanings.find(name, place) if self.mapping else None
 
     def is_default_unit(self, unit: str) -> bool:
