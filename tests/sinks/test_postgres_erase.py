@@ -104,6 +104,16 @@ async def erase(dsn, scope, show=lambda *_: None):
     return found
 
 
+async def never_had(postgres, events, *scopes):
+    """Return a database with these events, whose states end where the erased periods start."""
+    dsn = await fill(postgres.new_database(), events)
+    for scope in (one for one in scopes if one.start):
+        found = await erase(dsn, scope)
+        assert (found.events, found.values) == (0, 0)
+    await keep_up(dsn)
+    return dsn
+
+
 def command(dsn, *words, core="127.0.0.1:1"):
     return tidegate("sink", "postgres", "erase", "--core", core, "--dsn", dsn, *words)
 
@@ -118,6 +128,7 @@ async def erase_and_compare(postgres, dsn, seed, **settings):
     chance = random.Random(seed)
     await fill(dsn, events := history(chance), **settings)
     inside_s = chance.randrange(HOUR_S, HOUR_S + 1800)
+    scopes = []
     for scope in (
         Scope("plant-7", "tank", at(inside_s), at(inside_s + 1200)),
         Scope("plant-7", None, at(chance.randrange(HOUR_S, 2 * HOUR_S)), at(chance.randrange(4 * HOUR_S, 5 * HOUR_S))),
@@ -127,7 +138,8 @@ async def erase_and_compare(postgres, dsn, seed, **settings):
         before, events = len(events), without(events, scope)
         assert found.events == before - len(events)
         assert (found.values_of_other_events, found.other_values, found.summaries_kept) == (0, 0, 0)
-        assert_same(dsn, expected := contents(await fill(postgres.new_database(), events)))
+        scopes.append(scope)
+        assert_same(dsn, expected := contents(await never_had(postgres, events, *scopes)))
     await keep_up(dsn, **settings)
     assert_same(dsn, expected)
 
@@ -148,7 +160,7 @@ async def test_the_chunks_of_timescaledb(postgres):
 @pytest.mark.parametrize("layout", ["plain", "compact"])
 async def test_summaries_whose_values_have_expired_go_with_whole_hours_and_otherwise_stay(postgres, dsn, layout):
     events, scope = history(random.Random(1)), Scope("plant-7", None, at(2 * HOUR_S), at(4 * HOUR_S))
-    other = await fill(postgres.new_database(), without(events, scope))
+    other = await never_had(postgres, without(events, scope), scope)
     await fill(dsn, events, **LAYOUTS[layout])
     for one in (dsn, other):
         await expire(one, values_retention_days=1)
@@ -159,6 +171,23 @@ async def test_summaries_whose_values_have_expired_go_with_whole_hours_and_other
     found = await erase(dsn, Scope("plant-7", "probe", at(0), at(1800)))
     await keep_up(dsn)
     assert (found.summaries_kept, set(query(dsn, "TABLE readings_hourly"))) == (3, set(summaries))
+
+
+@pytest.mark.parametrize("layout", ["plain", "compact"])
+async def test_a_state_does_not_hold_across_an_erased_period(dsn, layout):
+    def periods():
+        return query(dsn, "SELECT word, from_time, to_time FROM readings_state_periods ORDER BY 2")
+
+    words = {0: "RUN", 600: "RUN", 5400: "IDLE", 18_000: "RUN"}
+    events = [sent(offset, time_s, {"state": word}) for offset, (time_s, word) in enumerate(words.items())]
+    await fill(dsn, events, **LAYOUTS[layout])
+    await erase(dsn, Scope("plant-7", "probe", at(HOUR_S + 60), at(3 * HOUR_S)))
+    assert periods() == [("RUN", at(0), at(HOUR_S + 60)), ("RUN", at(18_000), at(7 * HOUR_S))]
+    async with opened(dsn, **LAYOUTS[layout]) as target:
+        await target.write(batch_of([sent(4, 19_000, {"state": "RUN"})]))
+    await keep_up(dsn, **LAYOUTS[layout])
+    assert periods() == [("RUN", at(0), at(HOUR_S + 60)), ("RUN", at(18_000), at(7 * HOUR_S))]
+    assert query(dsn, "SELECT sum(duration_s) FROM readings_hourly_states") == [(3660 + 7200,)]
 
 
 async def test_a_summary_without_values_goes_if_all_of_them_were_in_the_period(dsn):
@@ -182,7 +211,7 @@ async def test_an_erase_that_stops_after_any_step_is_finished_by_the_next(postgr
         await keep_up(dsn, compact_history=True)
         stops += 1
     assert stops > 5
-    assert_same(dsn, contents(await fill(postgres.new_database(), without(events, scope))))
+    assert_same(dsn, contents(await never_had(postgres, without(events, scope), scope)))
 
 
 async def test_a_running_sink_continues_after_all_rows_problems_and_rejected_events_are_erased(dsn):

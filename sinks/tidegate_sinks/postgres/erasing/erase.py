@@ -43,6 +43,7 @@ from tidegate_sinks.postgres.tables.packs import if_packed
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.turns import TAKE_ALL_TURNS
 from tidegate_sinks.postgres.values.changes import open_hours
+from tidegate_sinks.postgres.values.holds import END_HOLDS
 from tidegate_sinks.postgres.values.increases import count_queued
 from tidegate_sinks.postgres.values.spans import copy_gaps
 from tidegate_sinks.postgres.values.summaries import delete_empty_series, rebuild_hours
@@ -304,6 +305,7 @@ class _Eraser:
 
     async def _delete_partial_hours(self, ids: list[int]) -> None:
         async with self.turn():
+            await self._change(END_HOLDS, ids, self._scope.parameters[2])
             rows = await self._fetch(PARTIAL_HOURS, *self._scope.parameters, ids)
             await open_hours(self._connection, self._schema, [row[:2] for row in rows])
             for hour in {row[1] for row in rows}:

@@ -54,6 +54,27 @@ _STORE: Final = f"""
         ORDER BY hour LIMIT 1
     ) AS closed ON CONFLICT DO NOTHING
 """
+END_HOLDS: Final = f"""
+    WITH cut AS (
+        SELECT id, last_ms, end_ms, held.*
+        FROM unnest($1::bigint[]) AS given (id), {ms("$2::timestamptz")} AS end_ms, greatest(
+            (SELECT {ms("max(event_time)")} FROM {values_of("given.id", end="$2", nearest="DESC")} AS v
+                WHERE v.series = given.id AND event_time < $2),
+            (SELECT max(last_point[1]) FROM {{spans}} WHERE series = id AND last_point[1] < end_ms)
+        ) AS last_ms, LATERAL (
+            SELECT declared_ms, hold_ms FROM {{holds}} WHERE series = id AND since_ms <= last_ms
+            ORDER BY since_ms DESC LIMIT 1
+        ) AS held WHERE last_ms + hold_ms > end_ms AND $2 < now()
+    ), listed AS (
+        INSERT INTO {{changes}} SELECT '-infinity', id, hour, {WHERE_WHOLE} FROM cut JOIN {{spans}} ON series = id
+        WHERE hour = date_trunc('hour', $2, 'UTC') AND hour < $2 ON CONFLICT DO NOTHING
+    )
+    INSERT INTO {{holds}} SELECT id, last_ms, declared_ms, end_ms - last_ms FROM cut
+    UNION ALL SELECT id, end_ms, declared_ms, hold_ms FROM cut
+    WHERE NOT EXISTS (SELECT FROM {{holds}} WHERE series = id AND since_ms > last_ms AND since_ms <= end_ms)
+    ON CONFLICT (series, since_ms) DO UPDATE SET hold_ms = excluded.hold_ms
+"""
+"""Ends the stored hold of the last value before the time $2, in each of the series $1. Later values keep theirs."""
 
 
 async def store_holds(connection: Connection, schema: Schema, all_series: Sequence[Series], *, is_remap: bool) -> None:
