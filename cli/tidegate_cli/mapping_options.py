@@ -92,7 +92,13 @@ def inherited_lines(mapping: TopicMapping | None) -> Iterator[str]:
     for layer in mapping.layers if mapping.is_shipped else mapping.layers[1:]:
         givers = {name: mapping.givers(name)[: None if name == "fields" else 1] for name in layer.settings_used}
         overridden = [name for name, some in givers.items() if layer not in some]
-        if options := options_of(layer, left_out={*overridden, "inherit", "without"}):
+        fields = []
+        for entry in layer.fields:
+            narrower = mapping.layers[: mapping.layers.index(layer)]
+            off = [name for one in narrower for own in one.fields if own.scope == entry.scope for name in own.without]
+            fields.append(entry.model_construct(**{name: given for name, given in entry if name not in off}))
+        kept = layer.model_copy(update={"fields": tuple(fields)})
+        if options := options_of(kept, left_out={*overridden, "inherit", "without"}):
             yield f"from the {label_of(layer)}: {' '.join(options.values())}"
 
 

@@ -110,3 +110,15 @@ async def test_the_sink_stores_a_weak_signal_and_each_reception_of_an_uplink(dsn
         await write_each(target, events)
     stored = query(dsn, "SELECT value FROM readings_fields WHERE field LIKE '%%/rssi' ORDER BY 1")
     assert (stored, await notices(dsn)) == ([(-127,), (-101,), (-80,)], [])
+
+
+async def test_a_stored_doubt_of_0_6_0_about_a_hubs_client_ids_withholds_nothing_and_ends_after_a_day(dsn):
+    earlier = rounds(range(3), "hub.1") + rounds(range(3, 6), "hub.2")
+    write_as_released(V0_6_0.python_path(), dsn, earlier)
+    assert query(dsn, "SELECT 1 FROM readings_problems WHERE needs_attention AND kind = 'client_ids'")
+    query(dsn, "UPDATE readings_findings SET noticed_time = noticed_time - interval '25 hours'")
+    async with opened(dsn) as target:
+        await write_each(target, rounds(range(6, 9), "hub.2") + rounds(range(9, 12), "hub.3"))
+    await keep_up(dsn)
+    assert await notices(dsn) == []
+    assert query(dsn, "SELECT DISTINCT mean IS NULL FROM readings_hourly WHERE count > 0") == [(False,)]

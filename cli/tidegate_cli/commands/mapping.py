@@ -17,7 +17,16 @@ from tidegate_cli.commands.failures import USAGE_ERROR, say
 from tidegate_cli.commands.framework import MAPPING_SECTION, command_group
 from tidegate_cli.commands.notices import show_notices
 from tidegate_cli.commands.terminal import printable, table
-from tidegate_cli.commands.tls_options import Command, Core, ask_core, declared, find_cluster, parameters_of, with_login
+from tidegate_cli.commands.tls_options import (
+    Command,
+    Core,
+    ask_core,
+    declared,
+    find_cluster,
+    parameters_of,
+    required_cluster,
+    with_login,
+)
 from tidegate_cli.mapping_dates import Dates
 from tidegate_cli.mapping_help import HELP, LIST_HELP, NAME_HELP, REMOVE_HELP, SET_HELP, TRY_HELP, UNNAME_HELP
 from tidegate_cli.mapping_options import (
@@ -218,12 +227,12 @@ def _list(
     as_toml: Annotated[bool, typer.Option("--toml", help="Print the file that `set --toml` reads.")] = False,
     as_json: AsJson = False,
     shipped: Annotated[bool, typer.Option("--shipped", help="List Tidegate's own mappings for common hubs.")] = False,
-    core: Core,
+    core: OptionalCore = None,
     login: LoginOptions,
 ) -> None:
     if as_toml and as_json:
         raise USAGE_ERROR("give either --toml or --json")
-    mappings = list(shipped_mappings()) if shipped else _ask(core, login, lambda registry: registry.mappings())
+    mappings = list(shipped_mappings()) if shipped else _ask(*required_cluster(core, login), MappingRegistry.mappings)
     if as_json:
         typer.echo(json.dumps({"mappings": [mapping.to_dict() for mapping in mappings]}))
     elif as_toml:

@@ -126,6 +126,19 @@ def find_cluster(core: str | None, login: LoginOptions) -> tuple[str | None, Log
     return found.core, found.login
 
 
+def required_cluster(core: str | None, login: LoginOptions) -> tuple[str, LoginOptions]:
+    """As `find_cluster`, but raise `ConfigError` if nothing names a cluster."""
+    core, login = find_cluster(core, login)
+    if core is None:
+        _explain_failed_setup()
+        raise ConfigError(
+            "missing option '--core', and no context is current",
+            hint="start `tidegate dev` in another terminal, or run this command on the gateway's server, or"
+            " give --core HOST:PORT; `tidegate context --help` shows how to save a cluster",
+        )
+    return core, login
+
+
 def _explain_failed_setup() -> None:
     """A gateway in containers has no context until its first setup has succeeded."""
     if is_container() and (alerts := setup_alerts(0)):
@@ -144,14 +157,7 @@ def with_login(command: Command) -> Command:
     def run(*, core: str | None, login: LoginOptions, context_name: str | None, **arguments: Any) -> None:
         login = replace(login, context_name=context_name)
         if needs_core:
-            core, login = find_cluster(core, login)
-            if core is None:
-                _explain_failed_setup()
-                raise ConfigError(
-                    "missing option '--core', and no context is current",
-                    hint="start `tidegate dev` in another terminal, or run this command on the gateway's server, or"
-                    " give --core HOST:PORT; `tidegate context --help` shows how to save a cluster",
-                )
+            core, login = required_cluster(core, login)
         command(**arguments, core=core, login=login, **({_CONTEXT.name: context_name} if has_context else {}))
 
     parameters |= {"core": parameters["core"].replace(default=None), _CONTEXT.name: _CONTEXT}

@@ -8,6 +8,7 @@ import sys
 import pytest
 
 from tests.cli.commands.office import office, running
+from tests.cli.commands.tidegate import tidegate
 from tests.support.commits import V0_6_0
 from tidegate.blocking import BlockingConsumer
 from tidegate.values import values_of
@@ -61,7 +62,14 @@ def test_a_customer_gets_the_inherited_settings_and_the_commands_show_them(offic
     assert "--field 'c offset=0.5' # inherits from the mapping freezers/+\n" in office.run("mapping list").stdout
     shown = office.run("mapping try --topic freezers/7").stdout
     assert "note: from the mapping freezers/+: --field 'c scale=0.1'" in shown
-    assert "zigbee2mqtt/+/#" in office.run("mapping list --shipped").stdout
+    office.run("mapping set freezers/7 --field 'c without=scale'")
+    shown = office.run("mapping try --topic freezers/7").stdout
+    assert ("-179.5" in shown, "scale=0.1" in shown) == (True, False)
+
+
+def test_the_shipped_mappings_are_listed_without_a_gateway():
+    assert "zigbee2mqtt/+/#" in tidegate("mapping", "list", "--shipped").stdout
+    assert "missing option '--core'" in tidegate("mapping", "list").stderr
 
 
 @pytest.mark.peer("git")

@@ -41,6 +41,7 @@ _NEXT_STEPS: Final = {
     "series": "Run {command} to see the fields, and map the topic to keep fewer ({page}). Or raise the sink's limit, "
     "and run {remap}.",
     "client_ids": "Run {command}, and map the topic so that it names the device ({page}).",
+    "malformed": "Run {command} to see the payload. Repair the device, or ignore the text in a mapping ({page}).",
     "counter": "N is the most that it can rise in an hour. Without max_rate, the command proposes a rate. "
     "The counter resumes with its next reading, or when you run {remap}.",
     "mixed": "Run {remap} (`tidegate manual data/remap`).",
