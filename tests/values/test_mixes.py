@@ -129,6 +129,66 @@ def test_only_the_fields_that_came_with_several_ids_are_concerned():
     assert set(mix.fields) == {"a.id", "a.c"}
 
 
+PROBES = "01193838E3D1", "3CE10457A8F9", "4CE10457A8F0"
+
+
+def plug(which, at):
+    probe = {"Id": PROBES[which], "Temperature": 35 - 30 * which}
+    return {"DS18B20": probe, "ENERGY": {"Total": 1 + at / 1000, "Power": at * 37 % 90}, "TempUnit": "C"}
+
+
+def probes_of(*some):
+    return {f"DS18B20-{at}": {"Id": PROBES[one], "Temperature": 20 * one} for at, one in enumerate(some, 1)}
+
+
+def printed_sources(mix):
+    return tuple(shlex.split(re.search(r"`tidegate mapping set t (.*)`", mix.doubt.detail)[1])[1::2])
+
+
+@pytest.mark.parametrize("order", [[0] * 7 + [1] * 7, [0, 1] * 30], ids=["replaced", "in turns"])
+def test_a_probes_id_neither_withholds_nor_splits_the_counter_beside_it(order):
+    payloads = [*(plug(which, at) for at, which in enumerate(order)), {"ENERGY": {"Total": 1.1}}]
+    (mix,) = mixes_in(events_of(payloads))
+    assert set(mix.fields) == {"DS18B20.Id", "DS18B20.Temperature"}
+    assert "without splitting 'ENERGY.Total'" in mix.doubt.detail
+    events, sensors = events_of(payloads, mappings=mappings_of(source=printed_sources(mix))), Sensors()
+    assert len({sensors.identify(one, read_values(one)).key for one in events}) == 1
+    assert not mixes_in(events)
+    assert not any(read_values(one).problems for one in events)
+
+
+def test_a_components_id_concerns_the_whole_payload_if_the_other_readings_follow_it():
+    board = lambda which, number: {"esp32": {"id": f"b{which}", "heap": 9}, "dht22": {"celsius": number}}  # noqa: E731
+    check_is_doubted_and_settled(events_of(in_turns(board)))
+
+
+def test_renumbered_probes_give_one_command_whichever_doubt_a_reader_shows():
+    mixes = mixes_in(events_of([probes_of(0, 1, 2)] * 8 + [probes_of(1, 2)] * 8))
+    assert [printed_sources(one) for one in mixes] == [('["DS18B20-1"]["Id"]', '["DS18B20-2"]["Id"]')] * 2
+
+
+def test_no_command_splits_a_component_whose_own_id_stays():
+    (mix,) = mixes_in(events_of([probes_of(0, 1)] * 8 + [probes_of(0, 2)] * 8))
+    assert printed_sources(mix) == ("$none",)
+
+
+@pytest.mark.parametrize(
+    ("source", "payload", "is_reported"),
+    [
+        ("$..address", {"src": "blu", "params": {"switch:0": {"id": 0, "apower": 5}}}, False),
+        ("$..address", {"src": "blu", "params": {"events": [{"component": "input:0", "id": 0, "event": "up"}]}}, False),
+        ("$..Id", {"ENERGY": {"Total": 1.022}}, False),
+        ("id", {"uptime": 7}, False),
+        ("$..adress", {"data": {"address": "bc:02:6e:c3:aa:01", "celsius": 4}, "d": {}}, True),
+        ("id", {"DS18B20": {"Id": PROBES[0], "Temperature": 4}, "d": {}}, True),
+        ("probe", {"sensor": "probe-1", "celsius": 4}, True),
+    ],
+)
+def test_a_missing_source_is_reported_only_if_the_mapping_seems_wrong(source, payload, is_reported):
+    (event,) = events_of([payload], mappings=mappings_of(source=source))
+    assert ("finds no source" in str(read_values(event).problems)) == is_reported
+
+
 @pytest.mark.parametrize("count", [2, 3, 8])
 def test_devices_that_reconnect_for_each_message_are_doubted_by_their_readings(count):
     (mix,) = mixes_in(events_of(in_turns(lambda _, number: {"celsius": number}, count), random_id))

@@ -1,7 +1,9 @@
 """Applies a mapping to a decoded payload. The built-in rules decide whatever the mapping leaves unset."""
 
+import re
 from collections import defaultdict
 from collections.abc import Sequence
+from difflib import get_close_matches
 from itertools import islice
 from typing import Any, Final
 
@@ -47,18 +49,22 @@ def has_records(mapping: TopicMapping, document: Any) -> bool:
 
 def finish(found: Reader, mapping: TopicMapping, document: Any) -> None:
     """Apply what the mapping declares about the values that were read."""
+    has_id = bool(found.source or found.doubt)
     if mapping.source or mapping.has_device_in_payload:
         found.source = found.doubt = ""
     if mapping.source and NO_PLACE not in mapping.source:
-        found.source = _declared_source(found, mapping, document)
+        found.source = _declared_source(found, mapping, document, has_id=has_id)
     if isinstance(document, Message) and found.values and missing_device(mapping, Place((document,), ())):
         found.report("mapping", f"The mapping for {mapping.topic} finds no device. Sparkplug B has it at $topic[3:].")
     if mapping.fields:
         apply_meanings(found, mapping)
 
 
-def _declared_source(found: Reader, mapping: TopicMapping, document: Any) -> str:
-    """A part may be missing, because one receiver hears models with a channel and models without."""
+def _declared_source(found: Reader, mapping: TopicMapping, document: Any, *, has_id: bool) -> str:
+    """A part may be missing, because one receiver hears models with a channel and models without.
+
+    All may be missing in a hub's own status. The mapping only seems wrong if the payload has an id, or a similar key.
+    """
     parts = [_source_parts(mapping, reference(text), document, found.values_max) for text in mapping.source]
     if any(len(some) > 1 for some in parts):
         found.leave_out([value.raw for value in found.values], "Its payload has several sources.")
@@ -70,8 +76,14 @@ def _declared_source(found: Reader, mapping: TopicMapping, document: Any) -> str
         )
         return ""
     if not any(parts) and any(value.number is not None for value in found.values):
-        found.report("mapping", f"The mapping for {mapping.topic} finds no source at {', '.join(mapping.source)}.")
+        keys = {_last_word(value.name) for value in found.values}
+        if has_id or any(get_close_matches(_last_word(text), keys, cutoff=0.8) for text in mapping.source):
+            found.report("mapping", f"The mapping for {mapping.topic} finds no source at {', '.join(mapping.source)}.")
     return ",".join(part for some in parts for part in some)
+
+
+def _last_word(path: str) -> str:
+    return "".join(re.findall(r"\w+", path.lower())[-1:])
 
 
 def _source_parts(mapping: TopicMapping, where: Reference, document: Any, count_max: int) -> set[str]:

@@ -196,15 +196,31 @@ def about_new_records(sender: Sender, name: str) -> Doubt:
 
 
 def about_field(
-    sender: Sender, source: Source, text: str, places: Sequence[str], replaced: tuple[str, int, int] | None
+    sender: Sender,
+    source: Source,
+    text: str,
+    places: Sequence[str],
+    replaced: tuple[str, int, int] | None,
+    *,
+    unrelated: str,
 ) -> Mix:
-    """Describe a field that is no part of the source. If it does not return, `replaced` has its earlier content."""
+    """Describe a field that is no part of the source. If it does not return, `replaced` has its earlier content.
+
+    `unrelated` is a reading of another sensor in the payload. A source would split it, and falsify a counter's sum.
+    """
     known = _places(source)
+    one, several = _source_options(known), _source_options([*known, *places])
+    settle = (
+        f"No mapping separates them without splitting {_quoted(unrelated)} too, so several sensors need topics of "
+        f"their own. Only if they measure the same thing, run {_command(sender, one)}."
+        if unrelated
+        else f"Unless the payload also has an unrelated counter, separate them with {_command(sender, several)}. "
+        f"If it is one sensor, give {shlex.join(one)}."
+    )
     how = f"has replaced {_quoted(replaced[0])}" if replaced else "keeps returning to earlier values"
     detail = (
         f"The field in {_quoted(text)} {how}, so it seems to name sensors, whose readings are mixed. {_WITHHELD} "
-        f"To separate them, run {_command(sender, _source_options([*known, *places]))}. "
-        f"If it is one sensor, give {shlex.join(_source_options(known))}."
+        f"{settle}"
     )
     return Mix(sender, Doubt("ambiguous", detail), (), "", known, *(replaced[1:] if replaced else ()))
 

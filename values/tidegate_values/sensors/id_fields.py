@@ -26,6 +26,7 @@ _FEW: Final = frozenset("123456")
 _SIGNAL: Final = re.compile("rssi|snr", re.IGNORECASE)
 _VARYING_START: Final = re.compile(r".*(?:/|[0-9][^.]*\.)")
 """The start of a name that has a record's name, a position or a key such as `0x4A21`."""
+_COMPONENT: Final = re.compile(r"[^./0-9][0-9][^./]*\.\Z")
 
 Names = tuple[str, ...]
 
@@ -53,6 +54,11 @@ class IdField(NamedTuple):
     """What a mapping's `source` needs to select it."""
     is_address: bool
     """Whether it stands beside a device's id in a nested object, like the number of one of that device's parts."""
+    component: str
+    """The start of the names in its object, if that has readings and a key like `DS18B20` or `meter2`. Else empty.
+
+    Such an object is one of a device's sensors. One like `device` or `info` may describe the whole payload.
+    """
 
 
 def rank_of(names: Names, index: int, raw: object, *, has_source: bool) -> tuple[Rank, frozenset[str] | None]:
@@ -90,9 +96,10 @@ def id_field(names: Names, index: int) -> IdField:
         tail = name[start.end() :]
     place = TOPIC if tail == TOPIC else ("$.." if tail != name else "") + place_of(tuple(tail.split(".")))
     is_address = "." in name and any(LAYOUTS[(key,)].devices for key in _keys_beside(names, name))
-    return IdField(
-        readings, tuple(one for _, one in own if one not in readings and not one.startswith(EXTRA)), place, is_address
-    )
+    others = tuple(one for _, one in own if one not in readings and not one.startswith(EXTRA))
+    outer = _object_of(name)
+    is_component = _COMPONENT.search(outer) and any(one.startswith(outer) and is_measured(one) for one in readings)
+    return IdField(readings, others, place, is_address, outer if is_component else "")
 
 
 @lru_cache(maxsize=50_000)

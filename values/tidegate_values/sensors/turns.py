@@ -117,6 +117,8 @@ class _Id:
     has_one: bool = False
     is_known: bool = False
     is_proven: bool = False
+    is_wide: bool = False
+    """Whether a reading outside its component has followed it."""
     left: tuple[int, int] | None = None
     """The time of the first value after its steady content, and that of the last value with it."""
     report: Mix | None = None
@@ -278,11 +280,13 @@ class Turns:
             if (count := len(readings.numbers)) == 1:
                 continue
             shared.append(name)
+            follows = readings.jumps.value > 4 * readings.steps.value and is_measured(name)
+            one.is_wide |= follows and not name.startswith(own.component)
             if one.trust == Rank.HINT:  # a state does not change with each message, and may fix a number exactly
                 is_id = readings.votes.value > 0.9 and readings.changes.value > 2 / 3 and is_measured(name)
                 is_id &= bool(readings.steps.total) or own.is_address
             else:  # a counter also returns, when it restarts or wraps to 0
-                is_id = readings.jumps.value > 4 * readings.steps.value and readings.returns >= 20 and is_measured(name)
+                is_id = follows and readings.returns >= 20
                 is_id &= bool(readings.steps.total) or "0" not in readings.numbers
                 is_id |= count <= (4 if one.counts > 0 else _CONTENTS_MAX // 2)
             one.is_proven |= is_id and readings.returns >= count
@@ -314,15 +318,27 @@ class _Message:
     plan: Sequence[tuple[int, _Id]]
 
     def mix(self, one: _Id, fields: Names, replaced: tuple[str, int, int] | None = None) -> Mix:
-        """Word the doubt. Its command also has the payload's other ids that take turns, each key once."""
+        """Word the doubt. Its command has all ids of the payload that change, so each of them gives the same one."""
         own, sender = id_field(self.names, self.index), self.sensor.sender
         if own.place == TOPIC:
             return doubts.about_topics(sender, self.sensor.device)
-        proven = [id_field(self.names, index).place for index, other in self.plan if other.is_proven or other is one]
-        places = {place.rpartition(".")[2]: place for place in sorted(proven, key=len, reverse=True)}
+        changed = [
+            id_field(self.names, index)
+            for index, other in self.plan
+            if other is one or other.is_proven or (replaced and (other.left or other.reported == one.position[:2]))
+        ]
+        # Outside components, one key at several depths is one id.
+        ordered = sorted(changed, key=lambda other: -len(other.place))
+        places = {(other.component, other.place.rpartition(".")[2]): other.place for other in ordered}
+        scope = "" if one.is_wide else own.component
+        named = tuple(other.component for other in changed if other.component) if scope else ""
+        rest = (value.name for value in self.found.values if value.number is not None)
+        unrelated = next((name for name in rest if not name.startswith(named)), "")
         text = f"{(name := self.names[self.index].lstrip(EXTRA))}={one.content}"
-        mix = doubts.about_field(sender, self.found.source_fields, text, [*places.values()], replaced)
-        return mix._replace(fields=(*fields, *own.others), place=name)
+        mix = doubts.about_field(
+            sender, self.found.source_fields, text, [*dict.fromkeys(places.values())], replaced, unrelated=unrelated
+        )
+        return mix._replace(fields=tuple(one for one in (*fields, *own.others) if one.startswith(scope)), place=name)
 
 
 def _times_ms(found: PayloadValues) -> list[int]:
