@@ -4,6 +4,7 @@ import json
 import os
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -296,3 +297,10 @@ def test_a_weak_lora_signal_is_a_reading_and_a_probe_beside_it_has_still_failed(
 def test_a_failed_probe_on_a_shellys_add_on_has_no_number(topic, payload):
     assert judged(f"shellies/shelly1-F3DA41/{topic}", payload) == [None]
     assert judged("shellies/shelly1-F3DA41/relay/0/power", 999) == [999]
+
+
+def test_mapping_try_warns_only_of_the_operators_entries():
+    options = ["--topic", "tele/a/SENSOR", "--field", "*Dew unit=°C", json.dumps(tasmota_climate(24))]
+    command = [Path(sys.executable).with_name("tidegate"), "mapping", "try", *options]
+    warnings = subprocess.run(command, check=True, capture_output=True, text=True).stderr.splitlines()
+    assert [line.split("'")[1] for line in warnings] == ["*Dew"]

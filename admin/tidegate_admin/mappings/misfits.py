@@ -47,6 +47,8 @@ def misfits(
     mapping: TopicMapping, mappings: TopicMappings, evidence: Evidence, earlier: Collection[FieldMeaning] = ()
 ) -> list[str]:
     """Return a warning for each entry of one of the mappings that misses its aim. `earlier` has its former entries."""
+    if mapping.is_shipped:  # its entries are for all models of a vendor
+        return []
     check = _Check(mapping, mappings, evidence, set(earlier))
     return list(dict.fromkeys(filter(None, [*map(check.field, mapping.fields), *check.names()])))
 
