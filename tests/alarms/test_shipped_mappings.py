@@ -2,8 +2,8 @@
 
 import pytest
 
+from tests.alarms.released import run_as
 from tests.alarms.rig import Rig, at
-from tests.alarms.test_engine import run_as
 from tests.support.commits import V0_6_0
 from tests.values.vendor_payloads import MESSAGES, tasmota_climate
 
