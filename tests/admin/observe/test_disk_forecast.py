@@ -223,6 +223,14 @@ def test_a_counter_without_a_rate_is_reported_with_its_command_and_the_meaning_o
     assert found.hint.startswith("N is the most that it can rise in an hour.")
 
 
+def test_a_malformed_payload_is_to_be_repaired_at_the_device():
+    snapshot = Server().run(HOUR_MS).snapshot()
+    (group,) = snapshot.groups
+    report = replace(group.sink_reports[0], notices=(SinkNotice("malformed", "shop", "t", "It is not JSON."),))
+    (found,) = sink_notices(replace(snapshot, groups=(replace(group, sink_reports=(report,)),)))
+    assert found.hint.startswith("Run `tidegate mapping try --topic t` to see the payload. Repair the device")
+
+
 def random_server(seed):
     random = Random(seed)
     days = {"stream": random.choice([3, 7, 30])} | random.choice([{}, {"events": 10}, {"events": 60, "values": 365}])
