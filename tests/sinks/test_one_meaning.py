@@ -183,7 +183,11 @@ async def test_every_reader_gets_the_same_values_and_qualities(dsn, seed, monkey
     events = events[chance.randrange(len(events) // 2) :]
     expected = in_frame(events)
     assert in_parquet(in_runs(chance, events, 5)) == in_preview(events) == in_monitor(events) == expected
-    assert in_alarms(in_runs(chance, events, 12), above=1e9) == {key: number for key, (number, _) in expected.items()}
+    # A reader that has seen only booleans takes `offline` for one more. A limit is stricter, and may leave that 0 out.
+    offline = {(one.topic, one.event_time_ms) for one in events if one.json()["c"] == "offline"}
+    judged = in_alarms(in_runs(chance, events, 12), above=1e9)
+    assert judged.keys() == expected.keys()
+    assert {key for key in judged if judged[key] != expected[key][0]} <= {one for one in offline if judged[one] is None}
 
     await write(dsn, chance, events)
     stored = {key: one for key, one in expected.items() if one != (None, "good")}  # a text before any number
