@@ -6,15 +6,14 @@ from typing import Final, NamedTuple
 
 from tidegate_alarms.rules import GuardRule, Rule
 from tidegate_alarms.states import Raw
-from tidegate_values.payloads import WHOLE_PAYLOAD, Value
-from tidegate_values.quality import Past, Suspect, has_numbers, is_placeholder, judge
+from tidegate_values.payloads import Value
+from tidegate_values.quality import Past, Suspect, has_numbers, is_about_link, is_placeholder, is_stray_link_word, judge
 
 TEXT_CHARS_MAX: Final = 256
 NULL: Final = "it is null"
 SUSPECT: Final = "it is probably no measurement"
 """The flaw of a sample that counts only for the rules that heed it."""
 _QUOTED_CHARS_MAX: Final = 40
-_AVAILABILITY: Final = frozenset({"online", "offline", "connected", "disconnected"})
 
 
 class Sample(NamedTuple):
@@ -90,34 +89,23 @@ class Plan:
         """Whether any rule or guard needs the field."""
         return bool(self.rules or self.guards)
 
-    def sample_of(self, given: Value, past: Past, last_raw: Raw) -> tuple[Sample, Past]:
-        """Return what the rules can make of a value, given the last usable one, and the field's next past."""
+    def sample_of(self, given: Value, past: Past) -> tuple[Sample, Past]:
+        """Return what the rules can make of a value, and the field's next past."""
         value, past = judge(given, past)
         raw, is_suspect = storable(value.raw), isinstance(value, Suspect)
-        number = value.read_as if isinstance(value, Suspect) else value.number
+        number = value.read_as if isinstance(value, Suspect) else given.number
         if value.quality != "good" and not is_suspect:
             flaw = f"it is {quoted(raw)}, whose quality is {value.quality}"
-        elif raw is None or self._is_about_link(given, last_raw):
+        elif raw is None:
             flaw = f"it is {quoted(raw)}"
-        elif is_suspect and (has_numbers(past) or number is not None):
+        elif is_stray_link_word(raw, past) or (is_suspect and (has_numbers(past) or number is not None)):
             rules = self.limits + self.states or self.judging
             flaw = SUSPECT if any(rule.heeds(raw, number) for rule in rules) else f"it is {quoted(raw)}"
         else:  # a rule may know the other words of a switch
-            is_missing = is_placeholder(raw) or (raw == "" and self.needs_number)
+            is_blank = raw == "" if self.needs_number else self.states and number == 0 and is_about_link(raw)
+            is_missing = is_placeholder(raw) or is_blank
             flaw = f"it is {quoted(raw)}" if is_missing and not any(r.heeds(raw, number) for r in self.states) else ""
         return Sample(value.time_ms, raw, number, flaw), past
-
-    def _is_about_link(self, value: Value, last_raw: Raw) -> bool:
-        """`offline` reads as 0. It is the state of a rule only if the rule or the field is about being online."""
-        word, last_word = str(storable(value.raw)).strip().lower(), str(last_raw).strip().lower()
-        if word not in _AVAILABILITY or last_raw is None or last_word in _AVAILABILITY:
-            return False
-        is_zero = value.number == 0
-        return bool(self.needs_number or (self.states and is_zero)) and not any(
-            rule.names_any(_AVAILABILITY)
-            or (value.name == WHOLE_PAYLOAD and is_zero and rule.is_alarming(value.raw, 0, is_raised=False))
-            for rule in self.states
-        )
 
     def is_alarming(self, raw: Raw, number: float | None) -> bool:
         """Whether a value meets the condition of any rule."""

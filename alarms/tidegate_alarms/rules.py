@@ -16,7 +16,7 @@ from tidegate_alarms.states import Raw, keys_of, kinds_of, listed, problem_of_st
 from tidegate_runtime.desired.scope import Match
 from tidegate_values.payloads import WHOLE_PAYLOAD
 from tidegate_values.payloads.scalars import is_word, number_of
-from tidegate_values.quality import is_placeholder
+from tidegate_values.quality import is_about_link, is_placeholder
 
 
 class Guard(BaseModel):
@@ -210,13 +210,12 @@ class Rule(BaseModel):
         assert self.guard is not None
         return " ".join(filter(None, [self.guard.topic and self.guard_topic(topic), self.guard.field]))
 
-    def names_any(self, words: frozenset[str]) -> bool:
-        """Whether one of these lowercase words is among the alarming or the normal states."""
-        return any(str(one).lower() in words for one in self._states + listed(self.normal))
-
     def heeds(self, raw: Raw, number: float | None) -> bool:
         """Whether a value that is no measurement counts: it is a state that the rule lists, or a code that raises."""
         verdict = self.is_alarming(raw, number, is_raised=False)
+        if self.state is not None and is_about_link(raw):  # a bare `offline` may be a last will, which may raise
+            is_will = self.field_pattern == WHOLE_PAYLOAD and number == 0
+            return bool(is_will and verdict) or any(map(is_about_link, self._states + listed(self.normal)))
         if self.state is not None:
             return bool(verdict or (verdict is False and self.normal is not None and isinstance(raw, str)))
         is_limit = not (self.within_ms or isinstance(self, GuardRule))

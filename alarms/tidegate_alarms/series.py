@@ -225,7 +225,7 @@ class Series(SensorField):
     def _take(self, values: Sequence[Value], arrival: Arrival, interval_ms: int) -> Iterator[Change]:
         plan, heard_ms, samples = self.plan, self.arrived_ms, []
         for value in values:
-            sample, self.past = plan.sample_of(value, self.past, self.raw)
+            sample, self.past = plan.sample_of(value, self.past)
             samples.append(sample)
         samples.sort(key=itemgetter(0))
         is_alive = not arrival.is_will and any(one.is_usable for one in samples)

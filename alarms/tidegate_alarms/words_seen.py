@@ -26,7 +26,7 @@ class WordsSeen:
         """Take the values of one message."""
         for series, values in grouped.items():
             for rule, value in product(series.plan.states, values):
-                sample, _ = series.plan.sample_of(value, series.past, series.raw)
+                sample, _ = series.plan.sample_of(value, series.past)
                 _, raw, number, flaw = sample
                 is_judged = not flaw or (sample.is_usable and rule.heeds(raw, number))
                 counts = self._counts[

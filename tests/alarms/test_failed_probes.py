@@ -159,6 +159,8 @@ def test_a_jump_to_a_probes_error_code_needs_no_mapping(before, expected):
         ("ready", "offline", "link", "door"),
         ("true", False, None, "door"),
         ("true", False, "contact", "status"),
+        (True, "Offline", "contact", "door"),
+        ("running", "fault", "mode", "status"),
     ],
 )
 def test_offline_is_a_state_only_where_it_can_be_meant_so(before, state, field, rule):
@@ -167,6 +169,17 @@ def test_offline_is_a_state_only_where_it_can_be_meant_so(before, state, field, 
         rig.send(minute, {field: word} if field else word)
     rig.advance(10)
     assert rig.open() == [rule]
+
+
+@pytest.mark.parametrize("fields", [[], [{"name": "*", "kind": "state"}]], ids=["undeclared", "declared"])
+@pytest.mark.parametrize("word", ["offline", "disconnected"])
+def test_a_lost_link_closes_no_door_and_raises_the_rule_that_names_it(fields, word):
+    rig = Rig(DOOR | {"field": "door"}, DOOR | {"name": "link", "field": "door", "state": word})
+    back = {"offline": "online", "disconnected": "connected"}[word]
+    for minute, raw in enumerate(["open", word.title(), back]):
+        rig.send(minute, {"door": raw}, mappings=mappings_of(fields=fields))
+        rig.restart()
+    assert (rig.alarms(rule="door"), rig.alarms(rule="link")) == ([(0, 0, None)], [(1, 1, 2)])
 
 
 def test_a_noisy_tasmota_probe_that_vanishes_is_reported_and_a_steady_shelly_is_not():

@@ -77,7 +77,9 @@ def fleet(chance):
         "cryostat": [(-110, -110), *numbers(-120, -127, -127, -140)[1:]],
         "declared": list(with_failures(chance, numbers(20, -127), [85, -999, "offline"])),
         "door": list(with_failures(chance, some((True, 1), (False, 0), ("ON", 1)), [None, "unavailable"])),
-        "mode": some((3, 3), ("OFF", 0), (-127, -127), (True, 1)),
+        "relay": list(with_failures(chance, some((True, 1), ("OFF", 0)), ["offline", "Online", "disconnected"])),
+        "will": list(with_failures(chance, some(("Online", 1), ("Offline", 0)), [None, "unknown"])),
+        "mode": list(with_failures(chance, some((3, 3), ("OFF", 0), (-127, -127), (True, 1)), ["offline"])),
     }
 
 
@@ -183,11 +185,7 @@ async def test_every_reader_gets_the_same_values_and_qualities(dsn, seed, monkey
     events = events[chance.randrange(len(events) // 2) :]
     expected = in_frame(events)
     assert in_parquet(in_runs(chance, events, 5)) == in_preview(events) == in_monitor(events) == expected
-    # A reader that has seen only booleans takes `offline` for one more. A limit is stricter, and may leave that 0 out.
-    offline = {(one.topic, one.event_time_ms) for one in events if one.json()["c"] == "offline"}
-    judged = in_alarms(in_runs(chance, events, 12), above=1e9)
-    assert judged.keys() == expected.keys()
-    assert {key for key in judged if judged[key] != expected[key][0]} <= {one for one in offline if judged[one] is None}
+    assert in_alarms(in_runs(chance, events, 12), above=1e9) == {key: number for key, (number, _) in expected.items()}
 
     await write(dsn, chance, events)
     stored = {key: one for key, one in expected.items() if one != (None, "good")}  # a text before any number

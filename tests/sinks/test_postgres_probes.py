@@ -81,6 +81,32 @@ async def test_the_series_of_an_earlier_sink_show_whether_they_are_switches(dsn,
     assert numbers(dsn)[1:] == [expected] * 2
 
 
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize(
+    ("raws", "expected"),
+    [
+        ([True, True, "offline", "offline", False], [1, 1, None, None, 0]),
+        (["Online", "Online", "unknown", "Offline", "Online"], [1, 1, None, 0, 1]),
+        (["offline", "offline", "offline", "ON", "offline"], [0, 0, 0, 1, None]),
+    ],
+)
+async def test_offline_is_a_reading_only_in_a_field_about_being_online(dsn, raws, expected, restarts):
+    events = readings(*raws)
+    for run in [[one] for one in events] if restarts else [events]:
+        async with opened(dsn) as target:
+            await write_each(target, run)
+    assert (numbers(dsn), await remap(dsn), numbers(dsn)) == (expected, 0, expected)
+
+
+async def test_the_last_will_topic_of_an_earlier_sink_keeps_its_numbers(dsn):
+    async with opened(dsn) as target:
+        await write_each(target, readings(True))  # that sink has stored the same row for `Online`
+    query(dsn, AS_OF_0_6)
+    async with opened(dsn) as target:
+        await write_each(target, readings("Offline", "Online", first=1))
+    assert numbers(dsn) == [1, 0, 1]
+
+
 async def test_a_transaction_that_is_rolled_back_hides_no_number(dsn):
     async with opened(dsn) as target:
         await write_each(target, readings(True))

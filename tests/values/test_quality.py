@@ -36,7 +36,10 @@ def test_a_failure_in_a_field_of_numbers_is_no_measurement(usual, failure):
 @pytest.mark.parametrize(
     ("raws", "expected"),
     [
-        ([True, False, "ON", "off", "online"], [1, 0, 1, 0, 1]),
+        ([True, False, "ON", "off", "online"], [1, 0, 1, 0, FAILED]),
+        ([True, True, "offline", " Offline", False], [1, 1, FAILED, FAILED, 0]),
+        (["Online", "Offline", "unknown", None, "Offline", "Online"], [1, 0, FAILED, FAILED, 0, 1]),
+        (["offline", "online", "ON", "offline"], [0, 1, 1, FAILED]),
         ([True, "unavailable", None, False], [1, FAILED, FAILED, 0]),
         (["eco", None, "", "error"], [None] * 4),
         (["offline", -18, "offline"], [0, -18, FAILED]),
@@ -67,6 +70,9 @@ def test_the_past_of_a_field_decides(raws, expected):
         ({"max": 4000}, [2.5, 3276.7], [2.5, 3276.7]),
         ({"kind": "counter", "max_rate": "5/h"}, [2.5, 327.67], [2.5, 327.67]),
         ({"kind": "state"}, ["OPEN", "CLOSE", 2.5, 327.67], [1, None, 2.5, 327.67]),
+        ({"kind": "state"}, ["open", "ajar", "offline", "closed"], [1, None, None, 0]),
+        ({"kind": "state"}, ["online", "updating", "offline"], [1, None, 0]),
+        ({"error_codes": ["lost"]}, ["lost", "online", "lost", "offline"], ["bad", 1, "bad", 0]),
         ({"scale": -1}, [-18, -127], [18, FAILED]),
         ({"from_unit": "°F", "unit": "°C"}, [32, -127, -196.6, "off"], [0, FAILED, FAILED, FAILED]),
         ({"min": -200}, [-127, 20, -127, -999, "off"], [-127, 20, -127, "bad", FAILED]),

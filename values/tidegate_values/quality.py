@@ -10,14 +10,17 @@ from math import inf
 from typing import Final, Literal
 
 from tidegate_values.payloads import PayloadValues, Value
-from tidegate_values.payloads.meanings import InvalidValue, Raw
+from tidegate_values.payloads.meanings import DeclaredValue, InvalidValue, Raw
 from tidegate_values.payloads.scalars import is_word, number_and_unit_of, number_of
 from tidegate_values.units import conversion
+from tidegate_wire.sparkplug.message import Quality
 
-Past = float | Literal["switch", "ended", "full scale"] | None
-"""A field's last value if that was a measurement, or one of the three below. None if it has had only texts."""
+Past = float | Literal["link", "switch", "ended", "full scale"] | None
+"""A field's last value if that was a measurement, or one of the four below. None if it has had only texts."""
+LINK: Final = "link"
+"""The field may be about being online. It has sent only such words, declared states or values that are not good."""
 SWITCH: Final = "switch"
-"""The field has sent no number, but a boolean, a word such as ON, a declared state or a value that is not good."""
+"""The field has sent no number, but a boolean or a word such as ON."""
 ENDED: Final = "ended"
 """The field has sent numbers, and its last value was no measurement."""
 AT_FULL_SCALE: Final = "full scale"
@@ -34,6 +37,7 @@ _ABOVE_CODES: Final = max(_ERROR_CODES) + 1.0
 _STEP_MAX: Final = 40
 """Such a number is a measurement if the measurement just before it was at most this far away."""
 _IS_CODE: Final = "It is a known error code. If it is a reading, declare the field's {}."
+_LINK_WORDS: Final = frozenset({"online", "offline", "connected", "disconnected"})
 _PLACEHOLDER: Final = re.compile(
     r"unavailable|unknown|undefined|null|n/a|-?nan|not a number"
     r"|(?:(?:sensor|probe|read)[ _-]?)?(?:err|error|fault|fail|failed|failure|invalid|timeout)"
@@ -55,7 +59,9 @@ def judge(value: Value, past: Past) -> tuple[Value, Past]:
     if type(value) is Value and not value.metric and value.quality == "good" and changes_nothing(raw, number, past):
         return value, past
     if value.quality != "good" or (value.kind == "state" and value.word) or (value.metric and isinstance(raw, str)):
-        return value, ENDED if has_numbers(past) or _as_sent(raw) is not None else SWITCH
+        if number is not None and is_stray_link_word(raw, past):  # it is a further state, and neither on nor off
+            value = _without_number(value, DeclaredValue, "good")
+        return value, ENDED if has_numbers(past) or _as_sent(raw) is not None else _after_word(raw, number, past)
     if number is not None and not is_word(raw):
         if _is_error_code(value, number, past):
             return _suspect(value, _IS_CODE.format("min")), ENDED
@@ -64,9 +70,9 @@ def judge(value: Value, past: Past) -> tuple[Value, Past]:
         return value, number
     if has_numbers(past) or value.kind == "counter":
         return _suspect(value, "It stands in place of a number. If the field is a state, declare kind=state."), ENDED
-    if number is None and past == SWITCH:
-        return _suspect(value, "It is neither on nor off. If it is a further state, declare kind=state."), SWITCH
-    return value, past if number is None else SWITCH
+    if is_stray_link_word(raw, past) or (number is None and past):
+        return _suspect(value, "It is neither on nor off. If it is a further state, declare kind=state."), past
+    return value, past if number is None else _after_word(raw, number, past)
 
 
 def is_plain(raw: Raw, number: float | None) -> bool:
@@ -81,12 +87,24 @@ def is_plain(raw: Raw, number: float | None) -> bool:
 
 def changes_nothing(raw: Raw, number: float | None, past: Past) -> bool:
     """Whether a good value that no mapping describes stands, and leaves the past as it is. This is a shortcut too."""
-    return past is None if number is None else past == SWITCH and (type(raw) is bool or is_word(raw))
+    if number is None:
+        return past is None
+    return past == SWITCH if type(raw) is bool else is_word(raw) and past == (LINK if is_about_link(raw) else SWITCH)
 
 
 def has_numbers(past: Past) -> bool:
     """Whether the field has sent a number."""
-    return past not in {None, SWITCH}
+    return past not in {None, LINK, SWITCH}
+
+
+def is_about_link(raw: Raw) -> bool:
+    """Whether a value is a word such as `offline`."""
+    return isinstance(raw, str) and raw.strip().lower() in _LINK_WORDS
+
+
+def is_stray_link_word(raw: Raw, past: Past) -> bool:
+    """Whether such a word stands in a field that is about something else, so that it is neither on nor off."""
+    return past not in {None, LINK} and is_about_link(raw)
 
 
 def is_placeholder(raw: Raw) -> bool:
@@ -110,6 +128,10 @@ def with_doubts(found: PayloadValues) -> Sequence[Value]:
 def _is_bad_verdict(name: str, raw: Raw) -> bool:
     is_bad = isinstance(raw, str) and raw.lower().startswith(("bad", "err", "invalid"))
     return is_bad and name.rpartition(".")[2].lower() == "quality"
+
+
+def _after_word(raw: Raw, number: float | None, past: Past) -> Past:
+    return SWITCH if past == SWITCH or (number is not None and not is_about_link(raw)) else LINK
 
 
 def _as_sent(raw: Raw) -> float | None:
@@ -140,6 +162,12 @@ def _has_jumped(value: Value, number: float, past: Past) -> bool:
 
 
 def _suspect(value: Value, reason: str) -> Suspect:
-    suspect = Suspect(*value._replace(number=None, quality="uncertain"))
-    suspect.device, suspect.meaning, suspect.read_as, suspect.reason = value.device, value.meaning, value.number, reason
+    suspect = _without_number(value, Suspect, "uncertain")
+    suspect.read_as, suspect.reason = value.number, reason
     return suspect
+
+
+def _without_number[T: DeclaredValue](value: Value, kind: type[T], quality: Quality) -> T:
+    copy = kind(*value._replace(number=None, quality=quality))
+    copy.device, copy.meaning = value.device, value.meaning
+    return copy

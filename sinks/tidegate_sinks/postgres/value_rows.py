@@ -23,7 +23,16 @@ from tidegate_values.payloads import PayloadValues, Problem, Value
 from tidegate_values.payloads.clocks import Clocks
 from tidegate_values.payloads.model import Elements, Source
 from tidegate_values.payloads.scalars import is_word
-from tidegate_values.quality import AT_FULL_SCALE, FULL_SCALE, Past, changes_nothing, has_numbers, is_plain, judge
+from tidegate_values.quality import (
+    AT_FULL_SCALE,
+    FULL_SCALE,
+    SWITCH,
+    Past,
+    changes_nothing,
+    has_numbers,
+    is_plain,
+    judge,
+)
 from tidegate_values.sensors import Doubt
 from tidegate_values.sensors.advisor import Advisor, Report
 from tidegate_values.sensors.pasts import key_of
@@ -81,6 +90,7 @@ class Known:
     """The advice if the row is the series' only because version 0.5.0 has joined its sender."""
     is_declared: bool = False
     numbers_since_ms: int = NEVER_MS
+    switch_since_ms: int = NEVER_MS
 
 
 class Sent:
@@ -175,6 +185,7 @@ class Series:
         "sends_only_changes",
         "sent",
         "source",
+        "switch_since_ms",
         "unit",
     )
 
@@ -201,8 +212,8 @@ class Series:
         self.earliest_ms = TIME_MS_MAX
         """The earliest time of such a value."""
         self.sends_only_changes = False
-        self.numbers_since_ms = NEVER_MS
-        """The first receive time among its values at which its field had sent a number."""
+        self.numbers_since_ms = self.switch_since_ms = NEVER_MS
+        """The first receive times among its values at which its field had sent a number, and was a switch."""
         self.is_question = False
         """Whether it only looks for a row. It then gets none of its own in the table of series."""
         self.event: Event | None = None
@@ -446,8 +457,11 @@ class ValueEncoder:
                 series.hour = hour
                 series.sends_only_changes |= number is not None and (metric is not None or is_word(raw))
                 self._by_hour[hour].append(series)
-            if is_numeric and receive_ms < series.numbers_since_ms:
-                series.numbers_since_ms = receive_ms
+            if is_numeric:
+                if receive_ms < series.numbers_since_ms:  # noqa: PLR1730
+                    series.numbers_since_ms = receive_ms
+            elif receive_ms < series.switch_since_ms and past == SWITCH:
+                series.switch_since_ms = receive_ms
             count += 1
         return count
 

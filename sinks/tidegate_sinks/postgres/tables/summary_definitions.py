@@ -64,8 +64,11 @@ CREATE TABLE IF NOT EXISTS {holds} (
     series bigint, since_ms double precision, declared_ms bigint NOT NULL, hold_ms double precision,
     PRIMARY KEY (series, since_ms)
 )""",
-    # The receive time of each series' first number. A stored 0 or 1 may also have been a boolean.
-    "numeric": "\nCREATE TABLE IF NOT EXISTS {numeric} (series bigint PRIMARY KEY, since_ms bigint NOT NULL)",
+    # The receive time of each series' first number, and of its first boolean. A stored 0 may be either, or `offline`.
+    "numeric": """
+CREATE TABLE IF NOT EXISTS {numeric} (
+    series bigint PRIMARY KEY, since_ms bigint NOT NULL, switch_ms bigint NOT NULL
+)""",
     # The holds of the streams. They go by the time at which the edge has received a value.
     "deadbands": """
 CREATE TABLE IF NOT EXISTS {deadbands} (

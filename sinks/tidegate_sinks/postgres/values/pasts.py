@@ -3,6 +3,7 @@
 A field's past follows from its previous value, and from whether it has sent numbers. A stored 0 or 1 may have been a
 boolean, so the table `numeric` has the receive time of each series' first number. Sinks before tables 8 did not write
 it, and have stored error codes as good numbers. So an earlier value only shows that its field has sent numbers.
+A stored 0 may also have been `offline`, so that table has the time of the first boolean or word such as ON too.
 An error code at full scale is the only value that is stored with both a bad quality and a text.
 """
 
@@ -19,19 +20,21 @@ from tidegate_sinks.postgres.tables.summary_definitions import HAS_SAME_NAME
 from tidegate_sinks.postgres.value_rows import NEVER_MS, Question, Series, field_key
 from tidegate_sinks.postgres.values.problems import Findings
 from tidegate_sinks.postgres.values.series import SeriesCatalog
-from tidegate_values.quality import AT_FULL_SCALE, ENDED, SWITCH, Past
+from tidegate_values.quality import AT_FULL_SCALE, ENDED, LINK, SWITCH, Past
 
 _PLACE: Final = f"event_time, {in_ms('coalesce(receive_time, event_time)')} AS receive_ms, {rank_of('v')} AS rank"
 _LAST: Final = "ORDER BY event_time DESC, receive_ms DESC, rank DESC LIMIT 1"
 _READ: Final = f"""
-    SELECT coalesce((SELECT min(since_ms) FROM {{numeric}} WHERE series = ANY(ids)), {NEVER_MS}), receive_ms, value,
+    SELECT coalesce(since_ms, {NEVER_MS}), coalesce(switch_ms, {NEVER_MS}), receive_ms, value,
         bad_quality IS NOT NULL AND text IS NOT NULL
     FROM unnest($1::bigint[], $2::bigint[], $3::bigint[], $4::bigint[]) WITH ORDINALITY
         AS given (series, time_ms, received_ms, id, number),
     LATERAL (SELECT timestamptz 'epoch' + time_ms * interval '1 ms' AS time) AS own, LATERAL (
         SELECT {sibling_ids("s")} || ARRAY(SELECT id FROM {{series}} AS other WHERE s.is_named AND {HAS_SAME_NAME})
         AS ids FROM {{series}} AS s WHERE s.id = given.series OFFSET 0
-    ) AS sensor LEFT JOIN LATERAL (
+    ) AS sensor, LATERAL (
+        SELECT min(since_ms) AS since_ms, min(switch_ms) AS switch_ms FROM {{numeric}} WHERE series = ANY(ids)
+    ) AS firsts LEFT JOIN LATERAL (
         SELECT last.* FROM unnest(ids) AS wanted, LATERAL (
             SELECT * FROM (
                 SELECT {_PLACE}, value, bad_quality, text
@@ -44,22 +47,29 @@ _READ: Final = f"""
 """
 _STORE: Final = """
     WITH stored AS (
-        INSERT INTO {numeric} AS held SELECT id, min(ms) FROM unnest($1::bigint[], $2::bigint[]) AS given (id, ms)
-        GROUP BY 1 ORDER BY 1
-        ON CONFLICT (series) DO UPDATE SET since_ms = excluded.since_ms WHERE excluded.since_ms < held.since_ms
-    ) SELECT series, since_ms FROM {numeric} WHERE series = ANY($1)
+        INSERT INTO {numeric} AS held SELECT id, min(since_ms), min(switch_ms)
+        FROM unnest($1::bigint[], $2::bigint[], $3::bigint[]) AS given (id, since_ms, switch_ms) GROUP BY 1 ORDER BY 1
+        ON CONFLICT (series) DO UPDATE
+        SET since_ms = least(excluded.since_ms, held.since_ms), switch_ms = least(excluded.switch_ms, held.switch_ms)
+        WHERE excluded.since_ms < held.since_ms OR excluded.switch_ms < held.switch_ms
+    ) SELECT series, ARRAY[since_ms, switch_ms] FROM {numeric} WHERE series = ANY($1)
 """
 
 
 async def store_first_numbers(
     connection: Connection, schema: Schema, catalog: SeriesCatalog, all_series: Sequence[Series]
 ) -> None:
-    """Note since when the admitted series send numbers. What is written now may be rolled back, so it is not cached."""
-    new = {one: one.known for one in all_series if one.known and one.numbers_since_ms < one.known.numbers_since_ms}
-    if rows := [(known.id, one.numbers_since_ms) for one, known in new.items()]:
+    """Note since when admitted series send numbers or are switches. This may be rolled back, so it is not cached."""
+    new = {
+        one: known
+        for one in all_series
+        if (known := one.known)
+        and (one.numbers_since_ms < known.numbers_since_ms or one.switch_since_ms < known.switch_since_ms)
+    }
+    if rows := [(known.id, one.numbers_since_ms, one.switch_since_ms) for one, known in new.items()]:
         before = dict(await fetch(connection, schema.statement(_STORE), *as_lists(rows)))
         for one, known in new.items():
-            known.numbers_since_ms = before.get(known.id, NEVER_MS)
+            known.numbers_since_ms, known.switch_since_ms = before.get(known.id, (NEVER_MS, NEVER_MS))
             catalog.without_numbers.pop(field_key(one.sent, one.name), None)
 
 
@@ -70,17 +80,20 @@ async def answer(connection: Connection, schema: Schema, catalog: SeriesCatalog,
     rows = await fetch(connection, schema.statement(_READ), *as_lists(stored.values())) if stored else []
     found = dict(zip(stored, rows, strict=True))
     for one in questions:
-        since_ms, previous_ms, number, is_code = found.get(one, (NEVER_MS, None, None, False))
-        one.past = AT_FULL_SCALE if is_code else _past(one, since_ms, previous_ms, number)
-        if since_ms == NEVER_MS and one.past == (SWITCH if one in found else None):
+        since_ms, switch_ms, previous_ms, number, is_code = found.get(one, (NEVER_MS, NEVER_MS, None, None, False))
+        one.past = AT_FULL_SCALE if is_code else _past(one, since_ms, switch_ms, previous_ms, number)
+        latest = SWITCH if switch_ms < NEVER_MS else LINK if one in found else None
+        if since_ms == NEVER_MS and one.past == latest:
             catalog.without_numbers[field_key(one.series.sent, one.series.name)] = one.past
 
 
-def _past(question: Question, since_ms: int, previous_ms: int | None, number: float | None) -> Past:
+def _past(question: Question, since_ms: int, switch_ms: int, previous_ms: int | None, number: float | None) -> Past:
     if previous_ms is not None and since_ms <= previous_ms:
         return ENDED if number is None else number
     meaning = question.value.meaning
     is_switch = number in (None, *map(meaning.converted if meaning else float, (0, 1)))
     if since_ms < question.place[0] or not is_switch:
         return ENDED
-    return None if previous_ms is None else SWITCH
+    if switch_ms < question.place[0] or switch_ms == previous_ms:
+        return SWITCH
+    return None if previous_ms is None else LINK
