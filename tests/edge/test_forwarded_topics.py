@@ -48,8 +48,8 @@ def test_a_consent_covers_only_the_filters_for_which_it_was_given(tmp_path):
 
 
 def test_forward_counts_as_narrower_exactly_if_it_stops_some_topic():
-    filters = ["#", "+", "a", "a/#", "a/+", "+/b", "a/b", "a/+/#", "a/b/c"]
-    topics = ["/".join(levels) for depth in range(1, 5) for levels in product("abcd", repeat=depth)]
+    filters = ["#", "+", "a", "a/#", "a/+", "+/b", "a/b", "a/+/#", "a/b/c", "$a/#"]
+    topics = ["/".join(levels) for depth in range(1, 5) for levels in product([*"abcd", "$a"], repeat=depth)]
     for old, new in product(filters, repeat=2):
         before, after = settings(forward=[old]), settings(forward=[new])
         stops = any(map(Forwarding(after).is_unmatched, filter(Forwarding(before).is_event, topics)))

@@ -6,7 +6,7 @@ from typing import Final
 
 from tidegate_edge.devices.router import Route, Router
 from tidegate_edge.settings import EdgeSettings
-from tidegate_wire.mqtt.topics import filter_matches
+from tidegate_wire.mqtt.topics import covers, filter_matches
 
 TOPICS_BYTES_MAX: Final = 1024 * 1024
 """The memory of one set of topics. It holds about 8,000."""
@@ -80,8 +80,9 @@ class Forwarding:
 
 def narrowing(before: EdgeSettings, after: EdgeSettings) -> str:
     """Return why a change is refused at a site whose topics are not all known, or an empty string if it stops none."""
-    kept = [one.split("/") for one in (*after.forward, *after.local)]
-    lost = [one for one in before.forward if not any(_covers(wider, one.split("/")) for wider in kept)]
+    kept = (*after.forward, *after.local)
+    forwarded = [one for one in before.forward if not one.startswith("$")]  # such topics are never events
+    lost = [one for one in forwarded if not any(covers(wider, one) for wider in kept)]
     if not lost:
         return ""
     return f"forward no longer covers {some_topics(lost)}, and the edge can't list all topics that have readings there"
@@ -148,16 +149,6 @@ def _shortened(topic: str) -> str:
 
 def _filters(settings: EdgeSettings) -> set[tuple[str, str]]:
     return {(stream.name, topic_filter) for stream in settings.streams for topic_filter in stream.topics}
-
-
-def _covers(wider: list[str], levels: list[str]) -> bool:
-    """Whether the first filter matches every topic that the second one matches."""
-    for at, level in enumerate(wider):
-        if level == "#":
-            return True
-        if at == len(levels) or levels[at] == "#" or level not in ("+", levels[at]):
-            return False
-    return len(wider) == len(levels)
 
 
 def _matches(filters: Iterable[list[str]], topic: str) -> bool:

@@ -1,10 +1,12 @@
 """Topic filters match as the specification says, also through the tree."""
 
+from itertools import product
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tidegate_wire.mqtt.topics import SharedFilter, TopicTree, filter_matches, split_shared
+from tidegate_wire.mqtt.topics import SharedFilter, TopicTree, covers, filter_matches, split_shared
 
 _level = st.sampled_from(["a", "b", "", "$s"])
 names = st.lists(_level, min_size=1, max_size=4).map("/".join).filter(bool)
@@ -76,3 +78,11 @@ def test_shared_filters_are_split_at_the_share_name() -> None:
     assert split_shared("$share/g//a") == SharedFilter("g", "/a")
     assert split_shared("$SYS/a") is None
     assert split_shared("$shared/g/a") is None
+
+
+def test_a_filter_covers_another_exactly_if_it_matches_all_its_topics():
+    some = ["#", "+", "a", "a/#", "a/+", "+/b", "a/b", "a/+/#", "a/b/#", "a/b/c", "$s", "$s/#", "$s/+"]
+    topics = ["/".join(levels) for depth in range(1, 5) for levels in product([*"abcd", "$s"], repeat=depth)]
+    for wide, narrow in product(some, repeat=2):
+        expected = all(matches(wide, one) for one in topics if matches(narrow, one))
+        assert covers(wide, narrow) == expected, (wide, narrow)

@@ -111,6 +111,12 @@ def filter_matches(topic_filter: Sequence[str], name: Sequence[str]) -> bool:
     return len(topic_filter) == len(name)
 
 
+def covers(topic_filter: str, other: str) -> bool:
+    """Whether an unshared filter matches a topic, or every topic of another filter."""
+    wide, narrow = topic_filter.split("/"), other.split("/")
+    return filter_matches(wide, narrow) and (narrow[-1] != "#" or "#" in wide[: len(narrow)])
+
+
 def split_shared(text: str) -> SharedFilter | None:
     """The parts of a shared subscription's filter; None for every other filter."""
     if not text.startswith(SHARE_PREFIX):
