@@ -1,6 +1,7 @@
 """Formats numbers, sizes, durations and times, and parses those that operators type."""
 
 import re
+from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from fractions import Fraction
 from typing import Final
@@ -42,6 +43,12 @@ def count(number: int | None) -> str:
 def number_of(number: int, nouns: str) -> str:
     """`1 edge`, `12,410 edges`."""
     return f"{count(number)} {nouns.removesuffix('s') if number == 1 else nouns}"
+
+
+def listing(names: Sequence[str], shown_max: int, separator: str = ", ") -> str:
+    """`a, b, c and 4 more`."""
+    more = len(names) - shown_max
+    return separator.join(names[:shown_max]) + (f" and {count(more)} more" if more > 0 else "")
 
 
 def rate(events_per_s: float | None) -> str:

@@ -17,7 +17,7 @@ from tidegate_values.mapping_fields import ALWAYS_MS, FieldMeaning, Meanings, Si
 from tidegate_values.mapping_paths import reference
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.mqtt.errors import MalformedPacketError
-from tidegate_wire.mqtt.topics import SHARE_PREFIX, TopicTree, check_topic_filter, filter_matches
+from tidegate_wire.mqtt.topics import SHARE_PREFIX, TopicTree, check_topic_filter, covers
 
 EVENT_TIME: Final = "$event"
 """As the setting `time`, it makes the values take the event's time, whatever the payload says."""
@@ -198,9 +198,9 @@ class TopicMapping(BaseModel):
         return _givers(self.layers, setting)
 
     @cached_property
-    def has_device_in_payload(self) -> bool:
-        """Whether the device comes from the payload, which leaves nothing to guess about its source."""
-        return any(reference(text).origin in {"record", "payload"} for text in self.device)
+    def declares_source(self) -> bool:
+        """Whether it says which fields of a payload tell its sensors apart. A `device` in the payload does that too."""
+        return bool(self.source) or any(reference(text).origin in {"record", "payload"} for text in self.device)
 
     @cached_property
     def only_describes(self) -> bool:
@@ -342,10 +342,12 @@ class TopicMapping(BaseModel):
 
     @field_validator("device", "name", "value", "value_names", "time", "time_offset", "time_step", "unit", "quality")
     @classmethod
-    def _check_references(cls, given: str | tuple[str, ...] | None) -> str | tuple[str, ...] | None:
+    def _check_references(cls, given: Any, info: ValidationInfo) -> Any:
         for text in (given,) if isinstance(given, str) else given or ():
             if text != EVENT_TIME:
                 reference(text)
+            elif info.field_name != "time":
+                raise ValueError(f"only the setting time can be {EVENT_TIME}")
         return given
 
     @field_validator("source")
@@ -380,7 +382,7 @@ class TopicMapping(BaseModel):
         topic_filter = info.data.get("topic", "#")
         unique: dict[object, NamedSensor] = {}
         for one in sensors:
-            if one.topic is not None and not filter_matches(topic_filter.split("/"), one.topic.split("/")):
+            if one.topic is not None and not covers(topic_filter, one.topic):
                 raise ValueError(f"the topic {one.topic!r} of {one.name!r} does not match the filter {topic_filter!r}")
             if (first := unique.setdefault(one.scope, one)).name != one.name:
                 raise ValueError(f"one sensor at {one.site!r} can't be named both {first.name!r} and {one.name!r}")
@@ -396,17 +398,6 @@ class TopicMapping(BaseModel):
 
     @model_validator(mode="after")
     def _check_together(self) -> Self:
-        if EVENT_TIME in (
-            *self.device,
-            *self.name,
-            self.value,
-            self.value_names,
-            self.time_offset,
-            self.time_step,
-            self.unit,
-            self.quality,
-        ):
-            raise ValueError(f"only the setting time can be {EVENT_TIME}")
         check_without(self.without, TopicMapping.model_fields.keys() - _SCOPE)
         if self.good and self.quality_codes:
             raise ValueError("good replaces quality_codes, so give only one of them")
@@ -489,7 +480,7 @@ class TopicMappings:
 
     def why_unknown(self, topic: str) -> str | None:
         """Return why a topic's events have no values, if a mapping that can't be read may apply to them."""
-        matching = (why for one, why in self.unknown.items() if filter_matches(one.split("/"), topic.split("/")))
+        matching = (why for one, why in self.unknown.items() if covers(one, topic))
         return self.unknown.get(WHOLE_GATEWAY) or next(matching, None)
 
     def find(self, topic: str) -> TopicMapping | None:

@@ -86,17 +86,17 @@ class KafkaAdmin:
         login: Login | None = None,
         tls: TlsIdentity | None = None,
     ) -> None:
-        self._core = core
-        self._login = login or Login(identity=tls)
+        self.core = core
+        self.login = login or Login(identity=tls)
         options = ClientOptions(
             client_id=CLIENT_ID,
-            login=self._login,
+            login=self.login,
             connect_timeout_ms=CONNECT_TIMEOUT_MS,
             request_timeout_ms=request_timeout_ms,
         )
         self._client = ClusterClient(
             Address.parse_list(core),
-            self._login,
+            self.login,
             connect=lambda address: self._connect(address, options),
             pause_s=lambda _: RETRY_INTERVAL_S,
             is_patient=False,
@@ -121,7 +121,7 @@ class KafkaAdmin:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if isinstance(error, RequestRefused) and error.missing is not None:  # only the client knows its principal
-            error.hint = grant_hint(self._login, self._core, error.missing.options())
+            error.hint = grant_hint(self.login, self.core, error.missing.options())
         await self._client.close()
 
     # --- the cluster

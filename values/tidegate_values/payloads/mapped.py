@@ -18,7 +18,7 @@ from tidegate_values.payloads.meanings import apply_meanings, with_device
 from tidegate_values.payloads.model import NAME_CHARS_MAX
 from tidegate_values.payloads.scalars import is_local_time, number_of, quality_of, unit_of
 from tidegate_values.payloads.source import declared_part
-from tidegate_values.payloads.standards import is_senml, read_senml
+from tidegate_values.payloads.standards import SENML_KEYS, is_senml, read_senml, with_bases
 from tidegate_wire.sparkplug.message import Message
 
 _MS_PER_UNIT: Final = {"s": 1000.0, "ms": 1.0, "us": 0.001}
@@ -26,9 +26,6 @@ _NAMES_MAX: Final = 1_000
 _DEVICE_CHARS_MAX: Final = 256
 _SEARCHED_ITEMS_PER_VALUE: Final = 3
 _OVERRIDES_SENML: Final = ("name", "value", "time", "time_offset", "unit")
-_SENML_LABELS: Final = {-2: "bn", -3: "bt", -4: "bu", -5: "bv", -6: "bs", 0: "n"}
-_SENML_BASES: Final = ("bn", "bt", "bu", "bv", "bs")
-_SENML_KEYS: Final = frozenset({*range(-6, 9), *_SENML_BASES, "bver", "n", "u", "v", "vs", "vb", "vd", "s", "t", "ut"})
 
 
 def payload_scope(found: Reader, mapping: TopicMapping, document: Any) -> Scope:
@@ -50,7 +47,7 @@ def has_records(mapping: TopicMapping, document: Any) -> bool:
 def finish(found: Reader, mapping: TopicMapping, document: Any) -> None:
     """Apply what the mapping declares about the values that were read."""
     has_id = bool(found.source or found.doubt)
-    if mapping.source or mapping.has_device_in_payload:
+    if mapping.declares_source:
         found.source = found.doubt = ""
     if mapping.source and NO_PLACE not in mapping.source:
         found.source = _declared_source(found, mapping, document, has_id=has_id)
@@ -120,7 +117,7 @@ def read_records(found: Reader, mapping: TopicMapping, document: Any) -> None:
                 record.read(scope)
     else:
         devices = _Devices(found, mapping)
-        is_pack = is_senml(document, found.event) and all(one.keys() <= _SENML_KEYS for one in document)
+        is_pack = is_senml(document, found.event) and all(one.keys() <= SENML_KEYS for one in document)
         if is_pack and mapping.settings_used.isdisjoint(_OVERRIDES_SENML):
             devices.read_senml(places)
         else:
@@ -177,16 +174,11 @@ class _Devices:
     def read_senml(self, places: Sequence[Place]) -> None:
         """Read a pack, in which the base fields of a record also apply to the records after it."""
         found = self._found
-        base: dict[Any, Any] = {}
-        for place in places:
-            members = {_SENML_LABELS.get(key, key): raw for key, raw in place.nodes[-1].items()}
-            base |= {key: raw for key, raw in members.items() if key in _SENML_BASES}
-            members |= base
+        for place, members in zip(places, with_bases(one.nodes[-1] for one in places), strict=True):
             record = _Record(found, self._mapping, Place((place.nodes[0], members), place.keys))
-            scope, was_full = record.scope(Scope(found.time_ms)), found.is_full
+            scope = record.scope(Scope(found.time_ms))
             read_senml(found, [{key: members[key] for key in members.keys() - record.used - {"bn"}}], scope)
-            found.is_full |= was_full
-            self._note("", text_of(base.get("bn")))
+            self._note("", text_of(members.get("bn")))
 
     def _note(self, path: str, label: str) -> None:
         self._labels += [(path, label)] * (len(self._found.values) - len(self._labels))
@@ -252,15 +244,14 @@ class _Record:
             members, layout = found.usable(raw)
             scope = rated(found, members, layout, scope, is_beside_value=True)
             scope = scope._replace(unit=scope.unit or unit_in(members, layout))
-        start = self._place.nodes[0] if where.origin == "payload" else raw
         prefix = f"{name}/" if name else ""
+        selected: list[Any]
         if where.query is not None and where.origin in {"record", "payload"} and not where.query.singular_query():
-            selected = list(islice(select(where.query, start), found.values_max + 1))
-            for keys, one in selected:
+            start = self._place.nodes[0] if where.origin == "payload" else raw
+            for keys, one in (selected := list(islice(select(where.query, start), found.values_max + 1))):
                 found.read(prefix + text_of(keys[-1]), one, 2, scope)
         else:
-            selected = [((), one) for one in self._find(where, looks_outward=False)]
-            for _, one in selected:
+            for one in (selected := self._find(where, looks_outward=False)):
                 if self._mapping.value_names is None:
                     found.read_value(name, prefix, one, 1, scope)
                 else:

@@ -1,5 +1,6 @@
 """Reads SenML and Sparkplug B, which define their records' names, times and units themselves."""
 
+from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
 from tidegate_values.event import Event
@@ -15,7 +16,7 @@ _SENML_LABELS: Final = {
     0: "n", 1: "u", 2: "v", 3: "vs", 4: "vb", 5: "s", 6: "t", 7: "ut", 8: "vd",
 }  # fmt: skip
 """RFC 8428, section 6."""
-_SENML_KEYS: Final = frozenset({*_SENML_LABELS, *_SENML_LABELS.values()})
+SENML_KEYS: Final = frozenset({*_SENML_LABELS, *_SENML_LABELS.values()})
 _SENML_RELATIVE_S_END: Final = 2**28
 
 
@@ -26,29 +27,35 @@ def is_senml(document: Any, event: Event) -> bool:
     first = document[0]
     if isinstance(first.get("bn", first.get(-2)), str) or "senml" in (event.content_type or "").lower():
         return True
-    return any("n" in one or 0 in one for one in document) and all(one.keys() <= _SENML_KEYS for one in document)
+    return any("n" in one or 0 in one for one in document) and all(one.keys() <= SENML_KEYS for one in document)
+
+
+def with_bases(records: Iterable[dict[Any, Any]]) -> Iterator[dict[Any, Any]]:
+    """Yield each record of a pack with the keys of JSON, and with the base fields of the records before it."""
+    base: dict[str, Any] = {}
+    for labelled in records:
+        record = {_SENML_LABELS.get(key, key): value for key, value in labelled.items()}
+        base |= {key: record[key] for key in ("bn", "bt", "bu", "bv", "bs") if key in record}
+        yield record | base
 
 
 def read_senml(found: Reader, records: list[dict[Any, Any]], scope: Scope) -> None:
     """Resolve the records as RFC 8428, section 4.6 says. A relative time counts from the event's time."""
-    base: dict[str, Any] = {}
-    found.is_full = len(records) > found.items_left
-    for labelled in records[: found.items_left]:
-        record = {_SENML_LABELS.get(key, key): value for key, value in labelled.items()}
-        base |= {key: record[key] for key in ("bn", "bt", "bu", "bv", "bs") if key in record}
-        parts = (base.get("bn"), record.get("n"))
+    found.is_full |= len(records) > found.items_left
+    for record in with_bases(records[: found.items_left]):
+        parts = (record.get("bn"), record.get("n"))
         name = "".join(text_of(part[: NAME_CHARS_MAX + 1]) for part in parts if isinstance(part, str)) or WHOLE_PAYLOAD
-        time_s = (number_of(base.get("bt")) or 0) + (number_of(record.get("t")) or 0)
+        time_s = (number_of(record.get("bt")) or 0) + (number_of(record.get("t")) or 0)
         # Some devices send milliseconds, although the RFC says seconds.
         time_ms = time_ms_of(time_s) or 1000 * time_s + (found.time_ms if time_s < _SENML_RELATIVE_S_END else 0)
         own = scope._replace(
             time_ms=found.declared_time_ms(time_ms if found.uses_own_times else None),
-            unit=unit_of(record.get("u", base.get("bu"))),
+            unit=unit_of(record.get("u", record.get("bu"))),
         )
         keys = [key for key in ("v", "vb", "vs", "vd", "s") if key in record]
         for key in keys:
             raw = record[key]
-            if offset := number_of(base.get(f"b{key}")):
+            if offset := number_of(record.get(f"b{key}")):
                 raw = found.with_base(raw, offset)
             found.read(f"{name}.sum" if key == "s" and len(keys) > 1 else name, raw, 1, own)
 

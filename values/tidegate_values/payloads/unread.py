@@ -5,18 +5,16 @@ that very object is the `raw` of one. So the list is exact whatever the rules do
 """
 
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
-lazy from jsonpath import JSONPathError
-
 from tidegate_values.event import Event
 from tidegate_values.mapping_paths import reference
 from tidegate_values.mappings import EVENT_TIME, NO_PLACE, TopicMapping
-from tidegate_values.payloads.collector import Scope
+from tidegate_values.payloads.collector import JSON_STARTS, Scope
 from tidegate_values.payloads.documents import Reader
+from tidegate_values.payloads.mapped_places import select
 from tidegate_values.payloads.model import NAME_CHARS_MAX, TEXT_CHARS_MAX, VALUES_MAX, WHOLE_PAYLOAD
 from tidegate_values.payloads.reading import document_of, read_document
 from tidegate_values.payloads.scalars import number_and_unit_of
@@ -102,7 +100,7 @@ class _Tracer(Reader):
         levels = [iter([(path, node)])]
         while levels:
             for at, raw in levels[-1]:
-                is_json = isinstance(raw, str) and (id(raw) in self._decoded or raw.startswith(('{"', "[{")))
+                is_json = isinstance(raw, str) and (id(raw) in self._decoded or raw.startswith(JSON_STARTS))
                 inner = self.embedded(raw) if is_json else raw
                 yield at, inner
                 if isinstance(inner, dict | list):
@@ -185,7 +183,4 @@ def _children(path: str, container: dict[Any, Any] | Sequence[Any]) -> Iterator[
 
 
 def _selected(place: str, node: Any) -> list[Any]:
-    if (query := reference(place).query) is not None and isinstance(node, dict | list):
-        with suppress(JSONPathError, RecursionError, TypeError, ValueError, OverflowError):
-            return query.findall(node)
-    return []
+    return [raw for _, raw in select(reference(place).query, node)] if isinstance(node, dict | list) else []

@@ -87,15 +87,10 @@ def verdict_on(place: str, known: Collection[str], mapping: TopicMapping | None)
     is_by_client = place in {CLIENT, CONNECTION}
     if is_by_client and mapping.settles_clients:
         return "one" if not mapping.per_client else "apart" if place == CLIENT else "past"
-    is_separated = declares_source(mapping) and not (mapping.source and {*mapping.source} <= {*known, NO_PLACE})
+    is_separated = mapping.declares_source and not (mapping.source and {*mapping.source} <= {*known, NO_PLACE})
     if is_separated or re.split("[./]", place)[-1] in re.findall(r"[$\w]+", " ".join(mapping.name)):
         return "apart"
     return "one" if (mapping.source and not is_by_client) or name_pattern(mapping.not_source).match(place) else "open"
-
-
-def declares_source(mapping: TopicMapping) -> bool:
-    """Whether a mapping says which fields of a payload tell its sensors apart."""
-    return bool(mapping.source) or mapping.has_device_in_payload
 
 
 def fields_in(doubt: str) -> dict[str, str]:
@@ -114,11 +109,10 @@ RECORDS_RETURN: Final = Doubt("records", "The names of the topic's records keep 
 
 def about_following_ids(earlier: Sender, sender: Sender) -> Doubt:
     """Describe client ids that are apart, and of which each began after the one before it."""
-    return Doubt(
-        "client_ids",
-        f"The client id {_quoted(sender.device)} has followed {_quoted(earlier.device)}, and counts as another sensor. "
-        f"If they are one, run {_command(sender, ['--no-per-client'])}. If each is a sensor, give --per-client.",
+    start = (
+        f"The client id {_quoted(sender.device)} has followed {_quoted(earlier.device)}, and counts as another sensor."
     )
+    return _about_clients(start, sender)
 
 
 def about_alternating_ids(earlier: Sender, sender: Sender, source: Source, fields: tuple[str, ...]) -> Mix:
@@ -143,11 +137,8 @@ def about_connections(sender: Sender, source: Source, fields: tuple[str, ...]) -
 
 def about_joined_ids(sender: Sender, first: str) -> Doubt:
     """Describe client ids that version 0.5.0 has joined."""
-    return Doubt(
-        "client_ids",
-        f"Version 0.5.0 has joined this topic's client ids under {_quoted(first)}, and they stay one sensor here. "
-        f"If they are one, run {_command(sender, ['--no-per-client'])}. If each is a sensor, give --per-client.",
-    )
+    start = f"Version 0.5.0 has joined this topic's client ids under {_quoted(first)}, and they stay one sensor here."
+    return _about_clients(start, sender)
 
 
 def about_joined_words(sender: Sender, source: Source) -> Doubt:
@@ -178,6 +169,11 @@ def about_new_sources(sender: Sender, source: Source, kept: Sequence[Path]) -> D
         f"So far, nearly every message has had a new source, such as {_quoted(sender.source)}, and each is a sensor."
     )
     return _about_source(start, sender, kept, source)
+
+
+def _about_clients(start: str, sender: Sender) -> Doubt:
+    settle = f"If they are one, run {_command(sender, ['--no-per-client'])}. If each is a sensor, give --per-client."
+    return Doubt("client_ids", f"{start} {settle}")
 
 
 def _about_source(start: str, sender: Sender, kept: Sequence[Path], source: Source) -> Doubt:

@@ -106,7 +106,7 @@ class Sensors:
         """Return a sender's sensor, and cache it. A reader may have applied settings of its own to the sender."""
         if not sender.source and (only := self._only_sources.get(sender[:2])) and only.parts[0] == sender.parts[0]:
             mapping = mapping_for(sender.topic, self._mappings)
-            if not (mapping and (mapping.source or mapping.has_device_in_payload)):
+            if not (mapping and mapping.declares_source):
                 sender = sender._replace(source=only.source_id, source_id=only.source_id, is_address=only.is_address)
         sensor = self.sensor_of(sender, time_ms)
         if len(sender.topic) + len(sender.device) + len(sender.source) <= _CACHED_CHARS_MAX:

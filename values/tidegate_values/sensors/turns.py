@@ -2,6 +2,19 @@
 
 A message counter moves on, and a state stays for a while. Only a sensor's id keeps returning. Where a key does not
 settle it, the readings do: those of one sensor are nearer to each other than to those of the message before.
+
+A false doubt costs a healthy series its summaries, so the evidence that a field needs depends on its `Rank`:
+
+1. `Turns._plan` ranks the fields once for each set of names. Most payloads have no candidate, and cost one look-up.
+2. `Turns._take` follows the content of each candidate. For the first messages after a change it reports a `Turn`, with
+   which the alarm service delays a clear, because the proof may need a few more messages.
+3. `Turns._compare` looks for that proof in each reading beside the id, and a proven id gives a `Mix`. A sure id only
+   has to return to its earlier contents. A `HINT` must also predict the reading.
+4. `Turns._settle` finds an id that never returns, because its sensor was replaced. That `Mix` covers only the periods
+   that have values of both sensors.
+
+`Turns.note_connection` is for devices that have no id at all. If each number is far nearer to the one N messages before
+it than to the last one, N devices seem to publish in turn.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -211,7 +224,7 @@ class Turns:
     ) -> Sequence[tuple[int, _Id]]:
         sender, mapping, plan = sensor.sender, event.mapping, list[tuple[int, _Id]]()
         is_declared = event.topic.startswith("spBv1.0/") or bool(
-            mapping and (doubts.declares_source(mapping) or mapping.guess is False)
+            mapping and (mapping.declares_source or mapping.guess is False)
         )
         for index, name in enumerate(names):
             if name[1:] == TOPIC:

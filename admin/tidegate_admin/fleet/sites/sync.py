@@ -10,6 +10,7 @@ from cryptography import x509
 
 from tidegate_admin.fleet.sites.bridge_client import BridgeClient, LostRotationError, decode_closed
 from tidegate_admin.trust.ca.authority import CLOCK_SLACK
+from tidegate_admin.units import listing
 from tidegate_runtime.enrolment import QUESTION_BYTES_MAX
 from tidegate_runtime.enrolment.signing import Signer, Statement
 from tidegate_runtime.enrolment.site_list import REVOCATIONS, SiteRecord, StoredSiteList
@@ -70,8 +71,7 @@ def describe_records(records: Sequence[SiteRecord]) -> str:
 
 def some_names(names: set[str]) -> str:
     """List names, and count those that don't fit in a line."""
-    more = len(names) - _NAMES_SHOWN_MAX
-    return ", ".join(sorted(names)[:_NAMES_SHOWN_MAX]) + (f" and {more:,} more" if more > 0 else "")
+    return listing(sorted(names), _NAMES_SHOWN_MAX)
 
 
 def starts_now_s() -> int:

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from tidegate_admin.observe.state.model import Alert, health_of
-from tidegate_admin.units import count
+from tidegate_admin.units import listing
 from tidegate_runtime.causes import Cause
 
 
@@ -41,5 +41,4 @@ class Finding(NamedTuple):
 
 def some(names: Sequence[str]) -> str:
     """List the first few names, and count the others."""
-    more = f" and {count(len(names) - 3)} more" if len(names) > 3 else ""
-    return ", ".join(names[:3]) + more
+    return listing(names, 3)
