@@ -130,12 +130,13 @@ def in_preview(events):
 
 
 def in_monitor(events):
-    index, found = SensorIndex(), {}
+    index, found, histories = SensorIndex(), {}, {}
     for event in events:
         index.add([event])
         row = index.sensors()[-1]
         quality = next((one for one in ("uncertain", "bad") if str(row.value).startswith(one)), "good")
-        number = row.history[-1] if quality == "good" and row.history else None
+        number = row.history[-1] if row.history != histories.get(row.key, ()) else None
+        histories[row.key] = row.history
         found[row.key.topic, row.time_ms] = number, quality
     return found
 
