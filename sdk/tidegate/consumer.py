@@ -409,8 +409,7 @@ class Consumer:
         if self._reading is not None or not await thread.is_held_up(timeout_s):
             if self._reading is None:
                 commits = self._buffer.progress.uncommitted() if self._auto_commit else {}
-                is_idle = not self._buffer.events
-                self._reading = thread.start_call(lambda: thread.read(events_max, timeout_s, commits, is_idle=is_idle))
+                self._reading = thread.start_call(lambda: thread.read(events_max, timeout_s, commits))
             held = await self._finish_reading()
         starts = await self._hooks.call(held)
         if held:

@@ -124,6 +124,11 @@ class Connection(asyncio.BufferedProtocol):
         """
         self._passage: asyncio.TimerHandle | None = None
         """Set while the partial request is allowed to exceed the memory budget."""
+        self._hurry: asyncio.Future[None] = self._loop.create_future()
+        """Done while a Metadata request is queued, so that no Fetch before it waits for records.
+
+        A consumer that lists the streams delivers no event from any node until it has the response.
+        """
         self._has_work = asyncio.Event()
         self._can_write = asyncio.Event()
         self._can_write.set()
@@ -261,7 +266,7 @@ class Connection(asyncio.BufferedProtocol):
 
     def _take(self, frame: memoryview) -> None:
         if not self._is_admitted and not self._must_log_in:
-            is_node = self._principal is None and not self._listener.name and _is_of_node(frame)
+            is_node = self._principal is None and not self._listener.name and _is_api(frame, PEER_API)
             if not self._context.admit(self, is_node=is_node):
                 raise _ConnectionRejected
             self._is_admitted = True
@@ -273,6 +278,8 @@ class Connection(asyncio.BufferedProtocol):
         else:
             self._unstarted += 1
             request = _Request(len(frame), frame, self.progress_at)
+            if _is_api(frame, Api.METADATA) and not self._hurry.done():
+                self._hurry.set_result(None)
         self._queued_bytes += request.size_bytes
         if not self._queue:
             self._has_work.set()
@@ -381,7 +388,11 @@ class Connection(asyncio.BufferedProtocol):
             self._count_produced((produce,))
             return [produce.encode()]
         await self._context.answers.room()
-        buffers = await dispatcher.answer(header, frame, self._host, self._rights, self._listener.name)
+        if header.api_key == Api.METADATA:
+            self._hurry = self._loop.create_future()
+        buffers = await dispatcher.answer(
+            header, frame, self._host, self._rights, self._listener.name, hurry=self._hurry
+        )
         seconds = self._loop.time() - request.received_s
         self._context.node.stats.of(header.api_key).answered(seconds, request.size_bytes, sum(map(len, buffers)))
         return buffers
@@ -548,5 +559,5 @@ class Connection(asyncio.BufferedProtocol):
         return self._worker
 
 
-def _is_of_node(frame: memoryview) -> bool:
-    return len(frame) >= _API_KEY.size and _API_KEY.unpack_from(frame)[0] == PEER_API
+def _is_api(frame: memoryview, api_key: int) -> bool:
+    return len(frame) >= _API_KEY.size and _API_KEY.unpack_from(frame)[0] == api_key

@@ -1,5 +1,6 @@
 """Checks a request's version and routes it to its handler, or forwards it to the controller."""
 
+import asyncio
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
@@ -129,7 +130,14 @@ class Dispatcher:
         self._metadata: OrderedDict[Any, bytes] = OrderedDict()
 
     async def answer(
-        self, header: RequestHeader, frame: memoryview, host: str, rights: Rights | None, listener: str = ""
+        self,
+        header: RequestHeader,
+        frame: memoryview,
+        host: str,
+        rights: Rights | None,
+        listener: str = "",
+        *,
+        hurry: asyncio.Future[None] | None = None,
     ) -> list[bytes | memoryview]:
         """Return the response frame as a list of buffers. Without `rights`, the client may do everything.
 
@@ -150,7 +158,7 @@ class Dispatcher:
             self._check_reach(api_key)
         request: Any = decode_request(header, frame.toreadonly())
         if api_key == Api.FETCH and not self._is_forwarded:
-            return list(await fetch(self._node, header, request, rights))
+            return list(await fetch(self._node, header, request, rights, hurry))
         request = lift(api_key, version, request)
         client = Client(header.client_id or "", host, version, NEEDS[api_key], rights, listener)
         if self._is_forwarded:

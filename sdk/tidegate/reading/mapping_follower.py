@@ -68,13 +68,13 @@ class MappingFollower:
         self._has_tried = threading.Event()
         reader.admit = self._admit
 
-    def refresh(self, *, is_idle: bool = False) -> None:
-        """Prepare the next read. An idle reader looks for the stream early, so that no event has to wait for that.
+    def refresh(self) -> None:
+        """Prepare the next read.
 
         Raises:
             UnreachableError, RefusedError: the mappings are required, and can't be read.
         """
-        self._follow_if_listed(NOTICED_S / 2 if is_idle else NOTICED_S)
+        self._follow_if_listed()
         if self._is_required and (failure := self._obstacle()):
             with self._reading:
                 self._lacking = ()  # the next read waits for the copy again
@@ -82,13 +82,15 @@ class MappingFollower:
             kind = RefusedError if isinstance(failure, RefusedError) else UnreachableError
             raise kind(f"the gateway's mappings can't be read: {failure}", hint=failure.hint)
 
-    def _follow_if_listed(self, age_s_max: float) -> None:
+    def _follow_if_listed(self) -> None:
         """Once the core lists the stream, wait until it is read, or for `timeout_s`.
 
-        Asking for the stream by name would be refused to older logins, and the core would log that.
+        Asking for the stream by name would be refused to older logins, and the core would log that. The listing
+        takes one round trip, because the core ends a waiting Fetch for it. Another thread would gain nothing, because
+        confluent-kafka runs one call of a consumer at a time.
         """
         if self._thread is None or not self._thread.is_alive():
-            if (now_s := time.monotonic()) - self._looked_s >= age_s_max:
+            if (now_s := time.monotonic()) - self._looked_s >= NOTICED_S:
                 self._looked_s = now_s
                 self._reader.discovery.list_streams()
             if (stream := self._source(self._reader)) is not None:
@@ -102,7 +104,7 @@ class MappingFollower:
 
     def _admit(self, events: list[Event]) -> bool:
         """Give the newest mappings to events that have just arrived."""
-        self._follow_if_listed(NOTICED_S)
+        self._follow_if_listed()
         with self._reading:
             if self._stream != MAPPINGS_STREAM:
                 self._await_copy({(event.edge, event.topic) for event in events}.difference(self._lacking))

@@ -90,12 +90,10 @@ class ReaderThread:
         _, running = await asyncio.wait([self._overdue], timeout=wait_s)
         return bool(running)
 
-    def read(
-        self, events_max: int, timeout_s: float, commits: Mapping[StreamPartition, int], *, is_idle: bool
-    ) -> Reading:
+    def read(self, events_max: int, timeout_s: float, commits: Mapping[StreamPartition, int]) -> Reading:
         """See `KafkaReader.read`. The events get their mappings and their Sparkplug context. The call blocks."""
         if self.follower is not None:
-            self.follower.refresh(is_idle=is_idle)
+            self.follower.refresh()
         self.reader.check_positions(self.suspicions())
         reading = self.reader.read(events_max, timeout_s, commits)
         self._annotate(reading.events)

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -226,6 +227,22 @@ async def test_a_fetch_that_finds_too_little_is_answered_after_its_time(client: 
     assert values_of(part.records) == [b"a"]
     part = await client.fetch("t", 1, max_wait=seconds(0.05), min_bytes=1)
     assert (part.error_code, part.records) == (ErrorCode.none, b"")
+
+
+@pytest.mark.parametrize("pause_s", [0, 0.2], ids=["together", "during the wait"])
+async def test_a_metadata_request_ends_the_wait_of_only_the_fetch_before_it(client: RawClient, pause_s: float) -> None:
+    for _ in range(2):
+        fetch = client.send(Api.FETCH, 12, **fetch_fields("t", 0) | {"max_wait": seconds(60), "min_bytes": 1})
+        if pause_s:
+            await asyncio.sleep(pause_s)
+        listing = client.send(Api.METADATA, 12, topics=None)
+        async with asyncio.timeout(20):
+            part = (await client.receive(fetch)).responses[0].partitions[0]
+            assert (part.error_code, part.records) == (ErrorCode.none, b"")
+            assert "t" in [topic.name for topic in (await client.receive(listing)).topics]
+    began_s = time.monotonic()
+    await client.fetch("t", 0, max_wait=seconds(0.3), min_bytes=1)
+    assert time.monotonic() - began_s > 0.25
 
 
 async def test_a_waiting_fetch_is_answered_when_its_topic_is_deleted(tmp_path: Path) -> None:

@@ -49,10 +49,13 @@ class _Fetched(NamedTuple):
     """Whether the decompressed size has reached its limit, so that waiting would add nothing."""
 
 
-async def fetch(node: Node, header: RequestHeader, request: FetchRequest, rights: Rights | None) -> list[bytes]:
+async def fetch(
+    node: Node, header: RequestHeader, request: FetchRequest, rights: Rights | None, hurry: asyncio.Future[None] | None
+) -> list[bytes]:
     """Answer a Fetch. `request` has the client's version, and fields that it lacks take their defaults.
 
     Without `rights`, the client may do everything. Otherwise they are checked at every read, also after a wait.
+    When `hurry` is done, the wait ends as it does at its deadline.
     """
     if getattr(request, "session_epoch", _WHOLE) > 0:  # 0 and -1 ask for everything, whatever the session id
         return encode_fetch(
@@ -77,7 +80,7 @@ async def fetch(node: Node, header: RequestHeader, request: FetchRequest, rights
     if wanted and wait_ms > 0:
         deadline = asyncio.get_running_loop().time() + wait_ms / 1000
         while fetched.size_bytes < bytes_min and not (fetched.is_final or fetched.is_full):
-            is_over = not await _more(node, wanted, deadline)
+            is_over = not await _more(node, wanted, deadline, hurry or asyncio.Future())
             if is_over and (rights is None or not fetched.size_bytes):
                 break
             fetched = _read(node, wanted, bytes_max, decompressed_bytes_max, rights)
@@ -121,12 +124,13 @@ def _read(node: Node, wanted: list[_Wanted], bytes_max: int, decompressed_room: 
     return _Fetched(topics, bytes_max - room, is_final, decompressed_room <= 0)
 
 
-async def _more(node: Node, wanted: list[_Wanted], deadline: float) -> bool:
-    """Whether a partition's high watermark moves before the deadline."""
+async def _more(node: Node, wanted: list[_Wanted], deadline: float, hurry: asyncio.Future[None]) -> bool:
+    """Whether a partition's high watermark moves before the deadline, and before `hurry` is done."""
     loop = asyncio.get_running_loop()
     happened: asyncio.Future[bool] = loop.create_future()
-    timer = loop.call_at(deadline, _resolver(happened, outcome=False))
-    on_more = _resolver(happened, outcome=True)
+    on_over, on_more = _resolver(happened, outcome=False), _resolver(happened, outcome=True)
+    timer = loop.call_at(deadline, on_over)
+    hurry.add_done_callback(on_over)
     waits: list[ReadWait] = []
     try:
         for topic, index, *_ in wanted:
@@ -138,12 +142,13 @@ async def _more(node: Node, wanted: list[_Wanted], deadline: float) -> bool:
         return True  # the partition was deleted, which the next read reports
     finally:
         timer.cancel()
+        hurry.remove_done_callback(on_over)
         for wait in waits:
             wait.cancel()
 
 
-def _resolver(future: asyncio.Future[bool], *, outcome: bool) -> Callable[[], None]:
-    def resolve() -> None:
+def _resolver(future: asyncio.Future[bool], *, outcome: bool) -> Callable[..., None]:
+    def resolve(*_: object) -> None:
         if not future.done():
             future.set_result(outcome)
 
