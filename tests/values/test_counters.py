@@ -1,5 +1,8 @@
 """The rules for a counter's steps and periods, on the faults that meters have."""
 
+import random
+from decimal import Decimal
+
 import pytest
 
 from tests.support.counters import CASES, PLUG, RATE, meaning_of
@@ -125,3 +128,12 @@ def test_without_a_rate_every_rise_counts_but_a_return(numbers, rise):
     readings = [(at * STEP_MS, number, Counter()) for at, number in enumerate(numbers)]
     state, steps = count(State(), readings, needs_rate=False)
     assert sum(step.increase or 0 for step in steps + provisional(state)) == rise
+
+
+def test_an_increase_is_the_difference_of_the_numbers_as_they_are_written():
+    draw, counter = random.Random(1), Counter(rate_per_ms=1e30)
+    for _ in range(5_000):
+        digits, places = draw.randint(1, 15), draw.randint(0, 9)
+        low, high = sorted(Decimal(draw.randint(-(10**digits), 10**digits)).scaleb(-places) for _ in range(2))
+        _, step = steps_of([(0, float(low), counter), (STEP_MS, float(high), counter)])
+        assert step.increase == float(high - low), (low, high)

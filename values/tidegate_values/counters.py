@@ -32,6 +32,7 @@ NUMBER_MIN: Final = 1e-100
 _NUMBER_MAX: Final = 1e38
 _HOUR_MS: Final = 3_600_000
 _DAY_MS: Final = 24 * _HOUR_MS
+_new: Final = tuple.__new__  # half the cost of calling a named tuple's class, and a third of that of `_replace`
 
 
 class Counter(NamedTuple):
@@ -149,7 +150,7 @@ def count(state: State, readings: Iterable[Reading], *, needs_rate: bool = True)
             state = state._replace(waiting=(*waiting[:-1], Run(last.first_ms, time_ms, number, last.readings + 1)))
         else:
             state = state if counter == old else state._replace(counter=counter)
-            state = _settle(state, [*waiting, Run(time_ms, time_ms, number)], steps, WAITING_MAX)
+            state = _settle(state, [*waiting, _new(Run, (time_ms, time_ms, number, 1))], steps, WAITING_MAX)
     return state, steps
 
 
@@ -195,7 +196,7 @@ def _settle(state: State, runs: list[Run], steps: list[Step], waiting_max: int) 
             increase = None if is_stuck or _hides_restart(state, run, rise) else rise
             state = _take(state, run, increase, "rise", steps, is_stuck=is_stuck)
         del runs[:taken]
-    return state._replace(waiting=tuple(runs)) if runs or state.waiting else state
+    return _new(State, (*state[:-1], tuple(runs))) if runs or state.waiting else state
 
 
 def _look_ahead(state: State, runs: list[Run], steps: list[Step], *, is_due: bool) -> tuple[State, int] | None:
@@ -238,14 +239,14 @@ def _take(
     """Add the steps of a run, and count on from its number. Noise does not lower the total."""
     first_ms, last_ms, total, readings = run
     outcome, length_ms = "unexplained" if increase is None else outcome, first_ms - state.time_ms
-    steps.append(Step(first_ms, increase, outcome))
+    steps.append(_new(Step, (first_ms, increase, outcome, None)))
     if readings > 1:
         steps += [Step(last_ms, None, outcome) if is_stuck else Step(last_ms, 0.0, "rise")] * (readings - 1)
         length_ms = (last_ms - first_ms) // (readings - 1)
     tick = state.tick if is_stuck else math.gcd(state.tick, _digits(state.counter, total))
     total = state.total if increase == 0 and outcome == "rise" else total
     reset = (first_ms, _is_on_schedule(state, run)) if outcome == "reset" else (state.reset_ms, state.is_daily)
-    return State(state.counter, last_ms, total, length_ms, increase or 0.0, tick, *reset, is_stuck)
+    return _new(State, (state.counter, last_ms, total, length_ms, increase or 0.0, tick, *reset, is_stuck, ()))
 
 
 def _bridge(state: State, runs: list[Run], increase: float, outcome: Outcome, steps: list[Step]) -> State:
@@ -344,4 +345,10 @@ def _digits(counter: Counter, number: float) -> int:
 
 def _difference(one: float, other: float) -> float:
     """Subtract the numbers as they are written, so that 12.4 less 12.3 is 0.1."""
-    return one - other if one.is_integer() and other.is_integer() else float(Decimal(repr(one)) - Decimal(repr(other)))
+    if one.is_integer() and other.is_integer():
+        return one - other
+    if abs(one) < 1e9 > abs(other):  # A float keeps 15 digits, so whole millionths are exact, and faster than Decimal.
+        first, second = round(one * 1e6), round(other * 1e6)
+        if first / 1e6 == one and second / 1e6 == other:
+            return (first - second) / 1e6
+    return float(Decimal(repr(one)) - Decimal(repr(other)))

@@ -62,10 +62,11 @@ def read_document[R: Reader](found: R, document: Any) -> R:
 
 def _read(found: Reader, document: Any) -> None:
     mapping = found.mapping
-    if mapping is not None and not isinstance(document, Message) and mapped.has_records(mapping, document):
-        mapped.read_records(found, mapping, document)
+    rules = mapping if found.is_mapped else None
+    if rules is not None and not isinstance(document, Message) and mapped.has_records(rules, document):
+        mapped.read_records(found, rules, document)
     else:
-        scope = Scope(found.time_ms) if mapping is None else mapped.payload_scope(found, mapping, document)
+        scope = Scope(found.time_ms) if rules is None else mapped.payload_scope(found, rules, document)
         if isinstance(document, Message):
             read_sparkplug(found, document, scope)
         elif is_senml(document, found.event):

@@ -25,22 +25,30 @@ class Pasts:
 
     def judged(self, sensor: Sensor, values: Sequence[Value]) -> list[Value]:
         """Judge one sensor's values, in their order."""
-        pasts, judged = self._by_sensor.setdefault(key_of(sensor), {}), []
-        self._count -= len(pasts)
+        pasts, judged = self._of(sensor), []
+        count = len(pasts)
         for value in values:
-            verdict, pasts[value.name] = judge(value, pasts.get(value.name))
+            if is_plain(value.raw, number := value.number):
+                verdict, pasts[value.name] = value, number
+            else:
+                verdict, pasts[value.name] = judge(value, pasts.get(value.name))
             judged.append(verdict)
-        self._count += len(pasts)
-        if self._count > _FIELDS_MAX:
-            self._by_sensor, self._count = {}, 0
+        self._count += len(pasts) - count
         return judged
 
     def stand(self, sensor: Sensor, found: FlatValues) -> bool:
         """Take columns whose values all stand, without the cost of their objects. After False, call `judged`."""
-        pasts = self._by_sensor.get(key_of(sensor), {})
-        for (name, raw), number in zip(found.members.items(), found.numbers, strict=True):
-            if (past := pasts.get(name)) is not None and is_plain(raw, number):
+        pasts, members, all_stand = self._of(sensor), found.members, True
+        count = len(pasts)
+        for name, number in zip(members, found.numbers):  # noqa: B905 # a keyword doubles the cost of the call
+            if is_plain(members[name], number):
                 pasts[name] = number
-            elif not changes_nothing(raw, number, past):
-                return False
-        return True
+            elif not changes_nothing(members[name], number, pasts.setdefault(name, None)):
+                all_stand = False
+        self._count += len(pasts) - count
+        return all_stand
+
+    def _of(self, sensor: Sensor) -> dict[str, Past]:
+        if self._count > _FIELDS_MAX:
+            self._by_sensor, self._count = {}, 0
+        return self._by_sensor.setdefault(key_of(sensor), {})

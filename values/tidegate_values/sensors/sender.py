@@ -155,7 +155,7 @@ def runs_of(event: Event, values: Sequence[Value]) -> list[tuple[str | None, int
 
     A mapping may give the records different devices, and a logger's upload may span the start of a name.
     """
-    mapping = event.mapping
+    mapping = None if event.mappings is None else event.mapping  # a shipped mapping gives no names or devices
     if mapping is None or not (mapping.name_starts_ms or mapping.device):
         return [(None, ALWAYS_MS, values)]
     site = event.edge
