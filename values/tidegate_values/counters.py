@@ -3,6 +3,17 @@
 `count` is a fold. A reading that the rate explains is settled at once. Any other reading waits until later ones show
 whether the counter returns to the trusted total, or counts on from the new one. Each reading gets one step, in order.
 The manual explains the rules in `reference/counters`.
+
+One reading can't show what a fall or a jump was. After 500, a 0 is a failed read if 501 follows, and a reset if 1 and 2
+follow. So `_look_ahead` compares each later reading with three totals: the trusted one (`state`), the one that the
+counter has if the first waiting reading was real (`level`), and the reading just before (`previous`).
+
+- If a reading follows only from the trusted total, those in between were false, and `_bridge` leaves them out.
+- If the readings rise from `level`, the first one was real. `_restart` says whether its own step has a known size.
+- If a reading has risen both from the trusted total and from another, the increases differ, and no step has a number.
+
+Equal readings wait as one `Run`, so that a resting counter needs little state. A run ends with its hour, because the
+sink stores a state and a figure for each hour.
 """
 
 import math
