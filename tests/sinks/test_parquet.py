@@ -31,8 +31,8 @@ from tidegate_sinks.parquet.target import ParquetTarget
 from tidegate_sinks.target import TargetUnavailableError
 
 
-async def resumed(folder):
-    target = ParquetTarget(ParquetSettings(core=["127.0.0.1:1"], to=str(folder)))
+async def resumed(folder, **settings):
+    target = ParquetTarget(ParquetSettings(core=["127.0.0.1:1"], to=str(folder), **settings))
     await target.open()
     offset = (await target.start_offsets([PARTITION], SOURCES))[PARTITION]
     return target, 0 if offset == "earliest" else offset
@@ -105,6 +105,58 @@ async def test_files_may_be_moved_away_but_a_damaged_progress_file_is_an_error(t
     next(tmp_path.rglob("*.json")).write_text("[")
     with pytest.raises(IntegrityError, match="is damaged"):
         await resumed(tmp_path)
+
+
+async def numbers_after_runs(folder, *raws, name="c"):
+    """Write each value in a run of its own, and return the numbers in all files."""
+    for raw in raws:
+        target, offset = await resumed(folder, values=True)
+        await target.write(batch_of([event(offset, json.dumps({name: raw}).encode())]))
+    return [number for _, number in select(folder, 'sequence, "values"[1].value')]
+
+
+@pytest.mark.parametrize(
+    ("raws", "expected"),
+    [
+        ([-18, "offline", False, -18], [-18, None, None, -18]),
+        ([4.5, 327.67, 327.67], [4.5, None, None]),
+        ([-120, -127], [-120, -127]),
+        ([True, "offline", False], [1, None, 0]),
+        (["Online", "Offline"], [1, 0]),
+    ],
+)
+async def test_a_restart_changes_no_verdict_on_a_probe(tmp_path, raws, expected):
+    assert await numbers_after_runs(tmp_path, *raws) == expected
+
+
+async def test_the_past_of_a_field_with_any_name_outlasts_the_data_files(tmp_path):
+    await numbers_after_runs(tmp_path, -18, name="c\ud800")
+    shutil.rmtree(tmp_path / "events")
+    assert await numbers_after_runs(tmp_path, False, name="c\ud800") == [None]
+
+
+@pytest.mark.parametrize("damage", [b"[", b"\xff", b"{}", b'[[["a", "b", "c"], {"c": []}]]'])
+async def test_damaged_pasts_are_written_anew(tmp_path, damage):
+    await numbers_after_runs(tmp_path, -18)
+    next(tmp_path.rglob("*.pasts")).write_bytes(damage)
+    assert await numbers_after_runs(tmp_path, -19, False) == [-18, -19, None]
+
+
+async def test_a_second_attempt_at_a_file_starts_from_the_same_past(tmp_path, monkeypatch):
+    (target, _), write = await resumed(tmp_path, values=True), Folder.write
+    batch = batch_of([event(0, b'{"c": "offline"}'), event(1, b'{"c": true}')])
+
+    def failing_write(self, path, content, *, scratch):
+        if path.endswith(".parquet"):
+            raise TargetUnavailableError("the upload broke")
+        write(self, path, content, scratch=scratch)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Folder, "write", failing_write)
+        with pytest.raises(TargetUnavailableError):
+            await target.write(batch)
+    await target.write(batch)
+    assert await numbers_after_runs(tmp_path) == [0, 1]
 
 
 async def test_a_file_in_place_of_the_folder_is_a_clear_error(tmp_path):

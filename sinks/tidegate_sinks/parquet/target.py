@@ -3,6 +3,9 @@
 Each partition has a small progress file. Before the sink writes a data file, it records there the file's path and the
 offset that follows the file. After a crash, the sink reads the data file back. Whether it is there and whole decides
 where the partition continues. Afterwards the sink records the new offset alone, so users may move or delete data files.
+
+With the column `values`, a second file has what the partition's fields have sent, so that a probe stays failed across a
+restart. It is written after the data file, so a repeated attempt judges alike, and a crash leaves it one file behind.
 """
 
 import asyncio
@@ -16,6 +19,7 @@ from pathlib import Path
 from typing import Final
 
 import structlog
+from pydantic import TypeAdapter
 
 from tidegate import Event, StreamPartition
 from tidegate.checkpoint import Checkpoint, Fingerprint
@@ -28,9 +32,11 @@ from tidegate_sinks.parquet.settings import ParquetSettings
 from tidegate_sinks.parquet.stores import Folder, Store, open_store
 from tidegate_sinks.parquet.values import ValueColumn
 from tidegate_sinks.target import Batch, Counts, OffsetsRewoundError, Source, StartOffset
+from tidegate_values.sensors.pasts import Pasts, SensorPasts
 
 _ALL_STREAMS: Final = "_tidegate/all+streams"
 """No stream can have this name."""
+_SAVED_PASTS: Final = TypeAdapter(list[SensorPasts])
 
 _log = structlog.get_logger()
 
@@ -88,12 +94,17 @@ class PartitionFiles:
                 folder = f"{self._stream}/written={datetime.now(UTC):%Y-%m-%d}"
                 rewound = f".r{self._rewinds}" if self._rewinds else ""
                 path = f"{folder}/{self._name}-{first:012}-{last:012}{rewound}.parquet"
+                if self._values:
+                    self._values.sensors.pasts = self._read_pasts()
                 content = encode_file(events, self._values)
                 self._evidence = self._evidence if checkpoint is None else Checkpoint.decode(checkpoint)
                 self._write_progress(
                     next_offset=offset, pending_file=path, pending_next_offset=last + 1, pending_last_id=events[-1].id
                 )
                 self._store.write(path, content, scratch=f"{self._state}.partial")
+                if self._values:
+                    saved = json.dumps([*self._values.sensors.pasts.by_sensor.items()]).encode()
+                    self._store.write(f"{self._state}.pasts", saved, scratch=f"{self._state}.partial")
                 self._last_id = events[-1].id
                 self._write_progress(next_offset=last + 1)
             return len(events)
@@ -129,6 +140,14 @@ class PartitionFiles:
                 hint=f'write {{"next_offset": N}} into it, where N is 1 more than the last number in the name of the '
                 f"newest file {self._name}-*.parquet",
             ) from error
+
+    def _read_pasts(self) -> Pasts:
+        content = self._store.read(f"{self._state}.pasts")
+        try:
+            return Pasts(_SAVED_PASTS.validate_python(json.loads(content or "[]")))
+        except ValueError:
+            _log.warning("sink_pasts_damaged", file=f"{self._state}.pasts", action="it is written anew")
+            return Pasts()
 
     def _was_written(self, path: str) -> bool:
         content = self._store.read(path)

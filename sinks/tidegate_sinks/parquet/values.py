@@ -37,7 +37,7 @@ class ValueColumn:
 
     def __init__(self) -> None:
         self._problems: dict[tuple[str, str], tuple[float, SinkNotice]] = {}  # by edge and topic, the oldest first
-        self._sensors = Sensors()
+        self.sensors = Sensors()
         self._last: Event | None = None
 
     def of(self, event: Event) -> list[ValueRow]:
@@ -53,7 +53,7 @@ class ValueColumn:
                 del self._problems[next(iter(self._problems))]
         self._last = event
         rows: list[ValueRow] = []
-        for sensor, values in self._sensors.by_sensor(event, found):
+        for sensor, values in self.sensors.by_sensor(event, found):
             device, source, label = _text(sensor.device), _text(sensor.source) or None, _text(sensor.label)
             rows += [
                 (device, source, _text(name), time_ms, value, unit and _text(unit), quality, label)
@@ -66,7 +66,7 @@ class ValueColumn:
         problems = sorted(self._problems.copy().items())
         return [notice for _, (seen_s, notice) in problems if time.monotonic() - seen_s < NOTICE_S] + [
             SinkNotice(doubt.kind, edge, topic, doubt.detail)
-            for edge, topic, doubt in self._sensors.doubts(self._last.receive_time_ms if self._last else None)
+            for edge, topic, doubt in self.sensors.doubts(self._last.receive_time_ms if self._last else None)
         ]
 
 

@@ -1,6 +1,6 @@
-"""Keeps what `tidegate_values.quality` needs to know about each field, for a reader that stores nothing."""
+"""Keeps what `tidegate_values.quality` needs to know about each field, for a reader without a database."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from tidegate_values.payloads import Value
@@ -9,6 +9,9 @@ from tidegate_values.quality import Past, changes_nothing, is_plain, judge
 from tidegate_values.sensors.sender import Sensor, node_topic
 
 _FIELDS_MAX: Final = 1_000_000
+
+SensorPasts = tuple[tuple[str, str, str], dict[str, Past]]
+"""An item of `Pasts.by_sensor`, which a reader may save."""
 
 
 def key_of(sensor: Sensor) -> tuple[str, str, str]:
@@ -19,9 +22,9 @@ def key_of(sensor: Sensor) -> tuple[str, str, str]:
 class Pasts:
     """Keeps the pasts of a reader's fields in memory. When it is full, it starts anew."""
 
-    def __init__(self) -> None:
-        self._by_sensor: dict[tuple[str, str, str], dict[str, Past]] = {}
-        self._count = 0
+    def __init__(self, saved: Iterable[SensorPasts] = ()) -> None:
+        self.by_sensor = dict(saved)
+        self._count = sum(map(len, self.by_sensor.values()))
 
     def judged(self, sensor: Sensor, values: Sequence[Value]) -> list[Value]:
         """Judge one sensor's values, in their order."""
@@ -50,5 +53,5 @@ class Pasts:
 
     def _of(self, sensor: Sensor) -> dict[str, Past]:
         if self._count > _FIELDS_MAX:
-            self._by_sensor, self._count = {}, 0
-        return self._by_sensor.setdefault(key_of(sensor), {})
+            self.by_sensor, self._count = {}, 0
+        return self.by_sensor.setdefault(key_of(sensor), {})
