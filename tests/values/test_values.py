@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.values.payloads import read
 from tidegate import Event
 from tidegate_values.payloads import LEVELS_MAX, NAME_CHARS_MAX, VALUES_MAX, read_values, values_of
 from tidegate_wire.sparkplug.codec import encode
@@ -156,3 +157,10 @@ def test_a_payload_that_a_database_would_reject_is_not_reported_as_json(payload)
 def test_a_source_does_not_depend_on_the_payloads_before_it():
     sources = [read_values(Event.of({"model": model, "c": 2})).source for model in (1, True, 1.0)]
     assert sources == ["1", "", ""]
+
+
+@pytest.mark.parametrize("text", ["nan", "-nan", "NaN", "inf", "-Infinity", "1e999", '"nan"', '"-inf"', '"NaN"'])
+@pytest.mark.parametrize("form", ['{"c": %s}', '{"DHT11": {"c": %s}}', '[{"n": "c", "v": %s}]', "%s"])
+def test_a_nan_or_an_infinity_is_never_good(form, text):
+    (value,) = read(form % text).values
+    assert (value.number, value.quality != "good") == (None, True)

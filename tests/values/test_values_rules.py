@@ -37,7 +37,7 @@ from tidegate_values.payloads import VALUES_MAX
         ({"names": ["rx", "tx"], "values": [1, 2]}, "values.rx=1; values.tx=2"),
         ({ISO_T0: {"c": 1}, str(T0 + 5): {"c": 2}}, "c=1 @0; c=2 @5"),
         ({"payload": '{"c": 1}'}, "payload.c=1"),
-        ('{"t":nan,"h":40,"s":":nan,","x":-inf}', "h=40"),
+        ('{"t":nan,"h":40,"s":":nan,","x":-inf}', "t=uncertain; h=40; x=uncertain"),
         ("t=21.5;h=40", "t=21.5; h=40"),
         ({"c": "21.5 °C", "at": "5 PM", "rom": "041652817E12", "raw_hex": "0310"}, "c=21.5 °C"),
         (

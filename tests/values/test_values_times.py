@@ -1,12 +1,13 @@
 """Old times, clashes and the repeated autumn hour."""
 
 import random
+import re
 from datetime import datetime
 from zoneinfo import ZoneInfo
 
 import pytest
 
-from tests.values.payloads import NOW_S, T0, read, told
+from tests.values.payloads import ISO_T0, NOW_S, T0, read, told
 
 DAY_S = 86_400
 CHANGE_S = 1_792_890_000
@@ -19,6 +20,62 @@ def test_an_old_reading_keeps_its_time(days):
     for payload in ({"ts": old_s, "c": 1}, {"probe": {"ts": old_s, "c": 1}}, {"ts": old_s, "received_at": T0, "c": 1}):
         found = read(payload)
         assert ({one.time_ms for one in found.values}, found.problems) == ({1000 * old_s}, ())
+
+
+COUNTER = NOW_S - 1_000 * DAY_S
+OLD = f"@{COUNTER - T0:g}"
+
+
+def uplink(counter, **beside):
+    receptions = [
+        {"gateway_ids": {"gateway_id": f"gw{at}"}, "timestamp": counter + at, "rssi": -110, **beside} for at in (1, 2)
+    ]
+    settings = {"data_rate": {"lora": {"spreading_factor": 7}}, "timestamp": counter, **beside}
+    message = {"decoded_payload": {"c": 4}, "rx_metadata": receptions, "settings": settings}
+    return {"received_at": ISO_T0, "uplink_message": message}
+
+
+def times_of(found):
+    names = ("c", "rssi", "spreading_factor")
+    return [one.time_ms // 1000 for one in found.values if one.name.endswith(names)], found.problems
+
+
+@pytest.mark.parametrize("beside", [{}, {"time": ISO_T0}])
+@pytest.mark.parametrize("counter", [24_634, COUNTER, NOW_S - 3 * DAY_S, NOW_S + 300, 2**32 - 9])
+def test_a_lora_gateways_counter_is_no_time_on_the_topic_of_the_things_stack(counter, beside):
+    assert times_of(read(uplink(counter, **beside), topic="v3/farm@ttn/devices/t1/up")) == ([T0] * 4, ())
+
+
+def test_on_another_topic_that_counter_loses_to_the_time_beside_it_or_withholds():
+    assert times_of(read(uplink(COUNTER, time=ISO_T0))) == ([T0] * 4, ())
+    assert told(uplink(COUNTER)) == "uplink_message.decoded_payload.c=4 @0; !ambiguous"
+    assert times_of(read(uplink(COUNTER), time="received_at")) == ([T0] * 4, ())
+
+
+@pytest.mark.parametrize(
+    ("payload", "expected"),
+    [
+        ({"timestamp": COUNTER, "time": ISO_T0, "c": 1}, "c=1 @0"),
+        ({"timestamp": str(1000 * COUNTER), "time": ISO_T0, "c": 1}, "c=1 @0"),
+        ({"time": ISO_T0, "c": 1, "sys": {"ts": COUNTER, "c": 2}}, "c=1 @0; !ambiguous"),
+        ({"ts": T0 - DAY_S, "time": ISO_T0, "c": 1}, f"c=1 @-{DAY_S}"),
+        ({"measured_at": COUNTER, "time": ISO_T0, "c": 1}, f"c=1 {OLD}"),
+        ({"time": ISO_T0, "probe": {"ts": T0 - DAY_S, "c": 1}}, f"probe.c=1 @-{DAY_S}"),
+        ({"time": ISO_T0, "probe": {"ts": "2024-04-20T08:00:00Z", "c": 1}}, f"probe.c=1 {OLD}"),
+        ({"time": ISO_T0, "c": {"ts": COUNTER, "value": 1}}, f"c.value=1 {OLD}"),
+        ({"time": ISO_T0, "log": [{"ts": COUNTER, "c": 1, "rssi": -9}]}, f"log.c=1 {OLD}; log.rssi=-9 {OLD}"),
+        ({"time": ISO_T0, "log": [{"id": "a", "ts": COUNTER, "c": 1}]}, f"log.a/c=1 {OLD}"),
+        ({"time": ISO_T0, "log": {"ts": COUNTER, "rows": [{"ts": COUNTER, "c": 1}]}}, f"log.rows.c=1 {OLD}"),
+    ],
+)
+def test_only_a_number_that_may_be_a_counter_loses_its_old_time(payload, expected):
+    assert (
+        "; ".join(one for one in told(payload).split("; ") if not re.match(r"\S*(ts|timestamp|_at)=", one)) == expected
+    )
+
+
+def test_a_mapping_settles_that_a_lone_number_is_an_old_time():
+    assert f"probe.c=1 {OLD}" in told({"time": ISO_T0, "probe": {"ts": COUNTER, "c": 1}}, time="probe.ts")
 
 
 @pytest.mark.parametrize("year", [1970, 1980, 2000, 2001, 2016, 2020])

@@ -28,6 +28,7 @@ from tidegate_values.payloads.scalars import (
     MAYBE_THOUSANDS,
     NUMBER_END,
     NUMBER_TINY,
+    is_not_finite,
     is_word,
     number_and_unit_of,
     number_of,
@@ -191,6 +192,7 @@ class Collector(PayloadValues):
                 self.report(*problem)
             is_spared = scope.rates_only_numbers and (number is None or is_word(raw))
             quality = "bad" if problem else "good" if is_spared else scope.quality
+            quality = "uncertain" if number is None and quality == "good" and is_not_finite(raw) else quality
             number = None if quality != "good" else 0.0 if number and abs(number) < NUMBER_TINY else number
             fields = (name, number, scope.time_ms, quality, raw, unit, scope.metric)
             if scope.device is None:

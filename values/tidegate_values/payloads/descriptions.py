@@ -17,7 +17,7 @@ from tidegate_values.payloads.scalars import (
     unit_of,
 )
 from tidegate_wire.sparkplug.message import Quality
-from tidegate_wire.uplink.device_time import SKEW_MS_MAX
+from tidegate_wire.uplink.device_time import AGE_MS_MAX, SKEW_MS_MAX
 
 _MENU_CHOICE: Final = re.compile(r"[a-z_]{7,}[a-rt-z]", re.IGNORECASE)
 """A long word such as `fahrenheit` or `imperial`. A measurement's unit is a symbol, a short word or a plural."""
@@ -26,12 +26,24 @@ _VERDICT: Final = re.compile(r"fail(?:ed)?", re.IGNORECASE)
 
 
 def timed(
-    found: Collector, members: dict[str, Any], layout: Layout, scope: Scope, *, is_record: bool, is_sample: bool = True
+    found: Collector,
+    members: dict[str, Any],
+    layout: Layout,
+    scope: Scope,
+    name: str = "",
+    *,
+    is_record: bool,
+    is_sample: bool = True,
 ) -> Scope:
     """Return the scope with the object's own time, or `scope` itself if it has no plausible one.
 
     Only a sample was measured when it was created. The time of arrival serves a whole payload well, so its own time
-    may be less far ahead than a record's.
+    may be less far ahead than a record's. `name` is that of a nested object, or of a record's list.
+
+    A counter, such as a LoRa gateway's microseconds or an uptime, looks like an old Unix time now and then. So a number
+    is no time in what a shipped mapping knows to describe the transmission, and a very old one loses to a recent time
+    beside it. Inside a payload with a recent time, it may as well date a dead sensor's last reading. Then only a record
+    keeps it, unless that is a radio's reception, and the numbers of any other object are withheld.
     """
     implausible, mapping = None, found.mapping
     for key in layout.times if found.uses_own_times else ():
@@ -45,19 +57,34 @@ def timed(
         if 0 <= lag_ms < LAG_MS_MIN and time_ms >= 0:  # the usual case, without the cost of two calls
             found.has_near_time, found.lag_ms = True, 0
         else:
+            is_number = key in layout.plain_times and number_of(members[key]) is not None
+            may_count = is_number and lag_ms > AGE_MS_MAX
+            if (is_number and name and found.is_one_sensor(name)) or (
+                may_count and _has_recent(found, members, layout)
+            ):
+                continue
             found.note_time(time_ms)
             if not found.is_plausible(time_ms, RECORD_SKEW_MS_MAX if is_record else SKEW_MS_MAX):
                 implausible = key if len(key) > 1 else implausible  # a large `t` may be anything
                 continue
+            is_lone = not is_record or (layout.is_radio and not is_sample)
+            is_in_recent = name and scope.is_timed and found.time_ms - scope.time_ms < LAG_MS_MIN
+            if may_count and is_lone and is_in_recent and list not in map(type, members.values()):
+                doubt = f"{quoted(key)} in {quoted(name)} may be an old time or a counter. Set `time` in a mapping."
+                return scope if mapping and mapping.time else scope.withholding("ambiguous", doubt)
         return new(Scope, (time_ms, True) + scope[2:])  # noqa: RUF005 # it is faster
     if implausible is not None and not scope.is_timed:
         found.report_time(quoted(implausible))
     for key in layout.headers:
-        if spelling_of(key) in {"header", "meta", "metadata"} and isinstance(header := members[key], dict):
-            inner = LAYOUTS[tuple(header)]
-            if inner.times and not inner.headers:
-                return timed(found, header, inner, scope, is_record=is_record, is_sample=is_sample)
+        is_header = spelling_of(key) in {"header", "meta", "metadata"} and isinstance(members[key], dict)
+        if is_header and (inner := LAYOUTS[tuple(members[key])]).times and not inner.headers:
+            return timed(found, members[key], inner, scope, is_record=is_record, is_sample=is_sample)
     return scope
+
+
+def _has_recent(found: Collector, members: dict[str, Any], layout: Layout) -> bool:
+    times_ms = (found.time_in(members[key]) or 0 for key in layout.plain_times)
+    return any(-SKEW_MS_MAX <= found.time_ms - one <= AGE_MS_MAX for one in times_ms)
 
 
 def rated(found: Collector, members: dict[str, Any], layout: Layout, scope: Scope, *, is_beside_value: bool) -> Scope:

@@ -36,7 +36,15 @@ from tidegate_values.payloads.keys import (
 )
 from tidegate_values.payloads.line_protocol import is_point
 from tidegate_values.payloads.model import LEVELS_MAX, NAME_CHARS_MAX, WHOLE_PAYLOAD, Value
-from tidegate_values.payloads.scalars import NUMBER_END, NUMBER_START, NUMBER_TINY, is_local_time, number_of, time_ms_of
+from tidegate_values.payloads.scalars import (
+    NOT_FINITE,
+    NUMBER_END,
+    NUMBER_START,
+    NUMBER_TINY,
+    is_local_time,
+    number_of,
+    time_ms_of,
+)
 from tidegate_values.payloads.source import doubt_of, enveloped_source, source_and_doubt
 
 WAVEFORM_ITEMS_MIN: Final = 128
@@ -51,7 +59,7 @@ _CHANNELS_NAME: Final = re.compile(
 )
 _SAMPLES_NAME: Final = re.compile(r"(?:reading|sample|measurement|record|value|point)s$|history$", re.IGNORECASE)
 _SCHEDULE_NAME: Final = re.compile(r"schedule|timers$", re.IGNORECASE)
-MORE_THAN_TEXT: Final = re.compile("|".join([NUMBER_START, *map(re.escape, JSON_STARTS)]))
+MORE_THAN_TEXT: Final = re.compile("|".join([NUMBER_START, NOT_FINITE.pattern, *map(re.escape, JSON_STARTS)]))
 _COUNTER_MIN: Final = 256
 """Small consecutive ids are those of a bus. Larger ones that rise with the time may count rows."""
 _PLAIN: Final = Scope(0)[2:]
@@ -137,7 +145,8 @@ class Reader(Collector):
     def _read_object(self, members: dict[str, Any], layout: Layout, prefix: str, level: int, scope: Scope) -> None:
         value_key, exception = layout.bare_value, None
         if (layout.times or layout.headers) and members is not self.point_fields:
-            own = timed(self, members, layout, scope, is_record=level > 1 and value_key is not None, is_sample=False)
+            is_record = level > 1 and value_key is not None
+            own = timed(self, members, layout, scope, prefix[:-1], is_record=is_record, is_sample=False)
             # A time that the edge or a mapping was told to take from the payload wins over a guess.
             if level > 1 or own[0] == scope[0] or not (scope.is_timed or self._has_edges_choice()):
                 scope = own
@@ -258,7 +267,7 @@ class Reader(Collector):
             self.is_full |= len(whole) > room
             return
         items = tables.records_of_rows(items, self._is_time) or items
-        records = self._records(items, scope)
+        records = self._records(name, items, scope)
         self.has_objects |= bool(records)
         if len(records) == 1 and not (only := next(iter(records.values()))).label.text and not self.doubt:
             self.doubt = doubt_of(free_texts(only.members, only.layout))  # only other messages can tell
@@ -281,7 +290,7 @@ class Reader(Collector):
         for index, item in enumerate(items):
             self.read(f"{name}.{index}" if name else str(index), item, level, scope)
 
-    def _records(self, items: Sequence[Any], scope: Scope) -> dict[int, _Record]:
+    def _records(self, name: str, items: Sequence[Any], scope: Scope) -> dict[int, _Record]:
         """Return the objects of a list by their positions."""
         objects = {index: self.usable(one) for index, one in enumerate(items) if isinstance(one, dict)}
         if not objects:
@@ -291,7 +300,7 @@ class Reader(Collector):
         records = {}
         for (index, (members, layout)), label in zip(objects.items(), labels, strict=True):
             is_numbered = label.text.isdecimal() and label.keys[0] in layout.guessed  # such as an `entry_id`
-            own = timed(self, members, layout, scope, is_record=True, is_sample=are_samples or is_numbered)
+            own = timed(self, members, layout, scope, name, is_record=True, is_sample=are_samples or is_numbered)
             records[index] = _Record(members, layout, label, own, own is not scope)
             for key in () if label.text else layout.weak_places:
                 if members[key].__class__ is int and members[key] > 1:

@@ -15,7 +15,7 @@ from tidegate_values.payloads.documents import MORE_THAN_TEXT
 from tidegate_values.payloads.identity import free_texts
 from tidegate_values.payloads.keys import LAYOUTS
 from tidegate_values.payloads.model import LAG_MS_MIN, WHOLE_PAYLOAD, Elements, PayloadValues, Value
-from tidegate_values.payloads.scalars import NUMBER_END, NUMBER_TINY, number_of, time_ms_of
+from tidegate_values.payloads.scalars import NOT_FINITE, NUMBER_END, NUMBER_TINY, number_of, time_ms_of
 from tidegate_values.payloads.source import doubt_of, source_and_doubt
 from tidegate_wire.sparkplug.message import Quality
 from tidegate_wire.uplink.device_time import SKEW_MS_MAX
@@ -69,7 +69,7 @@ def read_flat(event: Event, document: Any, values_max: int, time_field: str | No
             numbers.append(raw * 1.0)
         elif raw is None or (kind is str and ((":" in raw and raw[0] not in "{[") or not MORE_THAN_TEXT.match(raw))):
             numbers.append(None)
-        elif kind is str and raw.isalpha():  # such as ON
+        elif kind is str and raw.isalpha() and not NOT_FINITE.match(raw):  # such as ON
             numbers.append(number_of(raw))
         else:
             return None

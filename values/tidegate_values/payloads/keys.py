@@ -19,11 +19,14 @@ def _ranks(words: str) -> dict[str, int]:
 
 _VALUE: Final = _ranks("value v val values fields presentvalue tagvalue reading measurement data")
 _BARE_VALUE: Final = frozenset({"value", "v", "val", "presentvalue", "tagvalue"})
-_TIME: Final = _ranks("""
-    sourcetimestamp sourcetime measuredat sampledat observedat recordedat sampletime measurementtime eventtime
+_PLAIN_TIME: Final = """
     timestamp ts time tst t datetime timems timestampms tsms timens timestampns timeus timestampus times timestamps
-    unixtime unixtimestamp epoch epochms epochtime utc timeutc timestamputc utctime timeiso phenomenontime dateobserved
-    date servertimestamp createdat receivedat origin
+    unixtime unixtimestamp epoch epochms epochtime utc timeutc timestamputc utctime timeiso
+"""
+"""These don't say whether a time is that of the measurement or of its arrival."""
+_TIME: Final = _ranks(f"""
+    sourcetimestamp sourcetime measuredat sampledat observedat recordedat sampletime measurementtime eventtime
+    {_PLAIN_TIME} phenomenontime dateobserved date servertimestamp createdat receivedat origin
 """)
 _RELATIVE_TIME: Final = _ranks("dt timeoffset offsetms deltat uptime millis age")
 _STEP: Final = _ranks("""
@@ -163,7 +166,7 @@ class Layout:
         self.bare_value = next((key for key in self.values if spelled[key] in _BARE_VALUE), None)
         """The key of the one value that a unit or quality in the same object describes."""
 
-        self.times = having(_TIME)
+        self.times, self.plain_times = having(_TIME), having(_ranks(_PLAIN_TIME))
         self.sure_times = tuple(key for key in self.times if spelled[key] != "createdat")
         """What was created may be the reading, or a job or a device that is much older."""
         self.relative_times = having(_RELATIVE_TIME)
@@ -195,9 +198,9 @@ class Layout:
         """Keys such as `sensor`, `pumpId` and `tag_name`."""
         self.guessed = {key: stems[key] for key in sensors if stems[key] not in _SENSOR and stems[key] not in _ASSET}
         """Those of `sensors` that may as well name what the sensor is working on, with their stems."""
-        is_radio = not _RADIO.isdisjoint(spelled.values())
+        self.is_radio = not _RADIO.isdisjoint(spelled.values())
         self.places = (
-            *(key for key in having(_PLACE) if not (is_radio and spelled[key] in {"channel", "ch"})),
+            *(key for key in having(_PLACE) if not (self.is_radio and spelled[key] in {"channel", "ch"})),
             *sorted(filter(_KIND_END.fullmatch, spelled)),
         )
         """Keys such as `channel`, which tell records apart, but may also change for one sensor."""

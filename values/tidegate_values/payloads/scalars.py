@@ -22,6 +22,8 @@ _STATES: Final = {
 _SIGNS: Final = r"-+\u2212\u2013\uff0d"
 _SIGN: Final = f"[{_SIGNS}]"
 _TO_ASCII: Final = str.maketrans("\u2212\u2013\uff0d\uff0e０１２３４５６７８９", "---.0123456789")  # noqa: RUF001
+NOT_FINITE: Final = re.compile(r"\s*+[-+]?(?:nan|NaN|NAN|inf|Inf|Infinity)\s*+\Z")
+"""How firmware prints such a float. INF is more often a log level."""
 NUMBER_START: Final = rf"\s*+(?:[{_SIGNS}(<>=\s]*+[\d.\uff0e]++(?!:|-\S)|(?i:{'|'.join(_STATES)})\s*+\Z)"
 """A pattern that matches every text that is or looks like a number, and neither a date nor most words."""
 _DECIMAL: Final = re.compile(r"[-+]?(?:[0-9]++\.?[0-9]*+|\.[0-9]++)(?:[eE][-+]?[0-9]++)?")
@@ -99,6 +101,11 @@ def number_of(raw: object) -> float | None:
     except OverflowError:
         return None
     return number if math.isfinite(number) else None
+
+
+def is_not_finite(raw: object) -> bool:
+    """Whether a value is a NaN or an infinity, also as a text."""
+    return isinstance(raw, (float, str)) and NOT_FINITE.match(str(raw)) is not None
 
 
 def is_word(raw: object) -> bool:
