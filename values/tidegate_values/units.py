@@ -47,6 +47,12 @@ def conversion(source: str, target: str) -> Conversion | None:
     return units[source][1].then(Conversion(1 / scale, -offset / scale))
 
 
+@cache
+def conversions_to(target: str) -> set[Conversion]:
+    """Return the conversions from all other units into one."""
+    return {one for source in _units() if (one := conversion(source, target)) and one != UNCHANGED}
+
+
 def is_unit(text: str) -> bool:
     """Whether a text is a spelling of a known unit."""
     return _plain(text) in _units()

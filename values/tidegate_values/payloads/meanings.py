@@ -10,7 +10,7 @@ from tidegate_values.payloads.collector import Collector, last_key, quoted
 from tidegate_values.payloads.keys import LAYOUTS
 from tidegate_values.payloads.model import TEXT_CHARS_MAX, DeviceValue, Value
 from tidegate_values.payloads.scalars import NUMBER_END, NUMBER_TINY, number_and_unit_of, number_of
-from tidegate_values.units import UNCHANGED, conversion
+from tidegate_values.units import UNCHANGED, Conversion, conversion, conversions_to
 
 Raw = str | int | float | bool | None
 
@@ -67,21 +67,32 @@ def _in_stated_unit(meaning: Meaning, stated: str) -> tuple[Meaning, str]:
     """Return the meaning for a number whose unit the payload states, and how that contradicts the declared one.
 
     A scale may be the conversion itself, as 0.001 is from Wh to kWh, and as any is from a sensor's mA to its bar.
+    So beside a stated kWh, that 0.001 may be meant for a fleet's other devices, or for a register in thousandths.
     """
     wanted = meaning.from_unit or meaning.unit or ""
-    needed, (scale, offset) = conversion(stated, wanted), meaning.scaling
+    needed, scaling = conversion(stated, wanted), meaning.scaling
+    if needed == UNCHANGED and not meaning.from_unit and any(_is_like(scaling, one) for one in conversions_to(wanted)):
+        remedy = "If they apply to it too, add from_unit. If not, give it a narrower mapping with without=scale,offset."
+        return meaning, f"It is in {stated!r} already, but the mapping's scale and offset seem to convert. {remedy}"
     if needed == UNCHANGED or (needed is None and any(one.scale or one.offset for one in meaning.entries)):
         return meaning, ""
     if needed is None:
         return meaning, f"Its unit {stated!r} can't be converted to {wanted}. If that is the same, add scale=1."
-    is_scaled, has_scale = meaning.scaling != UNCHANGED, isclose(scale, needed.scale, rel_tol=0.01)
-    if is_scaled and (isclose(offset, needed.offset, abs_tol=0.5) if needed.offset else has_scale):
+    if _is_like(scaling, needed):
         return meaning, ""
     if meaning.from_unit:
         return meaning, f"Its unit is {stated!r}, but the mapping has from_unit={wanted}."
-    if not is_scaled or (needed.offset and not (offset or has_scale)):  # a scale alone converts no temperature
+    has_scale = isclose(scaling.scale, needed.scale, rel_tol=0.01)
+    if scaling == UNCHANGED or (needed.offset and not (scaling.offset or has_scale)):  # it converts no temperature
         return _converting_from(meaning, stated), ""
     return meaning, f"The mapping's scale and offset may or may not convert its {stated!r} to {wanted}. Add from_unit."
+
+
+def _is_like(scaling: Conversion, needed: Conversion) -> bool:
+    """Whether a mapping's scale and offset are a conversion, as an operator would round it."""
+    if needed.offset:
+        return isclose(scaling.offset, needed.offset, abs_tol=0.5)
+    return scaling != UNCHANGED and isclose(scaling.scale, needed.scale, rel_tol=0.01)
 
 
 def _in_loose_unit(meaning: Meaning, unit: str, numbers: int) -> tuple[Meaning, str]:
