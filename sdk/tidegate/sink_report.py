@@ -37,7 +37,7 @@ NOTICES_LENGTH_MAX: Final = 2048
 GAPS_REMEMBERED: Final = 32
 _CERTIFICATES_MAX: Final = 4
 _NAME_LENGTH_MAX: Final = 256
-_DETAIL_LENGTH_MAX: Final = 400
+_DETAIL_LENGTH_MAX: Final = 1_200
 _STREAMS_LENGTH_MAX: Final = 1024
 
 
@@ -58,9 +58,12 @@ class SinkNotice:
         """Return a notice that fits into a report. A long topic is left out, because its beginning is another topic."""
         edge, topic = (name if len(json.dumps(name)) <= _NAME_LENGTH_MAX else "" for name in (self.edge, self.topic))
         detail = self.detail[:_DETAIL_LENGTH_MAX]
-        while len(json.dumps(detail)) > 2 * _DETAIL_LENGTH_MAX:
+        while len(json.dumps(detail)) > _DETAIL_LENGTH_MAX:
             detail = detail[: len(detail) * 3 // 4]
-        return SinkNotice(self.kind, edge, topic, detail if detail == self.detail else f"{detail[:-3]}...")
+        if detail != self.detail:  # a part of a command is of no use, so end before the first sentence with one
+            detail = detail.partition("`")[0]
+            detail = f"{detail.rpartition('. ')[0] or detail}..."
+        return SinkNotice(self.kind, edge, topic, detail)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

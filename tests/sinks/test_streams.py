@@ -200,6 +200,16 @@ async def test_a_short_run_leaves_its_notices_for_status_however_many_and_long(c
     assert f"has {100 - text.count('mapping try')} more notices" in text
 
 
+async def test_status_shows_a_command_in_a_long_notice_whole_or_not_at_all(core, tmp_path):
+    settings = ParquetSettings(core=[core.address], to=str(tmp_path), stream=["events"], until_end=True)
+    whole = f"{'It mixes sensors. ' * 20}Run `tidegate mapping set a --source id`. If not, give --source '$none'."
+    too_long = f"It is long. Run `tidegate mapping set b {"--source 'x. y' " * 99}`."
+    notices = [SinkNotice("ambiguous", "plant-7", "a", whole), SinkNotice("ambiguous", "plant-7", "b", too_long)]
+    await Runner("postgres", settings, Recorder(settings, notices)).run()
+    text = "\n".join(await alerts(core))
+    assert (whole in text, "topic b: It is long..." in text, "mapping try --topic b" in text) == (True, True, True)
+
+
 async def test_the_optional_parquet_column_has_mapped_values_and_reports_what_it_lacks(core, tmp_path):
     mapping = tidegate("mapping", "set", "--core", core.address, "tags/#", "--name", "$.k", "--value", "$.n")
     assert mapping.returncode == 0, mapping.stderr
