@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterator
 from typing import Any, Final
 
 from tidegate_wire.errors import ConfigError
+lazy from tidegate_admin.mappings.entries import settings_of
 lazy from tidegate_values.mappings import NamedSensor, TopicMapping
 
 ENTRY_HELP: Final = {
@@ -96,7 +97,8 @@ def inherited_lines(mapping: TopicMapping | None) -> Iterator[str]:
         for entry in layer.fields:
             narrower = mapping.layers[: mapping.layers.index(layer)]
             off = [name for one in narrower for own in one.fields if own.scope == entry.scope for name in own.without]
-            fields.append(entry.model_construct(**{name: given for name, given in entry if name not in off}))
+            if settings_of(entry).keys() - off:
+                fields.append(entry.model_construct(**{name: given for name, given in entry if name not in off}))
         kept = layer.model_copy(update={"fields": tuple(fields)})
         if options := options_of(kept, left_out={*overridden, "inherit", "without"}):
             yield f"from the {label_of(layer)}: {' '.join(options.values())}"

@@ -4,6 +4,8 @@ import os
 import signal
 import socket
 import subprocess
+import sys
+from pathlib import Path
 
 import psutil
 import psycopg
@@ -109,3 +111,20 @@ def test_a_taken_port_is_reported_before_the_reset(tmp_path):
         result = in_process("dev", "--data-dir", str(tmp_path), "--reset", "--yes", "--mqtt-port", port)
     assert f"port {port} of 127.0.0.1 is taken" in result.stderr
     assert kept.exists()
+
+
+@pytest.mark.peer("psql")
+@pytest.mark.timeout(300)
+def test_the_remap_that_the_commands_print_can_be_pasted(tmp_path):
+    with Dev(tmp_path) as dev:
+
+        def run(command):
+            environment = dev.environment | {"TIDEGATE_DEV_DATA_DIR": str(dev.data_dir)}
+            environment["PATH"] = f"{Path(sys.executable).parent}:{environment['PATH']}"
+            return subprocess.run(["sh", "-c", command], env=environment, capture_output=True, text=True, check=False)
+
+        dev.start_and_wait("--postgres", "--devices", "1")
+        wait_until(lambda: count(dev) > 0, 60, "the sink has stored events")
+        remap = run("tidegate mapping set '#' --ignore value").stderr.splitlines()[-1].strip()
+        assert "--dsn" in remap
+        assert (done := run(remap)).returncode == 0, done.stderr

@@ -193,7 +193,7 @@ class Meaning:
             codes = [*(() if "error_codes" in one.without else codes), *one.error_codes]
             settings |= one.model_dump(exclude_defaults=True) | ({"from_unit": one.from_unit} if one.unit else {})
             settings |= {} if one.wraps_at is None else {"wraps_to": one.wraps_to or 0}
-        self.entries = tuple(declared)
+        self.entries, self.settings = tuple(declared), settings
         self.since_ms = max(start_ms(one.since) for one in declared)
         """The latest start among the entries."""
         self.kind: Kind = settings.get("kind", "measurement")

@@ -4,7 +4,7 @@ import shlex
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from tidegate_values.mapping_fields import FieldMeaning, Meanings, Place, start_ms
+from tidegate_values.mapping_fields import FieldMeaning, Meaning, Meanings, Place, start_ms
 from tidegate_values.mappings import NamedSensor
 from tidegate_wire.errors import RefusedError
 
@@ -71,6 +71,17 @@ def merged_sensors(
     return [*(one for one in saved if one.scope not in replaced), *given]
 
 
+def still_set(given: Entry, *layers: Sequence[FieldMeaning]) -> list[str]:
+    """Return the settings that an entry removes, and that its field still gets from a weaker one."""
+    meaning = _meaning(given, Meanings(*layers))
+    return [key for key, one in given.items() if one in ("", []) and meaning and meaning.settings.get(key) is not None]
+
+
+def _meaning(entry: Entry, meanings: Meanings) -> Meaning | None:
+    place = Place((), entry.get("site", ""), entry.get("sensor"), start_ms(entry.get("since")))
+    return meanings.find(entry["name"], place)
+
+
 def _scope(entry: Entry) -> tuple[object, ...]:
     return tuple(map(entry.get, FIELD_SCOPE))
 
@@ -84,8 +95,7 @@ def _updated(saved: FieldMeaning | None, given: Entry) -> Entry:
 
 def _completed(entry: Entry, saved: Meanings) -> Entry:
     """Each entry must be valid by itself, so one for a date or a site repeats the kind or the unit that it refines."""
-    place = Place((), entry.get("site", ""), entry.get("sensor"), start_ms(entry.get("since")))
-    meaning = saved.find(entry["name"], place)
+    meaning = _meaning(entry, saved)
     if meaning and meaning.kind == "counter" and entry.keys() & _OF_COUNTER:
         entry = {"kind": "counter", **entry}
     return {"unit": meaning.unit, **entry} if meaning and "from_unit" in entry else entry

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from itertools import zip_longest
 from typing import Any, Final
 
-from tidegate_admin.mappings.entries import Entry, merged_fields, merged_sensors
+from tidegate_admin.mappings.entries import Entry, merged_fields, merged_sensors, still_set
 from tidegate_admin.notices import Notice
 from tidegate_values.mappings import (
     TABLES,
@@ -96,6 +96,10 @@ class Plan:
         )
         sensors = merged_sensors(base.sensors, settings.get("sensors", ()), replace_undated=replace_undated)
         self.replace([base.with_settings(**{**settings, "fields": fields, "sensors": sensors})])
+        for one in settings.get("fields", ()):
+            if stays := ",".join(still_set(one, self.mappings[topic].fields, *inherited)):
+                text = f"{topic}: the field {one['name']!r} still has {stays} from another entry"
+                self.notices.append(Notice("warning", f"{text}; without={stays} switches that off"))
 
     def remove(self, topic: str) -> None:
         """Remove the mapping with exactly this filter, even if its record can't be parsed."""

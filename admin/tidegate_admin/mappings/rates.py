@@ -28,11 +28,8 @@ class NoRateError(RefusedError):
             for entry in {entry for value, *_ in readings if value.meaning for entry in value.meaning.entries}:
                 counters[entry].append([(value.time_ms, value.number or 0) for value, *_ in readings])
         rates = {one: proposed_rate(counters[one]) for one in entries}
-        fields = [
-            one.model_copy(update={"max_rate": rates[one] or "N/h"}) if one in rates else one for one in mapping.fields
-        ]
-        self.proposal = mapping.model_copy(update={"fields": tuple(fields)})
-        """The mapping with the proposed rates. N stands for a rate that the readings don't suggest."""
+        self.rates: dict[object, str] = {one.scope: rate or "N/h" for one, rate in rates.items()}
+        """The proposed rates by the scope of their entries. N stands for a rate that the readings don't suggest."""
         rate = rates[entries[0]]
         super().__init__(
             f"{mapping.topic}: the counter {field_label(entries[0].model_dump())!r} needs max_rate to get increases",

@@ -1,16 +1,20 @@
 """Implements `tidegate mapping`, which says how the payloads of some topics are turned into values."""
 
 import json
+import os
+import re
 import shlex
 import sys
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from datetime import UTC, datetime
+from itertools import pairwise
 from pathlib import Path
 from typing import Annotated, Any, Final, Literal, get_args, get_origin
 
 import typer
 
 from tidegate_admin.trust.contexts.login import LoginOptions
+from tidegate_admin.trust.contexts.running_dev import remap_command
 from tidegate_cli.commands import framework
 from tidegate_cli.commands.confirmation import Yes, confirm
 from tidegate_cli.commands.failures import USAGE_ERROR, say
@@ -38,10 +42,10 @@ from tidegate_cli.mapping_options import (
     options_of,
     parse_entry,
 )
-from tidegate_runtime.hints import as_root, settings_folder
 from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
 lazy from tidegate.kafka_admin import KafkaAdmin
 lazy from tidegate_admin.mappings.changes import MappingRegistry
+lazy from tidegate_admin.mappings.entries import FIELD_SCOPE
 lazy from tidegate_admin.mappings.history import with_dated_entries
 lazy from tidegate_admin.mappings.misfits import Evidence, misfits, shortened
 lazy from tidegate_admin.mappings.plan import Change, Plan, applying_to
@@ -142,6 +146,10 @@ def _built_on_use(command: Command) -> type[framework.Command]:
                 built = typer.main.get_command(app)
                 self.params, self.callback, self.is_built = built.params, built.callback, True
             return super().get_params(ctx)
+
+        def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+            ctx.obj = list(args)  # as they were typed
+            return super().parse_args(ctx, args)
 
     return BuiltOnUse
 
@@ -246,6 +254,7 @@ def _list(
 
 
 def _set(
+    ctx: typer.Context,
     topic: Annotated[
         str | None, typer.Argument(metavar="[FILTER]", help="The MQTT topic filter.", show_default=False)
     ] = None,
@@ -276,13 +285,21 @@ def _set(
         replace_undated=replace_undated,
     )
     try:
-        _show_changes(_save(core, login, edit, dates, yes=yes), as_json=as_json)
+        _show_changes(_save(core, login, edit, dates, yes=yes), core, as_json=as_json)
     except NoRateError as error:
-        command = as_root(f"tidegate mapping set {shlex.quote(error.proposal.topic)} --replace")
-        error.hint += (
-            "" if toml else f". With the right rate, run:\n  {printable(f'{command} {as_options(error.proposal)}')}"
-        )
+        sudo = "sudo " if "SUDO_USER" in os.environ else ""
+        command = f"{sudo}tidegate mapping set {shlex.join(_with_rates(ctx.obj, error.rates, dates))}"
+        error.hint += "" if toml else f". With the right rate, run:\n  {printable(command)}"
         raise
+
+
+def _with_rates(words: Sequence[str], rates: dict[object, str], dates: Dates) -> Iterator[str]:
+    """Yield a command's arguments, with a rate in each `--field` that lacks one."""
+    for before, word in pairwise(["", *words]):
+        is_field = before == "--field" or word.startswith("--field=")
+        entry = dates.entry(parse_entry("fields", word.removeprefix("--field="))) if is_field else {}
+        rate = rates.get(tuple(map(entry.get, FIELD_SCOPE)))
+        yield re.sub(r"\smax_rate=\S*", "", word) + f" max_rate={rate}" if rate else word
 
 
 def _remove(
@@ -294,7 +311,7 @@ def _remove(
     login: LoginOptions,
 ) -> None:
     changes = _save(core, login, lambda plan: plan.remove(topic), Dates(None, datetime.now(UTC)), yes=yes)
-    _show_changes(changes, as_json=as_json)
+    _show_changes(changes, core, as_json=as_json)
 
 
 def _name(
@@ -325,7 +342,7 @@ def _name(
     for other in named:
         if other.selector != sensor.selector:
             say(printable(f"note: the sensor shares its name and history with {name_option(other)}"))
-    _show_changes(changes, as_json=as_json, site=site, topics=list(dict.fromkeys(named.values())))
+    _show_changes(changes, core, as_json=as_json, site=site, topics=list(dict.fromkeys(named.values())))
 
 
 def _unname(
@@ -345,7 +362,7 @@ def _unname(
 ) -> None:
     selector, dates = (site, topic, device, source), Dates(since, datetime.now(UTC))
     changes = _save(core, login, lambda plan: plan.unname(name, selector, dates.since), dates, yes=yes)
-    _show_changes(changes, as_json=as_json, site=site)
+    _show_changes(changes, core, as_json=as_json, site=site)
 
 
 def _save(
@@ -378,7 +395,9 @@ def _save(
     return _ask(core, login, save)
 
 
-def _show_changes(changes: Sequence[Change], *, as_json: bool, site: str = "", topics: Sequence[str] = ()) -> None:
+def _show_changes(
+    changes: Sequence[Change], core: str, *, as_json: bool, site: str = "", topics: Sequence[str] = ()
+) -> None:
     """`site` and `topics` select the events to remap. By default, those are all events of the changed mappings."""
     if as_json:
         rows = [
@@ -405,8 +424,7 @@ def _show_changes(changes: Sequence[Change], *, as_json: bool, site: str = "", t
         only = [word for topic in topics for word in ("--topic", topic)] if can_name else []
         only += ["--site", site] if site and site.isprintable() else []
         say("to apply the mappings to the values that PostgreSQL already has, run this with each sink's settings:")
-        remap = as_root(f"tidegate sink postgres remap --config {settings_folder()}/sink-postgres.toml")
-        say(f"  {remap} {shlex.join(only)}".rstrip())
+        say(f"  {remap_command(core.split(','))} {shlex.join(only)}".rstrip())
 
 
 def _try(

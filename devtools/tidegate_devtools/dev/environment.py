@@ -235,7 +235,8 @@ class _Environment:
         supervisor = Supervisor(options, plan, own_identity(), tell=narrator.say)
         stopping_s: float | None = None
         try:
-            with announced(data_dir.path, RunningCore(placement.core.addresses, placement.core.options)):
+            core = RunningCore(placement.core.addresses, placement.core.options, supervisor.remap_command())
+            with announced(data_dir.path, core):
                 async with supervisor.running():
                     self._welcome(plan, resumed_events)
                     self._warn_of_another()

@@ -265,10 +265,17 @@ class Supervisor:
         self._keep(*readers)
         await self._first(asyncio.gather(*(sink.up.wait() for sink in parts.sinks)))
 
+    def remap_command(self) -> str:
+        """Return the command that remaps the values in PostgreSQL. It is empty if none runs."""
+        core, postgres = self.placement.core, self._plan.postgres
+        return (
+            typed(shlex.join(["sink", "postgres", "remap", *core.words(), "--dsn", postgres.dsn])) if postgres else ""
+        )
+
     async def _save_mappings(self) -> None:
         core, postgres = self.placement.core, self._plan.postgres
         if await save_mappings(core, self._plan.mappings, self._tell) and postgres and not postgres.is_new:
-            remap = typed(shlex.join(["sink", "postgres", "remap", *core.words(), "--dsn", postgres.dsn]))
+            remap = self.remap_command()
             self._tell(f"the mappings have changed; to apply them to the values that are already stored, run: {remap}")
 
     def _keep(self, *supervisors: ProcessSupervisor) -> None:

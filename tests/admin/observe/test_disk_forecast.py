@@ -25,6 +25,7 @@ from tidegate_admin.observe.state.model import (
     Snapshot,
 )
 from tidegate_admin.observe.state.sink_causes import sink_notices
+from tidegate_admin.trust.contexts.running_dev import RunningCore, announced
 from tidegate_admin.units import parse_duration_ms
 from tidegate_alarms.findings import _hidden_in, problems_in
 from tidegate_alarms.problems import Problems
@@ -221,6 +222,17 @@ def test_a_counter_without_a_rate_is_reported_with_its_command_and_the_meaning_o
     (found,) = sink_notices(replace(snapshot, groups=(replace(group, sink_reports=(report,)),)))
     assert found.text == f"The postgres sink of group copy has a counter without max_rate at topic meters/+: {detail}"
     assert found.hint.startswith("N is the most that it can rise in an hour.")
+
+
+def test_the_proposed_remap_is_that_of_tidegate_dev_only_for_its_own_gateway(tmp_path, monkeypatch):
+    monkeypatch.setenv("TIDEGATE_DEV_DATA_DIR", str(tmp_path))
+    snapshot = Server().run(HOUR_MS).snapshot()
+    (group,) = snapshot.groups
+    report = replace(group.sink_reports[0], notices=(SinkNotice("mixed", "shop", "t", "It mixes sensors."),))
+    snapshot = replace(snapshot, groups=(replace(group, sink_reports=(report,)),))
+    for address, expected in [(snapshot.nodes[0].address, "--dsn x`"), ("other:9092", "sink-postgres.toml`")]:
+        with announced(tmp_path, RunningCore(address, {}, "tidegate sink postgres remap --dsn x")):
+            assert expected in next(sink_notices(snapshot)).hint
 
 
 def test_a_malformed_payload_is_to_be_repaired_at_the_device():

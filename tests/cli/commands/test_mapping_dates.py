@@ -234,6 +234,20 @@ def test_a_counter_without_a_rate_is_refused_with_a_command_that_has_one(office,
 
 
 @pytest.mark.slow
+def test_the_proposed_command_is_the_operators_own_and_undoes_no_other_change(office):
+    office.run("mapping set quiet --time t --field 'v unit=V'")
+    own = "mapping set quiet --since 2026-01-01 --field='n kind=counter max_rate=' --field 'm kind=counter site=a'"
+    proposed = office.run(own, code=4).stderr.splitlines()[-1].partition("tidegate ")[2]
+    office.run("mapping set quiet --time ts --field 'v unit=mV'")
+    office.run(proposed.replace("N/h", "5/h"))
+    mapping, since = saved(office).find("quiet"), "2026-01-01T00:00:00Z"
+    assert (mapping.time, [(one.name, one.unit, one.max_rate, one.since) for one in mapping.fields]) == (
+        "ts",
+        [("v", "mV", None, None), ("n", None, "5/h", since), ("m", None, "5/h", since)],
+    )
+
+
+@pytest.mark.slow
 def test_a_stored_counter_without_a_rate_blocks_only_a_change_of_its_entry(office):
     office.run("mapping set old --time t")
     stored = TopicMapping.parse({"topic": "old", "fields": [{"name": "n", "kind": "counter"}]})

@@ -62,9 +62,11 @@ def test_a_customer_gets_the_inherited_settings_and_the_commands_show_them(offic
     assert "--field 'c offset=0.5' # inherits from the mapping freezers/+\n" in office.run("mapping list").stdout
     shown = office.run("mapping try --topic freezers/7").stdout
     assert "note: from the mapping freezers/+: --field 'c scale=0.1'" in shown
-    office.run("mapping set freezers/7 --field 'c without=scale'")
+    hint = "the field 'c' still has scale from another entry; without=scale switches that off"
+    assert hint in office.run("mapping set freezers/7 --field 'c scale= min='").stderr
+    assert "still has" not in office.run("mapping set freezers/7 --field 'c scale= without=scale'").stderr
     shown = office.run("mapping try --topic freezers/7").stdout
-    assert ("-179.5" in shown, "scale=0.1" in shown) == (True, False)
+    assert ("-179.5" in shown, "from the mapping" in shown) == (True, False)
 
 
 def test_the_shipped_mappings_are_listed_without_a_gateway():

@@ -11,9 +11,10 @@ from tidegate.sink_report import SinkNotice
 from tidegate_admin.observe.state.finding import Finding, some
 from tidegate_admin.observe.state.model import GroupView, Health, Snapshot
 from tidegate_admin.service_names import INSTANCE, ServiceName
+from tidegate_admin.trust.contexts.running_dev import remap_command
 from tidegate_admin.units import number_of
 from tidegate_runtime import causes
-from tidegate_runtime.hints import as_root, settings_folder, where_tidegate_runs
+from tidegate_runtime.hints import where_tidegate_runs
 from tidegate_runtime.sink_holds import SINK_KINDS
 from tidegate_wire.internal_streams import OWN_PREFIXES
 
@@ -149,7 +150,10 @@ def sink_notices(snapshot: Snapshot) -> Iterator[Finding]:
                 continue
             kind = " ".join(filter(None, ("sink notice", *key)))
             service = ServiceName("sink-postgres", sink_service(group).instance)
-            headline, hint = _of_retention(notice, service) or (_headline(notice), _next_step(notice, service))
+            headline, hint = _of_retention(notice, service) or (
+                _headline(notice),
+                _next_step(notice, service, snapshot),
+            )
             yield Finding(causes.SINK_NOTICE, subject, f"{sink} {headline}: {notice.detail}", hint, word=kind)
         if more := max(report.more_notices for report in current):
             text = f"{sink} has {number_of(more, 'more notices')}."
@@ -185,14 +189,14 @@ def _headline(notice: SinkNotice) -> str:
     return _HEADLINES.get(notice.kind, "can't read all values") + (places and f" at {places}")
 
 
-def _next_step(notice: SinkNotice, service: ServiceName) -> str:
+def _next_step(notice: SinkNotice, service: ServiceName, snapshot: Snapshot) -> str:
     # A notice has no field for the command that a sink proposes. It is in the detail, unless that was truncated.
     if notice.kind != "counter" and "`tidegate mapping set " in notice.detail and not notice.detail.endswith("..."):
         return "See `tidegate manual data/sensors`."
     is_typable = notice.topic and notice.topic.isprintable() and "`" not in notice.topic
     option = f"--topic{'=' if notice.topic.startswith('-') else ' '}{quote(notice.topic)}"
     command = f"`tidegate mapping try {option if is_typable else '--topic TOPIC'}`"
-    remap = as_root(f"tidegate sink postgres remap --config {settings_folder()}/{service}.toml")
+    remap = remap_command([node.address for node in snapshot.nodes], service)
     return _NEXT_STEPS.get(notice.kind, "Run {command}, and map the topic ({page}).").format(
         command=command, remap=f"`{remap}`", page="`tidegate manual data/mappings`"
     )

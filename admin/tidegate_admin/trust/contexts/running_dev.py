@@ -6,11 +6,13 @@ It writes its core's addresses into a file in its data directory, and holds a lo
 import json
 import os
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 lazy import fcntl
+
+from tidegate_runtime.hints import as_root, settings_folder
 
 DATA_DIR_VARIABLE: Final = "TIDEGATE_DEV_DATA_DIR"
 _ANNOUNCEMENT: Final = "running.json"
@@ -21,6 +23,8 @@ class RunningCore(NamedTuple):
 
     addresses: str
     login: Mapping[str, str]
+    remap: str = ""
+    """The command that remaps the values in its PostgreSQL, if it runs one."""
 
 
 def default_data_dir(environment: Mapping[str, str] = os.environ) -> Path:
@@ -33,6 +37,13 @@ def default_data_dir(environment: Mapping[str, str] = os.environ) -> Path:
 def running_core() -> RunningCore | None:
     """Return the core of the `tidegate dev` that `running_data_dir` finds, or None if none runs."""
     return _core_in(data_dir) if (data_dir := running_data_dir()) else None
+
+
+def remap_command(addresses: Collection[str], service: object = "sink-postgres") -> str:
+    """Return the command that remaps a sink's values, for the gateway whose core has these addresses."""
+    if (dev := running_core()) and dev.remap and set(dev.addresses.split(",")) & set(addresses):
+        return dev.remap
+    return as_root(f"tidegate sink postgres remap --config {settings_folder()}/{service}.toml")
 
 
 def running_data_dir() -> Path | None:
@@ -57,7 +68,7 @@ def announced(data_dir: Path, core: RunningCore) -> Iterator[None]:
     partial = data_dir / f"{_ANNOUNCEMENT}.partial"
     with partial.open("w", encoding="utf-8") as file, _linked(data_dir):
         fcntl.flock(file, fcntl.LOCK_EX)
-        json.dump({"addresses": core.addresses, "login": dict(core.login)}, file)
+        json.dump(core._asdict() | {"login": dict(core.login)}, file)
         file.flush()
         partial.replace(data_dir / _ANNOUNCEMENT)
         yield
