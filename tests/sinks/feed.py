@@ -9,7 +9,6 @@ from tests.support.postgres import query, row_count
 from tidegate_sinks.postgres.remapping.remap import replace_values
 from tidegate_sinks.postgres.remapping.remap_scans import Selection
 from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.values import increases
 from tidegate_values.mappings import TopicMapping, TopicMappings
 
@@ -51,8 +50,8 @@ def since(time_s):
 async def count(dsn, **options):
     """Count as the sink does every few seconds, without closing any hour."""
     async with connected(dsn) as connection:
-        await (schema := Schema("readings")).notice_layout(connection)
-        await increases.count_queued(connection, schema, **options)
+        await connection.notice_layout()
+        await increases.count_queued(connection, **options)
 
 
 async def remap(dsn, *fields):

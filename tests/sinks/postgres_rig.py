@@ -107,7 +107,7 @@ async def connected(dsn):
 
 async def notices(dsn):
     async with connected(dsn) as connection, transaction(connection):
-        return await problems.current_notices(connection, Schema("readings"))
+        return await problems.current_notices(connection)
 
 
 async def write_each(target, events):

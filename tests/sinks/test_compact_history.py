@@ -14,7 +14,17 @@ import psycopg
 import pytest
 from structlog.testing import capture_logs
 
-from tests.sinks.postgres_rig import add_trigger, expire, keep_up, message, opened, reading, replay, timescale
+from tests.sinks.postgres_rig import (
+    add_trigger,
+    connected,
+    expire,
+    keep_up,
+    message,
+    opened,
+    reading,
+    replay,
+    timescale,
+)
 from tests.sinks.readings import Feed, Reading, add_gap, event_of
 from tests.sinks.rig import DEADLINE_S, batch_of, copy_to_end, event, sink, tidegate
 from tests.support.markdown import manual, programs_of
@@ -26,6 +36,7 @@ from tidegate_sinks.postgres.remapping.remap import replace_values
 from tidegate_sinks.postgres.remapping.remap_scans import Selection
 from tidegate_sinks.postgres.retention.confirmation import shorter_retentions
 from tidegate_sinks.postgres.settings import TABLE_NAME_BYTES_MAX, PostgresSettings
+from tidegate_sinks.postgres.tables.creation import switch_layout
 from tidegate_sinks.postgres.tables.definitions import VIEWS
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.upkeep import Upkeep
@@ -327,8 +338,8 @@ async def test_the_switch_waits_for_the_batch_of_a_sink(dsn):
     async with opened(dsn) as target:
         writing = asyncio.create_task(target.write(batch_of([reading(3, 3, 1000 * START_S + 3)])))
         await asyncio.to_thread(wait_for_session, dsn, "wait_event = 'PgSleep'")
-        async with await psycopg.AsyncConnection.connect(dsn, cursor_factory=psycopg.AsyncRawCursor) as connection:
-            assert await Schema("readings").switch(connection, is_packed=True) is None
+        async with connected(dsn) as connection, connection.transaction():
+            assert await switch_layout(connection, is_packed=True) is None
         await writing
     assert (query(dsn, IS_VIEW), row_count(dsn, "readings_values")) == ([(True,)], 4)
 

@@ -257,6 +257,18 @@ async def test_an_erase_leaves_the_figures_of_the_remaining_readings(dsn):
     assert row_count(dsn, "readings_increases") == 1
 
 
+async def test_an_erase_of_hours_that_are_not_closed_yet_leaves_none_of_their_figures(dsn):
+    async with opened(dsn) as target:
+        await Feed(target, COUNTER).write([(1800 * n, M + n) for n in range(10)])
+    await count(dsn)
+    settings = PostgresSettings(core=["127.0.0.1:1"], dsn=dsn)
+    scope = Scope("plant-7", None, *(datetime.fromisoformat(since(one)) for one in (HOUR_S, 4 * HOUR_S)))
+    await erase(settings, scope, await preview(settings, scope), lambda *_: None)
+    assert query(dsn, HOURLY) == [(0, 1), (4, 8)]
+    assert query(dsn, DAILY) == [(0, 9)]
+    assert row_count(dsn, "readings_increases") == 2
+
+
 async def test_retention_waits_for_the_counting_and_ends_the_figures_with_the_summaries(dsn, monkeypatch):
     async def fail(*_, **__):
         raise psycopg.errors.DiskFull

@@ -16,7 +16,7 @@ from tidegate_sinks.postgres.retention import rows
 from tidegate_sinks.postgres.retention.compaction import Compaction
 from tidegate_sinks.postgres.retention.expiry import Expiry
 from tidegate_sinks.postgres.retention.expiry_plan import SummaryPlan
-from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_sinks.postgres.tables.creation import are_current
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres")]
 
@@ -41,12 +41,11 @@ async def store(dsn, ages_days, **settings):
 
 
 async def run(dsn, *steps):
-    schema = Schema("readings")
     async with connected(dsn) as connection:
         async with transaction(connection):
-            assert await schema.is_current(connection)
+            assert await are_current(connection)
         for step in steps:
-            await step(connection, schema)
+            await step(connection)
 
 
 async def expire(dsn, relation, *, drops=True, deletes=True):
@@ -183,8 +182,8 @@ async def test_no_row_moves_while_anything_would_see_that_even_if_it_is_added_me
     async def moves_rows(kind=Compaction):
         places = "SELECT ctid FROM readings ORDER BY sequence"
         before = query(dsn, places)
-        compaction = partial(kind, relation="events", disk=DiskWatch(), has_retention=True)
-        await run(owner, lambda connection, schema: compaction(schema).compact(connection))
+        compaction = kind("events", disk=DiskWatch(), has_retention=True)
+        await run(owner, compaction.compact)
         return query(dsn, places) != before
 
     owner = owner_login(dsn)
@@ -211,8 +210,8 @@ async def test_no_row_moves_while_anything_would_see_that_even_if_it_is_added_me
     "held", ["SELECT count(*) FROM readings", "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE; SELECT 1"]
 )
 async def test_no_row_moves_and_no_index_is_built_while_a_transaction_stays_open(dsn, held):
-    def compact(connection, schema):
-        return Compaction(schema, "events", DiskWatch(), has_retention=True).compact(connection)
+    def compact(connection):
+        return Compaction("events", DiskWatch(), has_retention=True).compact(connection)
 
     files = "SELECT relname, relfilenode, pg_relation_size(oid) FROM pg_class WHERE relname ~ '^readings(_pkey.*)?$'"
     await store(dsn, [(5, 5)] * 6000)

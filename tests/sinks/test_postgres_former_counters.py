@@ -13,8 +13,8 @@ from tests.sinks.postgres_rig import keep_up, notices, opened
 from tests.support.commits import V0_6_0
 from tests.support.counters import M
 from tests.support.postgres import PASSWORD, query, row_count
+from tidegate_sinks.postgres.database import Connection
 from tidegate_sinks.postgres.tables.schema import Schema
-from tidegate_sinks.postgres.values import increases
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres")]
 
@@ -74,7 +74,7 @@ async def test_the_figures_of_expired_values_stay_also_if_the_upgrade_is_interru
     set_complete(dsn, 99 * DAY_S)
     before = [query(dsn, view) for view in VIEWS]
     assert (row_count(dsn, "readings_values"), len(before[0])) == (0, 600)
-    real = increases.fetch
+    real = Connection.fetch
 
     async def stop_in_second_page(connection, statement, *parameters):
         rows = await real(connection, statement, *parameters)
@@ -82,7 +82,7 @@ async def test_the_figures_of_expired_values_stay_also_if_the_upgrade_is_interru
             raise asyncio.CancelledError
         return rows
 
-    monkeypatch.setattr(increases, "fetch", stop_in_second_page)
+    monkeypatch.setattr(Connection, "fetch", stop_in_second_page)
     async with opened(dsn, **layout):
         with pytest.raises(asyncio.CancelledError):
             await keep_up(dsn, **layout)

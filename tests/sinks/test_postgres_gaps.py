@@ -22,7 +22,6 @@ from tidegate.watermarks.complete_times import CompleteTimes
 from tidegate_sinks.postgres.losses.core_losses import store_unknown_periods
 from tidegate_sinks.postgres.repair import accept_loss
 from tidegate_sinks.postgres.tables.marker import TableLostError
-from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.target import Batch, NothingAcceptedError, OffsetsRewoundError
 from tidegate_wire.kafka.offset_jumps import OffsetJump
 from tidegate_wire.uplink.status_report import StatusReport
@@ -124,7 +123,7 @@ async def test_a_site_that_returns_clears_the_gaps_of_all_restores_and_one_that_
     async def gaps(times):
         tracker = SimpleNamespace(unknown_periods=times.unknown_periods, lost_periods=lambda: times.lost_periods)
         async with await psycopg.AsyncConnection.connect(dsn, cursor_factory=psycopg.AsyncRawCursor) as connection:
-            await store_unknown_periods(connection, Schema("readings"), tracker, times.in_core(), ["events"])
+            await store_unknown_periods(connection, tracker, times.in_core(), ["events"])
         return dict(query(dsn, "SELECT edge, count(*) FROM readings_gaps WHERE cause = 'unknown' GROUP BY 1"))
 
     async with opened(dsn) as target:

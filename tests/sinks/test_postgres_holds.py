@@ -174,7 +174,7 @@ async def report(dsn, *starts):
         streams = [StreamStatus(name=name, stored=1, freed=1, **figures) for name in ("events", "unread")]
         deadbands.note(StatusReport(edge="plant-7", online=True, started_ms=time_ms(hour), streams=tuple(streams)))
     async with connected(dsn) as connection, transaction(connection):
-        await deadbands.store(connection, Schema("readings"), ["events"], set())
+        await deadbands.store(connection, ["events"], set())
 
 
 async def test_a_backlog_holds_as_the_deadband_under_which_it_was_received(dsn):

@@ -92,7 +92,7 @@ async def test_released_series_continue_and_mixed_history_is_given_to_no_source(
     query(released, "UPDATE readings_findings SET noticed_time = now() - interval '1 year'")
     assert query(released, PROBLEMS) == [("hub", "mixed", 1, True), ("hub", "shared", 1, False)]
     async with connected(released) as connection, transaction(connection):
-        await clear_problems(connection, Schema("readings"), [("plant-7", "hub")], of_history=True)
+        await clear_problems(connection, [("plant-7", "hub")], of_history=True)
     assert await notices(released) == []
 
 

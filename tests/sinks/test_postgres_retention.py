@@ -125,7 +125,7 @@ async def test_a_run_without_the_option_does_not_take_a_running_sinks_retention_
     async with opened(dsn, values_retention_days=36) as running, connected(dsn) as connection:
         await running.write(batch_of(history()))
         await run_sink(dsn)
-        await running.retention.review(connection, Schema("readings"))
+        await running.retention.review(connection)
         assert (running.retention.days()["values"], running.notices()) == (36, [])
     assert (await run_sink(dsn, values_retention_days=36), counts(dsn)) == ({}, [7, 3, 7])
 

@@ -24,7 +24,6 @@ from tidegate import StreamPartition
 from tidegate_sinks.postgres.database import transaction
 from tidegate_sinks.postgres.erasing.ledger import Ledger
 from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.value_rows import digest
 from tidegate_sinks.postgres.values import problems
 from tidegate_sinks.postgres.values.value_writer import ValueWriter
@@ -89,7 +88,7 @@ async def test_a_second_source_renames_no_series_and_shares_none(dsn, is_one_bat
 
 
 async def test_what_a_writer_remembers_from_a_rollback_does_not_mislabel_a_value(dsn):
-    writer = ValueWriter(schema := Schema("readings"), PostgresSettings(core=["127.0.0.1:1"], dsn=dsn), Ledger(schema))
+    writer = ValueWriter(PostgresSettings(core=["127.0.0.1:1"], dsn=dsn), Ledger())
     async with opened(dsn) as target, connected(dsn) as connection:
         async with transaction(connection, rolls_back=True):
             await writer.write(connection, [energy(0, 1, "Wh")], expects_duplicates=False)
@@ -142,7 +141,7 @@ async def test_a_problem_counts_each_event_once_and_ends_with_its_cause(dsn, mon
         assert query(dsn, PROBLEMS) == [("a", "mapping", 2, True), ("b", "mapping", 1, True), ("c", "mapping", 1, True)]
         query(dsn, "UPDATE readings_findings SET noticed_time = now() - interval '25 hours' WHERE topic = 'b'")
         async with connected(dsn) as connection, transaction(connection):
-            await problems.clear_problems(connection, Schema("readings"), [("plant-7", "c")])
+            await problems.clear_problems(connection, [("plant-7", "c")])
         assert [one.topic for one in await notices(dsn)] == ["a"]
         monkeypatch.setattr(problems, "EDGE_PROBLEMS_MAX", 3)
         await target.write(batch_of([message(5 + n, [0] * 5000, topic=f"wave/{n}") for n in range(5)]))

@@ -8,7 +8,7 @@ import asyncio
 import os
 import re
 import socket
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Any, Final
 
@@ -19,12 +19,12 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from psycopg.pq import TransactionStatus
 
 from tidegate.errors import ConfigError, RefusedError
-from tidegate_sinks.postgres.rows import EncodedArray
+from tidegate_sinks.postgres.rows import EncodedArray, as_lists
 from tidegate_sinks.postgres.settings import PostgresSettings
+from tidegate_sinks.postgres.tables.layouts import IS_PACKED
+from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.settings import read_secret
 from tidegate_sinks.target import TargetUnavailableError
-
-type Connection = psycopg.AsyncConnection[tuple[Any, ...]]
 
 _DEFAULTS: Final = {
     "application_name": "tidegate-sink",
@@ -99,10 +99,38 @@ def _hint_for_outage(error: psycopg.Error) -> str:
     return "check that PostgreSQL is running"
 
 
+class Connection(psycopg.AsyncConnection[tuple[Any, ...]]):
+    """A connection to the sink's tables. A **template** is SQL in which `Schema.statement` fills in their names."""
+
+    schema: Schema
+
+    async def run(self, template: str, *parameters: object) -> int:
+        """Run a statement, and return the number of rows that it has changed."""
+        return (await self.execute(self.schema.statement(template), parameters)).rowcount
+
+    async def fetch(self, template: str, *parameters: object) -> list[tuple[Any, ...]]:
+        """Run a statement, and return its rows."""
+        return await (await self.execute(self.schema.statement(template), parameters)).fetchall()
+
+    async def send_rows(self, template: str, rows: Iterable[Sequence[object]], *more: object) -> list[tuple[Any, ...]]:
+        """Run a statement that takes an array for each column, and return its result. Without rows, nothing runs."""
+        if not (columns := as_lists(rows)):
+            return []
+        cursor = await self.execute(self.schema.statement(template), [*columns, *more])
+        return [] if cursor.description is None else await cursor.fetchall()
+
+    async def notice_layout(self) -> None:
+        """Follow a switch of the layout. None happens while the caller's transaction holds the lock on the series."""
+        ((is_packed,),) = await self.fetch(f"SELECT {IS_PACKED}")
+        if is_packed != self.schema.is_packed:
+            self.schema.use_layout(is_packed)
+
+
 class Database:
     """One connection. Its statements run inside `transaction`, and use PostgreSQL's own placeholders: $1, $2."""
 
     def __init__(self, settings: PostgresSettings) -> None:
+        self.schema = Schema(settings.table)
         self._fields = _DEFAULTS | {name: str(value) for name, value in conninfo_to_dict(settings.dsn).items()}
         self._password_file = settings.dsn_password_file
         self._connection: Connection | None = None
@@ -152,7 +180,7 @@ class Database:
         password = {"password": read_secret(self._password_file)} if self._password_file else {}
         conninfo = make_conninfo(**self._fields | password | {"client_encoding": "UTF8"})
         try:
-            connection = await psycopg.AsyncConnection.connect(
+            connection = await Connection.connect(
                 conninfo, autocommit=True, prepare_threshold=None, cursor_factory=psycopg.AsyncRawCursor
             )
         except psycopg.ProgrammingError as error:
@@ -166,6 +194,7 @@ class Database:
             raise TargetUnavailableError(
                 reason_of(error), hint="check --dsn, and that PostgreSQL is running"
             ) from error
+        connection.schema = self.schema
         connection.adapters.register_dumper(EncodedArray, _ArrayDumper)
         await connection.set_isolation_level(psycopg.IsolationLevel.READ_COMMITTED)
         return connection

@@ -2,9 +2,8 @@
 
 from typing import Final
 
-from tidegate_sinks.postgres.database import Database, fetch, transaction
+from tidegate_sinks.postgres.database import connected, transaction
 from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_sinks.postgres.tables.schema import Schema
 
 _READ: Final = "SELECT copies_all_streams FROM {state}"
 _MARK_IF_NEW: Final = """
@@ -21,11 +20,7 @@ async def copies_all_streams(settings: PostgresSettings) -> bool:
     Raises:
         TidegateError: the database does not answer, or refuses the sink.
     """
-    database, schema = Database(settings), Schema(settings.table)
-    try:
-        async with database.connection() as connection, transaction(connection):
-            if await fetch(connection, schema.statement(_READ)) == [(False,)]:
-                await connection.execute(schema.statement(_MARK_IF_NEW))
-            return await fetch(connection, schema.statement(_READ)) == [(True,)]
-    finally:
-        await database.close()
+    async with connected(settings) as connection, transaction(connection):
+        if await connection.fetch(_READ) == [(False,)]:
+            await connection.run(_MARK_IF_NEW)
+        return await connection.fetch(_READ) == [(True,)]

@@ -11,9 +11,8 @@ from typing import Final
 
 from tidegate.errors import RefusedError, TidegateError
 from tidegate_runtime.tasks import spawn
-from tidegate_sinks.postgres.database import Connection, Database, fetch, transaction
+from tidegate_sinks.postgres.database import Connection, Database, transaction
 from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.target import Counts
 
 _RENEW_INTERVAL_S: Final = 30.0
@@ -53,7 +52,6 @@ class Lease:
         self._command = command
         self._name = f"{command} {secrets.token_hex(8)}"
         self._database = Database(settings)
-        self._statement = Schema(settings.table).statement
 
     @asynccontextmanager
     async def held(self) -> AsyncIterator[None]:
@@ -78,7 +76,7 @@ class Lease:
         Raises:
             RefusedError: another command has taken over.
         """
-        if not (rows := await fetch(connection, self._statement(_CHECK), self._name)):
+        if not (rows := await connection.fetch(_CHECK, self._name)):
             raise RefusedError(
                 f"this {self._command} has stopped, because another one has started on the same table",
                 hint="if the other one does not cover the same events, run this one again after it",
@@ -93,4 +91,4 @@ class Lease:
 
     async def _run(self, template: str) -> None:
         async with self._database.connection() as connection, transaction(connection):
-            await connection.execute(self._statement(template), [self._name])
+            await connection.run(template, self._name)

@@ -2,13 +2,12 @@
 
 from typing import Final
 
-from tidegate_sinks.postgres.database import Connection, fetch, transaction
+from tidegate_sinks.postgres.database import Connection, transaction
 from tidegate_sinks.postgres.losses.completeness import withdraw_times
 from tidegate_sinks.postgres.tables.hourly import LOCK_HOURS, store_summaries
 from tidegate_sinks.postgres.tables.locks import UPKEEP_LOCK
-from tidegate_sinks.postgres.tables.marker import CHOOSE_ANOTHER, Marker
+from tidegate_sinks.postgres.tables.marker import CHOOSE_ANOTHER, is_table_lost
 from tidegate_sinks.postgres.tables.packs import if_packed
-from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.turns import series_pages
 from tidegate_sinks.postgres.upkeep import RESTART_SCAN
 from tidegate_sinks.target import Source
@@ -41,34 +40,34 @@ Offsets = dict[tuple[Source, int], int]
 """The next offset of each partition."""
 
 
-async def read_offsets(connection: Connection, schema: Schema) -> Offsets:
+async def read_offsets(connection: Connection) -> Offsets:
     """How far the sinks have read."""
     async with transaction(connection):
-        return {(Source(*row[:3]), row[3]): row[4] for row in await fetch(connection, schema.statement(READ_OFFSETS))}
+        return {(Source(*row[:3]), row[3]): row[4] for row in await connection.fetch(READ_OFFSETS)}
 
 
-async def rewind(connection: Connection, schema: Schema) -> None:
+async def rewind(connection: Connection) -> None:
     """Make every sink of the table read its streams from the start. No row is deleted."""
-    async for page in series_pages(connection, schema):  # in case the summaries were emptied, and the values were not
+    async for page in series_pages(connection):  # in case the summaries were emptied, and the values were not
         for series in page:
             async with transaction(connection):
-                await connection.execute(schema.statement(f"SELECT {LOCK_HOURS}"))
-                await connection.execute(schema.statement(_REBUILD_HOURS), [series])
+                await connection.run(f"SELECT {LOCK_HOURS}")
+                await connection.run(_REBUILD_HOURS, series)
     async with transaction(connection):
-        await connection.execute(schema.statement(f"SELECT pg_advisory_xact_lock({UPKEEP_LOCK})"))
-        await connection.execute(schema.statement("SELECT FROM {offsets} ORDER BY stream, partition FOR UPDATE"))
-        was_deleted = await fetch(connection, schema.statement("SELECT 1 FROM {losses} WHERE cause = 'deleted'"))
-        is_lost = was_deleted or await Marker(schema).is_lost(connection)
-        await withdraw_times(connection, schema)
+        await connection.run(f"SELECT pg_advisory_xact_lock({UPKEEP_LOCK})")
+        await connection.run("SELECT FROM {offsets} ORDER BY stream, partition FOR UPDATE")
+        was_deleted = await connection.fetch("SELECT 1 FROM {losses} WHERE cause = 'deleted'")
+        is_lost = was_deleted or await is_table_lost(connection)
+        await withdraw_times(connection)
         remembering = _FORGET_GAPS if is_lost else _REMEMBER_OFFSETS
         for template in (remembering, "UPDATE {offsets} SET next_offset = 0", CHOOSE_ANOTHER, RESTART_SCAN):
-            await connection.execute(schema.statement(template))
+            await connection.run(template)
 
 
-async def accept_loss(connection: Connection, schema: Schema) -> bool:
+async def accept_loss(connection: Connection) -> bool:
     """If the table has lost its rows, record that as a gap, so that the sink continues. Return whether it had."""
     async with transaction(connection):
-        if is_lost := await Marker(schema).is_lost(connection):
-            await connection.execute(schema.statement(_RECORD_DELETION))
-            await connection.execute(schema.statement(CHOOSE_ANOTHER))
+        if is_lost := await is_table_lost(connection):
+            await connection.run(_RECORD_DELETION)
+            await connection.run(CHOOSE_ANOTHER)
     return is_lost

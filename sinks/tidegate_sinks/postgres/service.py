@@ -22,7 +22,6 @@ from tidegate_sinks.postgres.remapping.remap_scans import Selection
 from tidegate_sinks.postgres.repair import Offsets, accept_loss, read_offsets, rewind
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.storage import PostgresStorage
-from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.upkeep import Upkeep
 from tidegate_sinks.postgres.writing.target import PostgresTarget
 from tidegate_sinks.runner import Runner
@@ -50,7 +49,7 @@ async def reload(settings: PostgresSettings, *, accepts_loss: bool) -> Counts:
     note_write(Write.NOT_REPEATED)
     target, lease = PostgresTarget(settings, reconcile), Lease(settings, "reload")
 
-    async def read_counts(connection: Connection, _: Schema) -> Counts:
+    async def read_counts(connection: Connection) -> Counts:
         async with transaction(connection):
             return await lease.check(connection)
 

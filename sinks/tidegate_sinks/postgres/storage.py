@@ -16,10 +16,9 @@ from tidegate.errors import ConfigError, RefusedError
 from tidegate_runtime.disks.rates import DAY_MS
 from tidegate_runtime.disks.room import disk_of
 from tidegate_runtime.disks.usage import UNLIMITED, StoreUsage
-from tidegate_sinks.postgres.database import Connection, Database, fetch, transaction
+from tidegate_sinks.postgres.database import Connection, Database, transaction
 from tidegate_sinks.postgres.retention.guard import Days, wanted_days
 from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_sinks.postgres.tables.schema import Schema
 
 DEBIAN_CLUSTERS: Final = Path("/etc/postgresql")
 """Every user may read a cluster's settings there, in the folder that its `cluster_name` names."""
@@ -119,7 +118,6 @@ class PostgresStorage:
         self._read_events = read_events
         self._growth = CompactGrowth(unpacks=settings.compact_history is False)
         self._database = Database(settings)
-        self._schema = Schema(settings.table)
 
     async def aclose(self) -> None:
         """Release the connection."""
@@ -142,7 +140,7 @@ class PostgresStorage:
     async def _ask_server(self) -> Path | None:
         try:
             async with self._database.connection() as connection, transaction(connection):
-                ((address, port, cluster, folder),) = await fetch(connection, self._schema.statement(_LOCATION))
+                ((address, port, cluster, folder),) = await connection.fetch(_LOCATION)
                 if not _is_local(connection, address, port):
                     return None
         except RefusedError:  # a hosted database may hide these functions
@@ -153,22 +151,22 @@ class PostgresStorage:
 
     async def measure(self) -> Sequence[StoreUsage]:
         """See `Storage`."""
-        schema, stores = self._schema, []
+        stores = []
         async with self._database.connection() as connection, transaction(connection):
-            await schema.notice_layout(connection)
+            await connection.notice_layout()
             for name, days in self._retention_days().items():
                 tables = await self._tables(connection, *_RELATIONS[name])
                 store = StoreUsage(name, tables.size_bytes, UNLIMITED if days is None else round(days * DAY_MS))
                 stores.append(await self._with_layout(connection, store, tables) if name == "values" else store)
-            (wal,) = await fetch(connection, schema.statement(_WAL))
+            (wal,) = await connection.fetch(_WAL)
         return [*stores, StoreUsage("wal", *wal)]
 
     async def _tables(self, connection: Connection, *relations: str) -> Tables:
-        (found,) = await fetch(connection, self._schema.statement(_SIZE), [*map(self._schema.quoted, relations)])
+        (found,) = await connection.fetch(_SIZE, [*map(connection.schema.quoted, relations)])
         return Tables(*found)
 
     async def _with_layout(self, connection: Connection, values: StoreUsage, rows: Tables) -> StoreUsage:
-        if not self._schema.is_packed:
+        if not connection.schema.is_packed:
             return values._replace(can_compact=not self._settings.compact_history)
         packs = await self._tables(connection, "packed")
         grown_bytes, events = self._growth.add(time.monotonic(), self._read_events(), rows, packs)

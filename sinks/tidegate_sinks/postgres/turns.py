@@ -4,10 +4,9 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Final
 
-from tidegate_sinks.postgres.database import Connection, fetch, transaction
+from tidegate_sinks.postgres.database import Connection, transaction
 from tidegate_sinks.postgres.tables.hourly import AS_UPKEEP
 from tidegate_sinks.postgres.tables.locks import SERIES_LOCK, UPKEEP_LOCK
-from tidegate_sinks.postgres.tables.schema import Schema
 
 PAGE_SERIES: Final = 100
 TAKE_ALL_TURNS: Final = f"""
@@ -19,19 +18,19 @@ _NEXT_SERIES: Final = "SELECT id FROM {series} WHERE id > $1::bigint ORDER BY 1 
 
 
 @asynccontextmanager
-async def turn(connection: Connection, schema: Schema, *, is_long: bool = False) -> AsyncIterator[None]:
+async def turn(connection: Connection, *, is_long: bool = False) -> AsyncIterator[None]:
     """A transaction that no other sink's upkeep overlaps. Whoever queues after it for a lock waits only briefly."""
     async with transaction(connection, is_long=is_long):
-        await connection.execute(schema.statement(f"SELECT pg_advisory_xact_lock({UPKEEP_LOCK})"))
+        await connection.run(f"SELECT pg_advisory_xact_lock({UPKEEP_LOCK})")
         await connection.execute(f"SET LOCAL lock_timeout = '2s'; {AS_UPKEEP}")
         yield
 
 
-async def series_pages(connection: Connection, schema: Schema) -> AsyncIterator[list[int]]:
+async def series_pages(connection: Connection) -> AsyncIterator[list[int]]:
     """Yield the ids of all series, a few at a time, outside any transaction."""
     page = [-1]
     while page:
         async with transaction(connection):
-            page = [row[0] for row in await fetch(connection, schema.statement(_NEXT_SERIES), page[-1], PAGE_SERIES)]
+            page = [row[0] for row in await connection.fetch(_NEXT_SERIES, page[-1], PAGE_SERIES)]
         if page:
             yield page

@@ -15,7 +15,7 @@ import structlog
 from tidegate.errors import RefusedError, TidegateError
 from tidegate.mapping_store import read_mappings
 from tidegate_sinks.disk_watch import DiskWatch
-from tidegate_sinks.postgres.database import Connection, Database, fetch, transaction
+from tidegate_sinks.postgres.database import Connection, Database, transaction
 from tidegate_sinks.postgres.erasing.ledger import Ledger
 from tidegate_sinks.postgres.partitions.partitioner import Partitioner, retention_days_of
 from tidegate_sinks.postgres.retention.compaction import Compaction
@@ -23,6 +23,7 @@ from tidegate_sinks.postgres.retention.enforcement import Retention
 from tidegate_sinks.postgres.retention.rows import IS_BEHIND
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.stored_event import STORED_COLUMNS, StoredEvent
+from tidegate_sinks.postgres.tables.creation import are_current
 from tidegate_sinks.postgres.tables.definitions import (
     HAS_PUBLIC_FUNCTION,
     RESTRICT_FUNCTIONS,
@@ -30,8 +31,8 @@ from tidegate_sinks.postgres.tables.definitions import (
     TRIGGER_NAME,
     VIEWS,
 )
-from tidegate_sinks.postgres.tables.marker import Marker
-from tidegate_sinks.postgres.tables.schema import SET_REPLICA_IDENTITIES, Schema
+from tidegate_sinks.postgres.tables.marker import add_state
+from tidegate_sinks.postgres.tables.schema import SET_REPLICA_IDENTITIES
 from tidegate_sinks.postgres.turns import turn
 from tidegate_sinks.postgres.values.deferral import defer_withheld
 from tidegate_sinks.postgres.values.earlier_values import DELETE_OLD_MAPPINGS
@@ -117,11 +118,9 @@ class Upkeep:
         """The pending events up to here still lacked their mappings when they were last tried."""
         self._settings = settings
         self._database = Database(settings)
-        self._schema = Schema(settings.table)
-        self._statement = self._schema.statement
-        self._ledger = Ledger(self._schema)
-        self._values = ValueWriter(self._schema, settings, self._ledger)
-        self._partitioner = Partitioner(self._schema, settings)
+        self._ledger = Ledger()
+        self._values = ValueWriter(settings, self._ledger)
+        self._partitioner = Partitioner(settings)
         days = retention_days_of(settings)
         self._retention = retention or Retention(settings)
         self._packing = packing or Packing(settings.compact_history)
@@ -129,11 +128,9 @@ class Upkeep:
         self._expiring = {name for name, limit in days.items() if limit}
         days |= {"times": days["events"], "packed": days["values"]}
         days |= dict.fromkeys(("hours", "spans", "marks", "increases"), settings.hourly_retention_days)
-        self._compactions = {
-            name: Compaction(self._schema, name, self._disk, has_retention=bool(days[name])) for name in days
-        }
+        self._compactions = {name: Compaction(name, self._disk, has_retention=bool(days[name])) for name in days}
         # Packing empties the table of values each hour. Only after a conversion or a backlog is that worth shrinking.
-        self._emptied = Compaction(self._schema, "values", self._disk, has_retention=True)
+        self._emptied = Compaction("values", self._disk, has_retention=True)
         self._logged_reasons: dict[str, str] = {}
         self._copied_gaps: str | None = None
 
@@ -168,8 +165,8 @@ class Upkeep:
         await self._count(counting_s)
         for name in retention_days_of(self._settings):
             await self._attempt(partial(self._partitioner.maintain, relation=name), f"partition_{name}")
-        await self._retention.apply(self._attempt, self._schema)
-        await self._attempt(partial(self._packing.apply, schema=self._schema, disk=self._disk), "pack")
+        await self._retention.apply(self._attempt)
+        await self._attempt(partial(self._packing.apply, disk=self._disk), "pack")
         for name, compaction in self._compactions_now().items():
             if summarizes or name in self._expiring:
                 await self._attempt(compaction.compact, f"compact_{name}")
@@ -177,10 +174,10 @@ class Upkeep:
 
     def _compactions_now(self) -> dict[str, Compaction]:
         """Return those of the tables that exist."""
-        schema = self._schema
-        exists = {"packed": schema.is_packed, "values": not self._packing.is_unfinished}
+        is_packed = self._database.schema.is_packed
+        exists = {"packed": is_packed, "values": not self._packing.is_unfinished}
         self._emptied.rest_s = 0 if self._packing.lacks_room else _SHRINK_INTERVAL_S
-        compactions = self._compactions | ({"values": self._emptied} if schema.is_packed else {})
+        compactions = self._compactions | ({"values": self._emptied} if is_packed else {})
         return {name: one for name, one in compactions.items() if exists.get(name, True)}
 
     async def aclose(self) -> None:
@@ -193,7 +190,7 @@ class Upkeep:
         try:
             async with self._database.connection() as connection:
                 async with transaction(connection):
-                    has_begun = await self._schema.is_current(connection)
+                    has_begun = await are_current(connection)
                 if has_begun:
                     await step(connection)
         except TidegateError as error:
@@ -209,17 +206,17 @@ class Upkeep:
     async def _add_trigger(self, connection: Connection) -> None:
         """The trigger reports every later row, and the scan finds every earlier one."""
         async with transaction(connection):
-            await Marker(self._schema).initialize(connection, is_table_new=False)
-        async with turn(connection, self._schema):
-            if not await fetch(connection, self._statement(_HAS_TRIGGER), TRIGGER_NAME):
-                await connection.execute(self._statement(TRIGGER))
-                await connection.execute(self._statement(RESTART_SCAN))
+            await add_state(connection, is_table_new=False)
+        async with turn(connection):
+            if not await connection.fetch(_HAS_TRIGGER, TRIGGER_NAME):
+                await connection.run(TRIGGER)
+                await connection.run(RESTART_SCAN)
 
     async def _restrict_functions(self, connection: Connection) -> None:
         """PUBLIC may execute the functions that an earlier version has created, and those of a dump without grants."""
-        async with turn(connection, self._schema):
-            await connection.execute(self._statement(RESTRICT_FUNCTIONS))
-            if await fetch(connection, self._statement(HAS_PUBLIC_FUNCTION)):
+        async with turn(connection):
+            await connection.run(RESTRICT_FUNCTIONS)
+            if await connection.fetch(HAS_PUBLIC_FUNCTION):
                 raise RefusedError(
                     "every role may execute the sink's functions, and only their owner can change that",
                     hint="have the owner run the SQL that `tidegate sink postgres schema --writer ROLE` prints",
@@ -227,24 +224,22 @@ class Upkeep:
 
     async def _replace_views(self, connection: Connection) -> None:
         """An earlier view stays until the values are complete. Replacing it keeps its grants and the views on it."""
-        quoted = self._schema.quoted
+        quoted = connection.schema.quoted
         for view, (table, column) in _VIEW_SIGNS.items():
-            async with turn(connection, self._schema):
-                is_current = await fetch(
-                    connection, self._statement(_IS_VIEW_CURRENT), quoted(view), quoted(table), column
-                )
-                if not is_current and not await fetch(connection, self._statement(_READ_SCAN)):
-                    await connection.execute(self._schema.keeping_rights([VIEWS[view]]))
+            async with turn(connection):
+                is_current = await connection.fetch(_IS_VIEW_CURRENT, quoted(view), quoted(table), column)
+                if not is_current and not await connection.fetch(_READ_SCAN):
+                    await connection.execute(connection.schema.keeping_rights([VIEWS[view]]))
                     _log.info("sink_view_replaced", view=quoted(view))
 
     async def _set_replica_identities(self, connection: Connection) -> None:
-        async with turn(connection, self._schema):
-            await connection.execute(self._statement(SET_REPLICA_IDENTITIES))
+        async with turn(connection):
+            await connection.run(SET_REPLICA_IDENTITIES)
 
     async def _add_values(self, connection: Connection) -> None:
         """Add the values of the rows that were stored without them."""
         async with transaction(connection):
-            if not await fetch(connection, self._statement(IS_BEHIND)):
+            if not await connection.fetch(IS_BEHIND):
                 return
         logged_s = 0.0
         while reached := await self._scan_page(connection):
@@ -256,20 +251,20 @@ class Upkeep:
 
     async def _follow_gaps(self, connection: Connection) -> None:
         """Copy the gaps if they have changed."""
-        async with turn(connection, self._schema):
-            ((gaps,),) = await fetch(connection, self._statement(DESCRIBE_GAPS))
+        async with turn(connection):
+            ((gaps,),) = await connection.fetch(DESCRIBE_GAPS)
             if gaps != self._copied_gaps:
-                await copy_gaps(connection, self._schema)
+                await copy_gaps(connection)
         self._copied_gaps = gaps
 
     async def _summarize(self, connection: Connection) -> None:
         self._copied_gaps = None
         await self._follow_gaps(connection)
-        async for _ in close_hours(connection, self._schema):
+        async for _ in close_hours(connection):
             await self._follow_gaps(connection)
 
     async def _count(self, duration_s: float) -> None:
-        await self._attempt(partial(count_queued, schema=self._schema, duration_s=duration_s), "count")
+        await self._attempt(partial(count_queued, duration_s=duration_s), "count")
 
     async def _refresh_mappings(self) -> None:
         """Call this outside any transaction. If the core does not answer, no event is read without its mapping."""
@@ -281,28 +276,28 @@ class Upkeep:
 
     async def _scan_page(self, connection: Connection) -> str | None:
         await self._refresh_mappings()
-        async with turn(connection, self._schema):
-            if not (position := await fetch(connection, self._statement(_READ_SCAN))):
+        async with turn(connection):
+            if not (position := await connection.fetch(_READ_SCAN)):
                 return None
             rows, _ = await self._write_page(connection, _SCANNED_PAGE, *position[0])
             is_last = len(rows) < PAGE_EVENTS and sum(len(row[3]) for row in rows) < _PAGE_BYTES
             reached, last_id = (None, "") if is_last else (rows[-1][-1], rows[-1][0])
-            await connection.execute(self._statement(_STORE_SCAN), [reached, last_id])
+            await connection.run(_STORE_SCAN, reached, last_id)
         if is_last:
             _log.info("sink_values_added")
         return reached
 
     async def _take_pending(self, connection: Connection) -> bool:
         await self._refresh_mappings()
-        async with turn(connection, self._schema):
-            if not await fetch(connection, self._statement("SELECT 1 FROM {pending} LIMIT 1")):
+        async with turn(connection):
+            if not await connection.fetch("SELECT 1 FROM {pending} LIMIT 1"):
                 return False
             rows, done = await self._write_page(connection, _PENDING_PAGE, *self._pending_after)
             if rows:
                 keys = [[row[at] for row in rows if row[0] in done] for at in (-1, 0)]
-                await connection.execute(self._statement(_DEQUEUE), keys)
+                await connection.run(_DEQUEUE, *keys)
             elif self._pending_after == _START:
-                await connection.execute(self._statement(_DEQUEUE_DELETED))
+                await connection.run(_DEQUEUE_DELETED)
         if any(row[0] not in done for row in rows):
             self._pending_after = rows[-1][-1], rows[-1][0]
         return bool(rows)
@@ -311,10 +306,10 @@ class Upkeep:
         self, connection: Connection, template: str, *position: str
     ) -> tuple[list[tuple[Any, ...]], set[str]]:
         """Return the rows of a page, and the ids of those that now have their values."""
-        rows = await fetch(connection, self._statement(template), PAGE_EVENTS, *position)
+        rows = await connection.fetch(template, PAGE_EVENTS, *position)
         await connection.execute("SET LOCAL lock_timeout = '30s'")  # a writer may hold an hour
         await self._ledger.refresh(connection)
-        events = await defer_withheld(connection, self._schema, list(self._readable(rows)))
+        events = await defer_withheld(connection, list(self._readable(rows)))
         await self._values.write(connection, events, expects_duplicates=True)
         return rows, {event.id for event in events}
 
@@ -334,13 +329,13 @@ class Upkeep:
     async def _settle_doubts(self, connection: Connection, *, only_open: bool = False) -> None:
         """A mapping also settles the doubt about a topic that sends nothing."""
         async with transaction(connection):
-            if not await fetch(connection, self._statement(HAS_MIXES), only_open):
+            if not await connection.fetch(HAS_MIXES, only_open):
                 return
         await self._refresh_mappings()
-        async with turn(connection, self._schema):
-            await settle_mixes(connection, self._schema, self._mappings)
+        async with turn(connection):
+            await settle_mixes(connection, self._mappings)
 
     async def _review_problems(self, connection: Connection) -> None:
-        async with turn(connection, self._schema):
-            await expire_problems(connection, self._schema, self._settings)
-            await connection.execute(self._statement(DELETE_OLD_MAPPINGS))
+        async with turn(connection):
+            await expire_problems(connection, self._settings)
+            await connection.run(DELETE_OLD_MAPPINGS)

@@ -4,12 +4,11 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
-from tidegate_sinks.postgres.database import Connection, fetch
+from tidegate_sinks.postgres.database import Connection
 from tidegate_sinks.postgres.erasing.erasure import Erasure, Mark, digest_of, fewest_marks
 from tidegate_sinks.postgres.erasing.scope import END, HAS_NAME, IN_PERIOD, IS_EVENT, START, Scope
 from tidegate_sinks.postgres.stored_event import in_ms
 from tidegate_sinks.postgres.tables.packs import ALL_COLUMNS, values_of
-from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.values import TIME_MS_MIN
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -51,13 +50,13 @@ _READ_FIRST_LATER: Final = f"""
 """
 
 
-async def describe(connection: Connection, schema: Schema, scope: Scope) -> Erasure:
+async def describe(connection: Connection, scope: Scope) -> Erasure:
     """Return the record of an erase that is about to begin."""
-    statement, (site, _, start, end) = schema.statement, scope.parameters
-    ((now_ms,),) = await fetch(connection, statement(_READ_NOW))
-    rows = await fetch(connection, statement(_READ_MARKS), site, now_ms, start, end)
-    rows += await fetch(connection, statement(_READ_SEEN), site)
-    senders = [] if scope.device is None else await fetch(connection, statement(_READ_SENDERS), *scope.parameters)
+    site, _, start, end = scope.parameters
+    ((now_ms,),) = await connection.fetch(_READ_NOW)
+    rows = await connection.fetch(_READ_MARKS, site, now_ms, start, end)
+    rows += await connection.fetch(_READ_SEEN, site)
+    senders = [] if scope.device is None else await connection.fetch(_READ_SENDERS, *scope.parameters)
     start_ms, end_ms = (None if time is None else _ms_from(time) for time in (scope.start, scope.end))
     return Erasure(
         site=digest_of(scope.site),
@@ -70,10 +69,10 @@ async def describe(connection: Connection, schema: Schema, scope: Scope) -> Eras
     )
 
 
-async def extended(connection: Connection, schema: Schema, scope: Scope, erasure: Erasure) -> Erasure:
+async def extended(connection: Connection, scope: Scope, erasure: Erasure) -> Erasure:
     """Return the record with the events that a sink has stored while the erase was deleting."""
-    ((now_ms,),) = await fetch(connection, schema.statement(_READ_NOW))
-    rows = await fetch(connection, schema.statement(_READ_SEEN), scope.parameters[0])
+    ((now_ms,),) = await connection.fetch(_READ_NOW)
+    rows = await connection.fetch(_READ_SEEN, scope.parameters[0])
     later = [Mark(*row) for row in rows if not erasure.covers(*row[:3])]
     # The events between the erase's start and these have left no mark of their own.
     reach = {mark.stream: mark.last_ms for mark in sorted(erasure.marks, key=lambda mark: mark.sequence)}
@@ -81,22 +80,21 @@ async def extended(connection: Connection, schema: Schema, scope: Scope, erasure
     return replace(erasure, marks=fewest_marks([*erasure.marks, *later], now_ms)) if later else erasure
 
 
-async def scope_of(connection: Connection, schema: Schema, erasure: Erasure) -> Scope | None:
+async def scope_of(connection: Connection, erasure: Erasure) -> Scope | None:
     """Return what an erasure selects in restored tables, or None if they don't have its site or device.
 
     A sink applies an erasure before it writes, so the tables usually have nothing that the site has received after the
     erase. If they do, the period ends before the first such reading.
     """
-    statement = schema.statement
-    sites = {digest_of(name): name for (name,) in await fetch(connection, statement(_READ_SITES))}
+    sites = {digest_of(name): name for (name,) in await connection.fetch(_READ_SITES)}
     if (site := sites.get(erasure.site)) is None:
         return None
-    devices = {digest_of(name): name for (name,) in await fetch(connection, statement(_READ_DEVICES), site)}
+    devices = {digest_of(name): name for (name,) in await connection.fetch(_READ_DEVICES, site)}
     if erasure.device is not None and erasure.device not in devices:
         return None
     scope = Scope(site, erasure.device and devices[erasure.device], _time(erasure.start_ms), _time(erasure.end_ms))
     ranges = [mark.first_ms for mark in erasure.marks], [mark.last_ms for mark in erasure.marks]
-    for (later_ms,) in await fetch(connection, statement(_READ_FIRST_LATER), *scope.parameters, *ranges):
+    for (later_ms,) in await connection.fetch(_READ_FIRST_LATER, *scope.parameters, *ranges):
         return replace(scope, end=_time(later_ms))
     return scope
 

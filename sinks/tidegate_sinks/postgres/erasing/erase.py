@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import structlog
 
-from tidegate_sinks.postgres.database import Connection, connected, fetch, transaction
+from tidegate_sinks.postgres.database import Connection, connected, transaction
 from tidegate_sinks.postgres.erasing.describing import describe, extended, scope_of
 from tidegate_sinks.postgres.erasing.erasure import Erasure, Erasures
 from tidegate_sinks.postgres.erasing.ledger import note_applied, read_pending, store_erasure
@@ -40,7 +40,6 @@ from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.counters import Extent
 from tidegate_sinks.postgres.tables.marker import CHOOSE_ANOTHER
 from tidegate_sinks.postgres.tables.packs import if_packed
-from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.turns import TAKE_ALL_TURNS
 from tidegate_sinks.postgres.values.changes import open_hours
 from tidegate_sinks.postgres.values.holds import END_HOLDS
@@ -165,22 +164,22 @@ class Erased:
 async def preview(settings: PostgresSettings, scope: Scope) -> Survey:
     """Count what `erase` would delete. Raises `TidegateError` if the database fails, or if `erase` would."""
     async with connected(settings) as connection:
-        return await survey(connection, Schema(settings.table), scope)
+        return await survey(connection, scope)
 
 
 async def erase(settings: PostgresSettings, scope: Scope, expected: Survey, show: Progress) -> Erased:
     """Delete the selected rows, and correct the summaries. Raises `TidegateError` if the database fails."""
-    schema, totals = Schema(settings.table), {"Erasing events": expected.events, "Erasing values": expected.values}
+    totals = {"Erasing events": expected.events, "Erasing values": expected.values}
     async with connected(settings) as connection:
-        eraser = _Eraser(connection, schema, scope, check_alone, lambda what, done: show(what, done, totals.get(what)))
+        eraser = _Eraser(connection, scope, check_alone, lambda what, done: show(what, done, totals.get(what)))
         async with transaction(connection, is_long=True):
-            await schema.notice_layout(connection)
-            erasure = await describe(connection, schema, scope)
+            await connection.notice_layout()
+            erasure = await describe(connection, scope)
         async with eraser.turn():
-            await store_erasure(connection, schema, erasure)
+            await store_erasure(connection, erasure)
         erased = await eraser.run()
         async with eraser.turn():
-            await store_erasure(connection, schema, erasure := await extended(connection, schema, scope, erasure))
+            await store_erasure(connection, erasure := await extended(connection, scope, erasure))
             await eraser.forget_name(erasure)
         return erased
 
@@ -188,25 +187,24 @@ async def erase(settings: PostgresSettings, scope: Scope, expected: Survey, show
 async def erase_again(settings: PostgresSettings, erasure: Erasure) -> None:
     """Delete the rows of a pending erasure from restored tables. Raises `TidegateError` if that fails."""
 
-    async def check_pending(connection: Connection, schema: Schema) -> None:
-        if erasure.key not in await read_pending(connection, schema):
+    async def check_pending(connection: Connection) -> None:
+        if erasure.key not in await read_pending(connection):
             raise _AppliedError
 
-    schema = Schema(settings.table)
     async with connected(settings) as connection:
         async with transaction(connection, is_long=True):
-            await check_upgraded(connection, schema)
-            if scope := await scope_of(connection, schema, erasure):
-                await check_erasable(connection, schema, scope)
+            await check_upgraded(connection)
+            if scope := await scope_of(connection, erasure):
+                await check_erasable(connection, scope)
         if scope:
-            eraser = _Eraser(connection, schema, scope, check_pending, lambda *_: None)
+            eraser = _Eraser(connection, scope, check_pending, lambda *_: None)
             with suppress(_AppliedError):
                 erased = await eraser.run()
                 async with eraser.turn():
                     await eraser.forget_name(erasure)
                 _log.info("sink_erased_again", events=erased.events, rejected=erased.rejected, values=erased.values)
         async with transaction(connection):
-            await note_applied(connection, schema, erasure)
+            await note_applied(connection, erasure)
 
 
 class _AppliedError(Exception):
@@ -217,14 +215,12 @@ class _Eraser:
     def __init__(
         self,
         connection: Connection,
-        schema: Schema,
         scope: Scope,
-        check: Callable[[Connection, Schema], Awaitable[None]],
+        check: Callable[[Connection], Awaitable[None]],
         show: Callable[[str, int], None],
     ) -> None:
         """`check` begins each transaction that changes rows, and may raise."""
         self._connection = connection
-        self._schema = schema
         self._scope = scope
         self._check = check
         self._show = show
@@ -234,47 +230,41 @@ class _Eraser:
         parameters = self._scope.parameters
         await self._delete_events()
         async with self.turn():
-            self._erased.rejected = await self._change(_DELETE_REJECTED, *parameters)
-            await copy_gaps(self._connection, self._schema)  # each rejected event was a gap
+            self._erased.rejected = await self._connection.run(_DELETE_REJECTED, *parameters)
+            await copy_gaps(self._connection)  # each rejected event was a gap
         await self._replace_last()
         async with transaction(self._connection):
-            fields = await series_by_field(self._connection, self._schema, self._scope)
+            fields = await series_by_field(self._connection, self._scope)
         for page in chunks(fields, _PAGE_FIELDS):
             ids = [one for field in page for one in field]
             await self._delete_partial_hours(ids)
             await self._delete_whole_hours(ids)
-        await count_queued(self._connection, self._schema)
+        await count_queued(self._connection)
         async with self.turn():
-            await self._change(_DELETE_PROBLEMS, *parameters)
+            await self._connection.run(_DELETE_PROBLEMS, *parameters)
         return self._erased
 
     async def forget_name(self, erasure: Erasure) -> None:
         """If the whole site is selected, delete the other rows with its name. The caller has a turn."""
         if self._scope.is_whole_site:
-            connection, schema, site = self._connection, self._schema, self._scope.parameters[0]
-            await forget_site(connection, schema, site)
-            await forget_last_events(connection, schema, Erasures([erasure]), [site])
-            await copy_gaps(connection, schema)
+            connection, site = self._connection, self._scope.parameters[0]
+            await forget_site(connection, site)
+            await forget_last_events(connection, Erasures([erasure]), [site])
+            await copy_gaps(connection)
 
     @asynccontextmanager
     async def turn(self) -> AsyncIterator[None]:
         """A transaction that no sink overlaps. It has no timeout, because one hour can have any number of values."""
         async with transaction(self._connection, is_long=True):
-            await self._connection.execute(self._schema.statement(TAKE_ALL_TURNS))
-            await self._schema.notice_layout(self._connection)
-            await self._check(self._connection, self._schema)
-            await check_not_lost(self._connection, self._schema)
+            await self._connection.run(TAKE_ALL_TURNS)
+            await self._connection.notice_layout()
+            await self._check(self._connection)
+            await check_not_lost(self._connection)
             yield
-
-    async def _fetch(self, template: str, *parameters: object) -> list[tuple[Any, ...]]:
-        return await fetch(self._connection, self._schema.statement(template), *parameters)
-
-    async def _change(self, template: str, *parameters: object) -> int:
-        return (await self._connection.execute(self._schema.statement(template), parameters)).rowcount
 
     async def _read(self, template: str, *more: object) -> list[tuple[Any, ...]]:
         async with transaction(self._connection):
-            return await self._fetch(template, *self._scope.parameters, *more)
+            return await self._connection.fetch(template, *self._scope.parameters, *more)
 
     async def _delete_events(self) -> None:
         position = [self._scope.parameters[2], ""]
@@ -282,8 +272,8 @@ class _Eraser:
             ((*end, has_selected),) = page
             if has_selected:
                 async with self.turn():
-                    ((count,),) = await self._fetch(_DELETE_EVENTS, *self._scope.parameters, *position, *end)
-                    await self._change(CHOOSE_ANOTHER)
+                    ((count,),) = await self._connection.fetch(_DELETE_EVENTS, *self._scope.parameters, *position, *end)
+                    await self._connection.run(CHOOSE_ANOTHER)
                 self._erased.events += count
             position = end
             self._show("Erasing events", self._erased.events)
@@ -297,38 +287,42 @@ class _Eraser:
             ((*end, has_successor),) = page
             if has_successor:
                 async with self.turn():
-                    await self._change(_REPLACE_LAST, *self._scope.parameters, *position, *end)
+                    await self._connection.run(_REPLACE_LAST, *self._scope.parameters, *position, *end)
             position = end
             self._show("Finding the newest remaining events", done := done + PAGE_EVENTS)
         async with self.turn():
-            await self._change(_DELETE_LAST, *self._scope.parameters)
+            await self._connection.run(_DELETE_LAST, *self._scope.parameters)
 
     async def _delete_partial_hours(self, ids: list[int]) -> None:
         async with self.turn():
-            await self._change(END_HOLDS, ids, self._scope.parameters[2])
-            rows = await self._fetch(PARTIAL_HOURS, *self._scope.parameters, ids)
-            await open_hours(self._connection, self._schema, [row[:2] for row in rows])
+            await self._connection.run(END_HOLDS, ids, self._scope.parameters[2])
+            rows = await self._connection.fetch(PARTIAL_HOURS, *self._scope.parameters, ids)
+            await open_hours(self._connection, [row[:2] for row in rows])
             for hour in {row[1] for row in rows}:
-                self._erased.values += await self._change(_DELETE_IN_HOUR, ids, *self._scope.parameters[2:], hour)
-            await rebuild_hours(self._connection, self._schema, [row[:2] for row in rows if not row[2]])
+                self._erased.values += await self._connection.run(
+                    _DELETE_IN_HOUR, ids, *self._scope.parameters[2:], hour
+                )
+            await rebuild_hours(self._connection, [row[:2] for row in rows if not row[2]])
             await self._delete_empty_series(ids)
 
     async def _delete_whole_hours(self, ids: list[int]) -> None:
         start, end = self._scope.parameters[2:]
         while start:
             async with self.turn():
-                ((page_end,),) = await self._fetch(_PAGE_END, ids, start, end, PAGE_ROWS)
-                await self._change(_QUEUE_COUNTERS, ids, start, page_end or end)
+                ((page_end,),) = await self._connection.fetch(_PAGE_END, ids, start, end, PAGE_ROWS)
+                await self._connection.run(_QUEUE_COUNTERS, ids, start, page_end or end)
                 for table, template in _DELETE_WHOLE_HOURS.items():
-                    if table != "packed" or self._schema.is_packed:
-                        self._erased.values += (await self._fetch(template, ids, start, page_end or end))[0][0]
+                    if table != "packed" or self._connection.schema.is_packed:
+                        self._erased.values += (await self._connection.fetch(template, ids, start, page_end or end))[0][
+                            0
+                        ]
                 await self._delete_empty_series(ids)
             start = page_end
             self._show("Erasing values", self._erased.values)
 
     async def _delete_empty_series(self, ids: list[int]) -> None:
         """A series that a row of the user's refers to stays."""
-        keys = await referring_keys(self._connection, self._schema, "series")
+        keys = await referring_keys(self._connection, "series")
         is_free = "".join(f" AND {key.is_free}" for key in keys).replace("{", "{{").replace("}", "}}")
-        unused = await self._fetch(_WITHOUT_SPANS + is_free, ids)
-        await delete_empty_series(self._connection, self._schema, [row[0] for row in unused])
+        unused = await self._connection.fetch(_WITHOUT_SPANS + is_free, ids)
+        await delete_empty_series(self._connection, [row[0] for row in unused])

@@ -20,7 +20,7 @@ from tidegate_sinks.postgres.erasing.core_copy import Copies, read_copies, share
 from tidegate_sinks.postgres.erasing.erase import erase_again
 from tidegate_sinks.postgres.erasing.erasure import Erasure, digest_of
 from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_sinks.postgres.tables.creation import are_current
 
 INTERVAL_S: Final = 20.0
 ERASE_FAILS: Final = "erase_fails"
@@ -65,17 +65,17 @@ async def keep_exchanging(settings: PostgresSettings, identity: str) -> None:
 
 async def _exchange(settings: PostgresSettings, identity: str, copies: Copies) -> list[Erasure]:
     """Give each side the erasures that it lacks. Return the pending ones, the oldest first."""
-    address, schema = digest_of(identity), Schema(settings.table)
+    address = digest_of(identity)
     async with connected(settings) as connection, transaction(connection):
-        if not await schema.is_current(connection):
+        if not await are_current(connection):
             return []
-        addresses = await ledger.note_address(connection, schema, address)
-        erasures = dict((await ledger.read_erasures(connection, schema)).by_key)
+        addresses = await ledger.note_address(connection, address)
+        erasures = dict((await ledger.read_erasures(connection)).by_key)
         for (erased_at, key), erasure in sorted(copies.items()):
             if erased_at in addresses and key not in erasures:
-                await ledger.store_erasure(connection, schema, erasure, is_pending=True)
+                await ledger.store_erasure(connection, erasure, is_pending=True)
                 erasures[key] = erasure
-        pending = [erasures[key] for key in erasures.keys() & await ledger.read_pending(connection, schema)]
+        pending = [erasures[key] for key in erasures.keys() & await ledger.read_pending(connection)]
     if lacking := [one for key, one in erasures.items() if (address, key) not in copies]:
         with suppress(TidegateError):  # a secured gateway refuses, and gets the records back from its backup
             async with KafkaAdmin(",".join(settings.core), login=settings.login()) as admin:
@@ -86,6 +86,6 @@ async def _exchange(settings: PostgresSettings, identity: str, copies: Copies) -
 async def copy_to_core(settings: PostgresSettings, identity: str) -> None:
     """Give the core the erasures that the tables have, for an operator's command. Raises `TidegateError`."""
     async with connected(settings) as connection, transaction(connection):
-        erasures = await ledger.read_erasures(connection, Schema(settings.table))
+        erasures = await ledger.read_erasures(connection)
     if erasures:
         await share(settings, digest_of(identity), erasures)

@@ -7,11 +7,10 @@ from collections.abc import Iterable
 from typing import Final
 
 from tidegate.checkpoint import Fingerprint
-from tidegate_sinks.postgres.database import Connection, fetch
+from tidegate_sinks.postgres.database import Connection
 from tidegate_sinks.postgres.erasing.erasure import Erasures
 from tidegate_sinks.postgres.stored_event import in_ms
 from tidegate_sinks.postgres.tables.locks import LOCK_COMPLETE
-from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.values import TIME_MS_MIN
 from tidegate_values.event import event_id
 
@@ -37,24 +36,24 @@ _FORGET: Final = """
 _READ_DELIVERING: Final = "SELECT DISTINCT edge FROM {seen} WHERE edge = ANY($1::text[])"
 
 
-async def forget_site(connection: Connection, schema: Schema, site: str) -> None:
+async def forget_site(connection: Connection, site: str) -> None:
     """Delete a site's complete times, deadbands and gaps."""
-    await connection.execute(schema.statement(LOCK_COMPLETE))
-    await connection.execute(schema.statement(_FORGET), [site])
+    await connection.run(LOCK_COMPLETE)
+    await connection.run(_FORGET, site)
 
 
-async def forget_last_events(connection: Connection, schema: Schema, erasures: Erasures, sites: Iterable[str]) -> None:
+async def forget_last_events(connection: Connection, erasures: Erasures, sites: Iterable[str]) -> None:
     """Take the name off the last events that the sink has read of these sites, if those were erased with the site."""
     names = [site for site in sites if erasures.of_whole_site(site)]
-    rows = await fetch(connection, schema.statement(_READ_SEEN), names) if names else []
+    rows = await connection.fetch(_READ_SEEN, names) if names else []
     for site, source, stream, offset, sequence, receive_ms in rows:
         if any(one.covers(stream, sequence, receive_ms) for one in erasures.of_whole_site(site)):
             checksum = Fingerprint.of(offset, event_id(site, stream, sequence, receive_ms)).checksum
-            await connection.execute(schema.statement(_REPLACE_SEEN), [site, source, stream, offset, checksum])
+            await connection.run(_REPLACE_SEEN, site, source, stream, offset, checksum)
 
 
-async def forgotten(connection: Connection, schema: Schema, erasures: Erasures, sites: Iterable[str]) -> set[str]:
+async def forgotten(connection: Connection, erasures: Erasures, sites: Iterable[str]) -> set[str]:
     """Return those of the sites that were erased as a whole, and have delivered nothing since."""
     names = {site for site in sites if erasures.of_whole_site(site)} if erasures else set()
-    rows = await fetch(connection, schema.statement(_READ_DELIVERING), list(names)) if names else []
+    rows = await connection.fetch(_READ_DELIVERING, list(names)) if names else []
     return names - {row[0] for row in rows}

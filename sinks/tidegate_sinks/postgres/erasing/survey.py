@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from tidegate.errors import RefusedError
-from tidegate_sinks.postgres.database import Connection, fetch, transaction
+from tidegate_sinks.postgres.database import Connection, transaction
 from tidegate_sinks.postgres.erasing.erasure import digest_of
 from tidegate_sinks.postgres.erasing.ledger import read_erasures
 from tidegate_sinks.postgres.erasing.scope import (
@@ -20,9 +20,9 @@ from tidegate_sinks.postgres.erasing.scope import (
     in_whole_hour,
 )
 from tidegate_sinks.postgres.retention.rows import referring_keys
-from tidegate_sinks.postgres.tables.marker import Marker, TableLostError
+from tidegate_sinks.postgres.tables.creation import tables_state
+from tidegate_sinks.postgres.tables.marker import TableLostError, is_table_lost
 from tidegate_sinks.postgres.tables.packs import values_in_hour, values_of
-from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.tables.upgrade import refusal
 from tidegate_sinks.postgres.value_rows import GOLDEN_RATIO, REPEATS_END
 
@@ -126,83 +126,83 @@ class Survey:
         )
 
 
-async def survey(connection: Connection, schema: Schema, scope: Scope) -> Survey:
+async def survey(connection: Connection, scope: Scope) -> Survey:
     """Count the selected rows, outside any transaction. It may take long, and holds up no writer.
 
     Raises:
         TidegateError: the tables have nothing under the scope's names, or the rows can't be deleted.
     """
-    statement, parameters = schema.statement, scope.parameters
+    table, parameters = connection.schema.table, scope.parameters
     async with transaction(connection, is_long=True):
-        await check_erasable(connection, schema, scope)
-        await check_alone(connection, schema)
-        (counts,) = await fetch(connection, statement(_COUNT), *parameters)
-        ids = [one for field in await series_by_field(connection, schema, scope) for one in field]
-        partial = await fetch(connection, statement(PARTIAL_HOURS), *parameters, ids)
+        await check_erasable(connection, scope)
+        await check_alone(connection)
+        (counts,) = await connection.fetch(_COUNT, *parameters)
+        ids = [one for field in await series_by_field(connection, scope) for one in field]
+        partial = await connection.fetch(PARTIAL_HOURS, *parameters, ids)
         kept = [is_kept for _, _, is_kept, is_affected in partial if is_affected]
-        names = [schema.quoted(relation) for relation in (*_CHANGED_ROWS, "series")]
-        cascades = [row[0] for row in await fetch(connection, statement(_READ_CASCADES), names)]
-        has_name = scope.is_whole_site and bool(await fetch(connection, statement(_HAS_SITE_NAME), parameters[0]))
+        names = [connection.schema.quoted(relation) for relation in (*_CHANGED_ROWS, "series")]
+        cascades = [row[0] for row in await connection.fetch(_READ_CASCADES, names)]
+        has_name = scope.is_whole_site and bool(await connection.fetch(_HAS_SITE_NAME, parameters[0]))
         found = Survey(*counts, kept.count(False), sum(kept), cascades, has_name)  # type: ignore[call-arg]
-        if found.is_empty and not await _is_known(connection, schema, scope):
+        if found.is_empty and not await _is_known(connection, scope):
             raise RefusedError(
-                f"the tables of {schema.table} have no readings of this {'device' if scope.device else 'site'}",
-                hint=f"compare --site and --device with the columns edge and device of {schema.table}_last and "
-                f"{schema.table}_series",
+                f"the tables of {table} have no readings of this {'device' if scope.device else 'site'}",
+                hint=f"compare --site and --device with the columns edge and device of {table}_last and {table}_series",
             )
         return found
 
 
-async def _is_known(connection: Connection, schema: Schema, scope: Scope) -> bool:
+async def _is_known(connection: Connection, scope: Scope) -> bool:
     """Names that were erased are no typo. The command is repeated if the core did not get the record."""
     names = digest_of(scope.site), scope.device and digest_of(scope.device)
-    is_erased = any((one.site, one.device) == names for one in await read_erasures(connection, schema))
-    return is_erased or bool(await fetch(connection, schema.statement(_IS_KNOWN), *scope.parameters[:2]))
+    is_erased = any((one.site, one.device) == names for one in await read_erasures(connection))
+    return is_erased or bool(await connection.fetch(_IS_KNOWN, *scope.parameters[:2]))
 
 
-async def series_by_field(connection: Connection, schema: Schema, scope: Scope) -> list[list[int]]:
+async def series_by_field(connection: Connection, scope: Scope) -> list[list[int]]:
     """Return the ids of the selected series. All series of a sensor are in one list."""
-    return [row[0] for row in await fetch(connection, schema.statement(_READ_SERIES), *scope.parameters[:2])]
+    return [row[0] for row in await connection.fetch(_READ_SERIES, *scope.parameters[:2])]
 
 
-async def check_alone(connection: Connection, schema: Schema) -> None:
+async def check_alone(connection: Connection) -> None:
     """Raise if a running command would write erased readings again."""
-    for (command,) in await fetch(connection, schema.statement(_READ_REPAIRS)):
+    for (command,) in await connection.fetch(_READ_REPAIRS):
         raise RefusedError(
-            f"a {command} is running on {schema.table}, and could bring erased readings back",
+            f"a {command} is running on {connection.schema.table}, and could bring erased readings back",
             hint="run this command again after it; one that was killed counts as running for 10 minutes",
         )
 
 
-async def check_erasable(connection: Connection, schema: Schema, scope: Scope) -> None:
+async def check_erasable(connection: Connection, scope: Scope) -> None:
     """Raise `TidegateError` if the selected rows can't be deleted."""
-    await check_upgraded(connection, schema)
-    await _check_rights(connection, schema)
-    await check_not_lost(connection, schema)
-    await _check_keys(connection, schema, scope)
+    await check_upgraded(connection)
+    await _check_rights(connection)
+    await check_not_lost(connection)
+    await _check_keys(connection, scope)
 
 
-async def check_not_lost(connection: Connection, schema: Schema) -> None:
+async def check_not_lost(connection: Connection) -> None:
     """Raise if erasing would hide that the table has lost its rows."""
-    if await Marker(schema).is_lost(connection):
-        raise TableLostError(schema.table)
+    if await is_table_lost(connection):
+        raise TableLostError(connection.schema.table)
 
 
-async def check_upgraded(connection: Connection, schema: Schema) -> None:
+async def check_upgraded(connection: Connection) -> None:
     """Raise `RefusedError` unless the role can use the tables of this version."""
-    if (state := await schema.state(connection)).is_current:
+    if (state := await tables_state(connection)).is_current:
         return
     if state.missing_right and not state.is_earlier:
         raise RefusedError(
             f"nothing was erased, because the database role lacks {state.missing_right}",
             hint="give --dsn the login of the tables' owner",
         )
-    raise refusal(schema, state, outcome="nothing was erased")
+    raise refusal(connection.schema, state, outcome="nothing was erased")
 
 
-async def _check_rights(connection: Connection, schema: Schema) -> None:
+async def _check_rights(connection: Connection) -> None:
+    schema = connection.schema
     names = [schema.quoted(name) for name in ("events", "last", *(["packed"] if schema.is_packed else []))]
-    if missing := await fetch(connection, schema.statement(_READ_MISSING_RIGHTS), names):
+    if missing := await connection.fetch(_READ_MISSING_RIGHTS, names):
         tables, role = ", ".join(row[0] for row in missing), missing[0][1]
         raise RefusedError(
             f"nothing was erased, because the database role may not delete from {tables}",
@@ -210,14 +210,14 @@ async def _check_rights(connection: Connection, schema: Schema) -> None:
         )
 
 
-async def _check_keys(connection: Connection, schema: Schema, scope: Scope) -> None:
+async def _check_keys(connection: Connection, scope: Scope) -> None:
     for relation, condition in _CHANGED_ROWS.items():
-        for key in await referring_keys(connection, schema, relation):
+        for key in await referring_keys(connection, relation):
             is_free = key.is_free.replace("{", "{{").replace("}", "}}")
             template = f"SELECT FROM {{{relation}}} WHERE {condition} AND NOT {is_free} LIMIT 1"
-            if await fetch(connection, schema.statement(template), *scope.parameters):
+            if await connection.fetch(template, *scope.parameters):
                 raise RefusedError(
                     f"nothing was erased, because rows of {key.table} refer to selected rows of "
-                    f"{schema.quoted(relation)}, by the foreign key {key.name}",
+                    f"{connection.schema.quoted(relation)}, by the foreign key {key.name}",
                     hint=f"delete those rows of {key.table} first, or choose another period",
                 )

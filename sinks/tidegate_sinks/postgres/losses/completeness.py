@@ -25,7 +25,7 @@ from tidegate.kafka_admin import KafkaAdmin
 from tidegate.kafka_errors import MissingRightError
 from tidegate_admin.cluster.stream_selection import StreamSelection
 from tidegate_runtime.failures import detached
-from tidegate_sinks.postgres.database import Connection, Database, fetch, transaction
+from tidegate_sinks.postgres.database import Connection, Database, transaction
 from tidegate_sinks.postgres.erasing.ledger import Ledger
 from tidegate_sinks.postgres.erasing.site_names import forgotten
 from tidegate_sinks.postgres.losses.core_losses import recreated_streams, store_unknown_periods
@@ -33,9 +33,9 @@ from tidegate_sinks.postgres.losses.deadbands import Deadbands
 from tidegate_sinks.postgres.losses.gaps import LossCopier
 from tidegate_sinks.postgres.losses.pacing import Pacing, StoredTime
 from tidegate_sinks.postgres.settings import PostgresSettings
+from tidegate_sinks.postgres.tables.creation import are_current
 from tidegate_sinks.postgres.tables.locks import LOCK_COMPLETE
-from tidegate_sinks.postgres.tables.marker import Marker
-from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_sinks.postgres.tables.marker import is_table_lost
 from tidegate_sinks.target import Source, TargetUnavailableError
 
 INTERVAL_S: Final = 2.0
@@ -99,9 +99,9 @@ _SHOWS_ALL_SITES: Final = "That right shows all sites, so don't give it to a cus
 _log = structlog.get_logger()
 
 
-async def withdraw_times(connection: Connection, schema: Schema) -> None:
+async def withdraw_times(connection: Connection) -> None:
     """Call nothing complete any more. The caller opens a transaction."""
-    await connection.execute(schema.statement(f"{LOCK_COMPLETE}; DELETE FROM {{complete}}; DELETE FROM {{progress}}"))
+    await connection.run(f"{LOCK_COMPLETE}; DELETE FROM {{complete}}; DELETE FROM {{progress}}")
 
 
 class CompleteTable:
@@ -115,8 +115,7 @@ class CompleteTable:
         self._settings = settings
         self._sources = sources
         self._database = Database(settings)
-        self._schema = Schema(settings.table)
-        self._ledger = Ledger(self._schema)
+        self._ledger = Ledger()
         self._tracker: CompletenessTracker | None = None
         self._losses: LossCopier
         self._pacing = Pacing()
@@ -153,7 +152,7 @@ class CompleteTable:
                 tracker = CompletenessTracker(*streams, core=core, login=login, passes_unknown=True)
                 tracker.pass_reports_to(self._deadbands.note)
                 admin = KafkaAdmin(core, login=login)
-                self._losses = LossCopier(settings, self._schema, admin, self._selection)
+                self._losses = LossCopier(settings, admin, self._selection)
                 await self._stack.enter_async_context(admin)
                 self._tracker = await self._stack.enter_async_context(tracker)
             if sources:
@@ -175,14 +174,13 @@ class CompleteTable:
         await self._database.close()
 
     async def _update(self, tracker: CompletenessTracker, sources: Mapping[str, Source]) -> None:
-        statement = self._schema.statement
         async with self._database.connection() as connection:
             async with transaction(connection):
-                if not await self._schema.is_current(connection):  # the runner reports that
+                if not await are_current(connection):  # the runner reports that
                     return
                 offsets = await self._read_offsets(connection, sources)
-                copied = {row[0] for row in await fetch(connection, statement(_READ_OFFSETS))}
-                recreated = await recreated_streams(connection, self._schema, sources)
+                copied = {row[0] for row in await connection.fetch(_READ_OFFSETS)}
+                recreated = await recreated_streams(connection, sources)
             for lost in recreated:
                 tracker.note_loss(lost)
             times, deleted = await tracker.complete_up_to(offsets), set[str]()
@@ -204,34 +202,32 @@ class CompleteTable:
             streams = sorted({*self._streams, *deleted})
             await self._losses.copy(connection, offsets)
             async with transaction(connection):  # through a pooler, this may be another server since a failover
-                await connection.execute(statement(LOCK_COMPLETE))
+                await connection.run(LOCK_COMPLETE)
                 current = await self._read_offsets(connection, sources)
                 if any(current.get(partition, 0) < offset for partition, offset in offsets.items()):
                     return
-                if not await Marker(self._schema).is_lost(connection):
+                if not await is_table_lost(connection):
                     if deleted:
-                        await connection.execute(statement(_STORE_DELETED), [sorted(deleted)])
+                        await connection.run(_STORE_DELETED, sorted(deleted))
                     await self._ledger.refresh(connection)
                     named = {*times, *(one.edge for one in tracker.unknown_periods())}
-                    gone = await forgotten(connection, self._schema, self._ledger.erasures, named)
-                    await store_unknown_periods(connection, self._schema, tracker, times, self._streams, erased=gone)
-                    await self._deadbands.store(connection, self._schema, streams, gone)
+                    gone = await forgotten(connection, self._ledger.erasures, named)
+                    await store_unknown_periods(connection, tracker, times, self._streams, erased=gone)
+                    await self._deadbands.store(connection, streams, gone)
                     await self._store_progress(connection, {one: known[one] for one in known.keys() - gone}, streams)
             self._deadbands.unstored.clear()
         self._logged_reason = ""
 
     async def _store_progress(self, connection: Connection, times: Mapping[str, datetime], streams: list[str]) -> None:
-        statement = self._schema.statement
         if not self._settings.until_end:  # a sink that is about to exit can't store a time later
-            rows = await fetch(connection, statement(_READ_TIMES), streams)
+            rows = await connection.fetch(_READ_TIMES, streams)
             times = self._pacing.due(times, {edge: StoredTime(*stored) for edge, *stored in rows}, monotonic())
-        await connection.execute(statement(_STORE_PROGRESS), [list(times), list(times.values()), streams])
-        await connection.execute(statement(_COMBINE))
+        await connection.run(_STORE_PROGRESS, list(times), list(times.values()), streams)
+        await connection.run(_COMBINE)
 
     async def _read_offsets(self, connection: Connection, sources: Mapping[str, Source]) -> dict[StreamPartition, int]:
-        cursor = await connection.execute(self._schema.statement(_READ_OFFSETS))
         return {
             StreamPartition(stream, partition): offset
-            for stream, cluster_id, stream_id, partition, offset in await cursor.fetchall()
+            for stream, cluster_id, stream_id, partition, offset in await connection.fetch(_READ_OFFSETS)
             if sources.get(stream) == Source(stream, cluster_id, stream_id)
         }

@@ -18,8 +18,7 @@ from tidegate.kafka_admin import KafkaAdmin
 from tidegate.watermarks.lost_periods import Doubt, LostPeriod
 from tidegate.watermarks.partition_ends import measure_ends
 from tidegate_admin.observe.state.model import LossView
-from tidegate_sinks.postgres.database import Connection, can_continue, fetch, transaction
-from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_sinks.postgres.database import Connection, can_continue, transaction
 from tidegate_sinks.target import Source
 from tidegate_sinks.values import storable_time_ms
 from tidegate_wire.fleet_size import SITES_MAX
@@ -145,8 +144,7 @@ class _Withheld:
 class CoreLosses:
     """Stores the loss records that have a `cause` or `recovered`. It needs them from the first on, in their order."""
 
-    def __init__(self, schema: Schema, admin: KafkaAdmin) -> None:
-        self._statement = schema.statement
+    def __init__(self, admin: KafkaAdmin) -> None:
         self._admin = admin
         self._withheld: dict[tuple[str, str, int, int], dict[str, _Withheld]] = {}
         self._seen_resends: set[str] = set()
@@ -164,8 +162,8 @@ class CoreLosses:
         """Store records, by their ids. Call `settle` after the last ones."""
         rows = [_row(key, loss) for key, loss in losses.items()]
         async with transaction(connection):
-            await connection.execute(self._statement(_STORE), [*map(list, zip(*rows, strict=True))])
-            await connection.execute(self._statement(_HIDE), [[key for key, one in losses.items() if one.recovered]])
+            await connection.send_rows(_STORE, rows)
+            await connection.run(_HIDE, [key for key, one in losses.items() if one.recovered])
         self._may_have_uncompared = True
         for key, loss in losses.items():
             if loss.kept and len(self._withheld) < OPEN_MAX:
@@ -186,12 +184,12 @@ class CoreLosses:
             if awaited is not None and all(offsets.get(partition, 0) >= end for partition, end in awaited.items()):
                 rows = [(one.id, max(0, one.count - one.resent), one.resent) for one in self._resent[stream].values()]
                 async with transaction(connection):
-                    await connection.execute(self._statement(_SUBTRACT), [*map(list, zip(*rows, strict=True))])
+                    await connection.send_rows(_SUBTRACT, rows)
                 del self._resent[stream], self._awaited[stream]
                 self._may_have_uncompared = True
         while self._may_have_uncompared:
             async with transaction(connection):
-                if ids := [row[0] for row in await fetch(connection, self._statement(_UNCOMPARED))]:
+                if ids := [row[0] for row in await connection.fetch(_UNCOMPARED)]:
                     await self._compare(connection, ids)
             self._may_have_uncompared = bool(ids)
 
@@ -200,7 +198,7 @@ class CoreLosses:
             try:
                 async with connection.transaction():
                     await connection.execute("SELECT set_config('statement_timeout', $1::text, true)", [timeout])
-                    await connection.execute(self._statement(search), [ids])
+                    await connection.run(search, ids)
             except errors.QueryCanceled:
                 if not can_continue(connection):
                     raise
@@ -208,7 +206,7 @@ class CoreLosses:
                     reason = f"the search took more than {timeout}, so the gaps may count events that the table has"
                     _log.warning("sink_gaps_not_compared", gaps=len(ids), reason=reason)
         for statement in (_COMPARED, _HIDE_EMPTY):
-            await connection.execute(self._statement(statement), [ids])
+            await connection.run(statement, ids)
 
 
 def _row(key: str, loss: LossView) -> tuple[str | int | None, ...]:
@@ -217,16 +215,14 @@ def _row(key: str, loss: LossView) -> tuple[str | int | None, ...]:
     return key, loss.edge, loss.stream, loss.reason, count, loss.first_sequence, loss.last_sequence, *period
 
 
-async def recreated_streams(connection: Connection, schema: Schema, sources: Mapping[str, Source]) -> list[LostPeriod]:
+async def recreated_streams(connection: Connection, sources: Mapping[str, Source]) -> list[LostPeriod]:
     """Return the latest deletions of streams that exist again. The sink may not have read their last events."""
-    columns = map(list, zip(*sources.values(), strict=True))
-    await connection.execute(schema.statement(_NOTE_RECREATED), [*columns, time.time_ns() // 1_000_000])
-    return [LostPeriod(0, *row) for row in await fetch(connection, schema.statement(_READ_RECREATED), list(sources))]
+    await connection.send_rows(_NOTE_RECREATED, sources.values(), time.time_ns() // 1_000_000)
+    return [LostPeriod(0, *row) for row in await connection.fetch(_READ_RECREATED, list(sources))]
 
 
 async def store_unknown_periods(
     connection: Connection,
-    schema: Schema,
     tracker: CompletenessTracker,
     edges: Collection[str],
     streams: Sequence[str],
@@ -253,9 +249,9 @@ async def store_unknown_periods(
         )
         absent = f"unknown: {what}, and the edge {Doubt.NOT_HEARD}"
         parameters = [lost.from_ms, lost.to_ms, affected, *columns, names, absent]
-        await connection.execute(schema.statement(_STORE_UNKNOWN), parameters)
+        await connection.run(_STORE_UNKNOWN, *parameters)
         heard = [name for name in names if name not in unheard]
         parameters = [lost.to_ms, affected, heard, f"unknown: {what}", lost in restores[-1:], bool(lost.stream)]
-        await connection.execute(schema.statement(_DELETE_UNHEARD), parameters)
+        await connection.run(_DELETE_UNHEARD, *parameters)
         if not lost.stream:
-            await connection.execute(schema.statement(_NOTE_CHECKED), [lost.to_ms, heard])
+            await connection.run(_NOTE_CHECKED, lost.to_ms, heard)

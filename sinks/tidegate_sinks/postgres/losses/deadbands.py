@@ -9,10 +9,8 @@ from collections.abc import Container
 from time import time_ns
 from typing import Final
 
-from tidegate_sinks.postgres.database import Connection, fetch
-from tidegate_sinks.postgres.rows import as_lists
+from tidegate_sinks.postgres.database import Connection
 from tidegate_sinks.postgres.tables.holding import HOUR_MS
-from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.values.spans import WHERE_WHOLE
 from tidegate_values.holding import stream_hold_ms
 from tidegate_values.mapping_fields import ALWAYS_MS
@@ -54,13 +52,13 @@ class Deadbands:
             holds.setdefault(ALWAYS_MS, stream_hold_ms(stream.deadband_ms or None, stream.filtered))
             holds[started_ms] = stream_hold_ms(stream.deadband_ms, stream.filtered)
 
-    async def store(self, connection: Connection, schema: Schema, streams: Container[str], erased: set[str]) -> None:
+    async def store(self, connection: Connection, streams: Container[str], erased: set[str]) -> None:
         """Store the changes of these streams, before the times that depend on them. The caller holds their lock.
 
         After a restart, the sink reads old reports again. So it changes nothing before a stream's last row.
         """
         keys = [key for key in self.unstored if key[0] not in erased and key[1] in streams and "\0" not in key[0]]
-        found = await fetch(connection, schema.statement(_READ_LAST), [edge for edge, _ in keys]) if keys else []
+        found = await connection.fetch(_READ_LAST, [edge for edge, _ in keys]) if keys else []
         last, rows = {row[:2]: row[2:] for row in found}, []
         for key in keys:
             last_ms, in_force_ms = last.get(key, (ALWAYS_MS, None))
@@ -68,5 +66,4 @@ class Deadbands:
             for since_ms, hold_ms in sorted({max(start_ms, last_ms): one for start_ms, one in reported}.items()):
                 if hold_ms != in_force_ms:
                     rows.append((*key, float(since_ms), float(in_force_ms := hold_ms)))
-        if rows:
-            await connection.execute(schema.statement(_STORE), as_lists(rows))
+        await connection.send_rows(_STORE, rows)

@@ -17,13 +17,12 @@ from tidegate_admin.observe.state.model import LossView
 from tidegate_admin.observe.state.reports import decode_loss
 from tidegate_runtime.kafka_client.rights import Right, grant_hint
 from tidegate_sinks.new_gaps import gaps_before
-from tidegate_sinks.postgres.database import Connection, fetch, transaction
+from tidegate_sinks.postgres.database import Connection, transaction
 from tidegate_sinks.postgres.erasing.ledger import Ledger
 from tidegate_sinks.postgres.losses.core_losses import CoreLosses
 from tidegate_sinks.postgres.losses.holes import note_sequences, source_key
 from tidegate_sinks.postgres.rows import storable_text
 from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.target import Batch
 from tidegate_sinks.values import SEQUENCE_MAX, storable_time_ms
 from tidegate_wire.internal_streams import OWN_PREFIXES
@@ -89,34 +88,29 @@ async def gaps_before_start(
         return await gaps_before(admin, {StreamPartition(*key): first for key, first in firsts.items()})
 
 
-async def store_gaps(
-    connection: Connection, schema: Schema, batch: Batch, stored: Mapping[StreamPartition, int]
-) -> None:
+async def store_gaps(connection: Connection, batch: Batch, stored: Mapping[StreamPartition, int]) -> None:
     """Store the gaps that the offsets pass in this transaction, so that each is stored once."""
     for partition, first, last, cause in batch.gaps:
         if stored.get(partition, 0) <= last < batch.next_offsets.get(partition, 0):
             key = source_key(batch.sources[partition.stream], partition.partition)
             why = "were deleted before the sink read them" if cause == "expired" else "can't be decoded"
             parameters = [key, partition.stream, max(first, stored[partition]), last, cause, partition.partition, why]
-            await connection.execute(schema.statement(_STORE_GAP), parameters)
-    await note_sequences(connection, schema, batch, stored)
+            await connection.run(_STORE_GAP, *parameters)
+    await note_sequences(connection, batch, stored)
 
 
 class LossCopier:
     """Copies the loss records of the sink's streams. A record that the table has is skipped, so it stores no offset."""
 
-    def __init__(
-        self, settings: PostgresSettings, schema: Schema, admin: KafkaAdmin, selection: StreamSelection
-    ) -> None:
+    def __init__(self, settings: PostgresSettings, admin: KafkaAdmin, selection: StreamSelection) -> None:
         self._streams, self._is_all = selection.names, selection.is_all
         self._settings = settings
-        self._statement = schema.statement
         self._admin = admin
-        self._ledger = Ledger(schema)
+        self._ledger = Ledger()
         self._ends: dict[int, int] | None = None
         self._checkpoints: dict[int, str] = {}
         self._last_ids: dict[bool, str] = {}  # of a loss at an edge, and of one in the core
-        self._core_losses = CoreLosses(schema, admin)
+        self._core_losses = CoreLosses(admin)
         self._retry_s = math.inf  # when to try again, after the core has refused
 
     def rewind(self) -> None:
@@ -132,7 +126,7 @@ class LossCopier:
         """
         if ids := set(self._last_ids.values()):  # a restored database may lack them
             async with transaction(connection):
-                found = await fetch(connection, self._statement(_FIND_IDS), list(ids))
+                found = await connection.fetch(_FIND_IDS, list(ids))
             if len(found) < len(ids):
                 self.rewind()
         await self._copy_new(connection)
@@ -155,7 +149,7 @@ class LossCopier:
                 _log.warning("sink_losses_not_read", reason=str(error), hint=hint)
             statement, self._retry_s = _STORE_UNKNOWN, time.monotonic() + _REFUSED_INTERVAL_S
         async with transaction(connection):
-            await connection.execute(self._statement(statement), [list(self._streams)])
+            await connection.run(statement, list(self._streams))
         self._ends = ends
 
     async def _end_offsets(self) -> dict[int, int]:
@@ -185,7 +179,7 @@ class LossCopier:
                 dropped = {key: one for key, one in losses.items() if not (one.cause or one.recovered)}
                 if rows := [_row(key, one) for key, one in dropped.items()]:
                     async with transaction(connection):
-                        await connection.execute(self._statement(_STORE_LOSSES), [*map(list, zip(*rows, strict=True))])
+                        await connection.send_rows(_STORE_LOSSES, rows)
                     self._last_ids[False] = next(reversed(dropped))
                 if of_core := {key: one for key, one in losses.items() if key not in dropped}:
                     await self._core_losses.store(connection, of_core)

@@ -14,7 +14,6 @@ from typing import Final
 from tidegate import Event, StreamPartition
 from tidegate_sinks.postgres.database import Connection
 from tidegate_sinks.postgres.rows import array_of, bigint_array, text_field
-from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.target import Batch, Source
 from tidegate_sinks.values import SEQUENCE_MAX, TIME_MS_MAX
 from tidegate_values.event import origin_and_position
@@ -63,9 +62,7 @@ def source_key(source: Source, partition: int) -> str:
     return "/".join((*source, str(partition)))
 
 
-async def note_sequences(
-    connection: Connection, schema: Schema, batch: Batch, stored: Mapping[StreamPartition, int]
-) -> None:
+async def note_sequences(connection: Connection, batch: Batch, stored: Mapping[StreamPartition, int]) -> None:
     """Store the holes before the events that this transaction passes. Call it after storing gaps, before the events."""
     for events in _runs(batch, stored):
         keys = [(event.stream, event.partition, event.edge) for event in events]
@@ -84,7 +81,7 @@ async def note_sequences(
         ]
         if columns := list(zip(*rows, strict=True)):
             arrays = [*(array_of("text", one) for one in columns[:3]), *map(bigint_array, columns[3:])]
-            await connection.execute(schema.statement(_NOTE), arrays)
+            await connection.run(_NOTE, *arrays)
 
 
 def _runs(batch: Batch, stored: Mapping[StreamPartition, int]) -> Iterator[Sequence[Event]]:

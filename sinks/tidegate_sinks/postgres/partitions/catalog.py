@@ -4,11 +4,10 @@ import math
 from datetime import date, timedelta
 from typing import Final
 
-from tidegate_sinks.postgres.database import Connection, fetch
+from tidegate_sinks.postgres.database import Connection
 from tidegate_sinks.postgres.partitions.layout import DAY_S, Partition, Table
 from tidegate_sinks.postgres.tables.conversion_functions import FENCE
 from tidegate_sinks.postgres.tables.partition_functions import PARTITION_NAME
-from tidegate_sinks.postgres.tables.schema import Schema
 
 SERVER_VERSION_MIN: Final = 140_000
 """An earlier PostgreSQL keeps plain tables, and they are not compacted."""
@@ -49,40 +48,38 @@ _PUBLISH_PARTITIONS: Final = f"""
 """
 
 
-async def read_table(connection: Connection, schema: Schema, relation: str) -> Table:
+async def read_table(connection: Connection, relation: str) -> Table:
     """Describe a relation, such as `events`."""
-    ((oid, relkind, size_bytes, now_day, is_converting, has_timescale),) = await fetch(
-        connection, schema.statement(_READ_TABLE), schema.quoted(relation)
+    ((oid, relkind, size_bytes, now_day, is_converting, has_timescale),) = await connection.fetch(
+        _READ_TABLE, connection.schema.quoted(relation)
     )
     if connection.info.server_version < SERVER_VERSION_MIN:
         return Table(oid, "custom", [], now_day)
-    if has_timescale and await fetch(connection, schema.statement(_FIND_HYPERTABLE), oid):
-        chunks = await fetch(connection, schema.statement(_READ_CHUNKS), oid)
+    if has_timescale and await connection.fetch(_FIND_HYPERTABLE, oid):
+        chunks = await connection.fetch(_READ_CHUNKS, oid)
         return Table(oid, "hypertable", [Partition(*row) for row in chunks], now_day)
     if relkind == "r":
         whole = Partition(-math.inf, math.inf, size_bytes, oid)
         return Table(oid, "converting" if is_converting else "plain", [whole], now_day)
-    rows = await fetch(connection, schema.statement(_READ_PARTITIONS), oid)
+    rows = await connection.fetch(_READ_PARTITIONS, oid)
     if not all(row[0] for row in rows) or not {"start", "end"} & {bound for row in rows for bound in row[0]}:
         return Table(oid, "custom", [], now_day)
     partitions = [Partition(_day_of(first), _day_of(end), size, part) for (first, end), size, part in rows]
     return Table(oid, "partitioned", sorted(partitions), now_day)
 
 
-async def read_bytes_by_day(
-    connection: Connection, schema: Schema, relation: str, partition: Partition
-) -> dict[float, int]:
+async def read_bytes_by_day(connection: Connection, relation: str, partition: Partition) -> dict[float, int]:
     """Read a whole partition, and return the size of each day's rows."""
-    statement = schema.statement(_READ_DAYS.replace("TABLE", f"{{{relation}}}"))
-    return dict(await fetch(connection, statement, partition.first_day, partition.end_day))
+    template = _READ_DAYS.replace("TABLE", f"{{{relation}}}")
+    return dict(await connection.fetch(template, partition.first_day, partition.end_day))
 
 
-async def advice_on_publications(connection: Connection, schema: Schema) -> list[str]:
+async def advice_on_publications(connection: Connection) -> list[str]:
     """What to do about each publication that uses the partitions' names."""
     return [
         "A subscriber stops at each new partition, because its rows are published under the partition's name. "
         f"Run `ALTER PUBLICATION {name} SET (publish_via_partition_root = true)`."
-        for (name,) in await fetch(connection, schema.statement(_PUBLISH_PARTITIONS))
+        for (name,) in await connection.fetch(_PUBLISH_PARTITIONS)
     ]
 
 

@@ -9,10 +9,9 @@ from typing import Final
 
 from psycopg import errors
 
-from tidegate_sinks.postgres.database import Connection, fetch, transaction
+from tidegate_sinks.postgres.database import Connection, transaction
 from tidegate_sinks.postgres.partitions.layout import Partition, Table
 from tidegate_sinks.postgres.tables.locks import SERIES_LOCK
-from tidegate_sinks.postgres.tables.schema import Schema
 
 _PAUSES_S: Final = (0.02, 0.04, 0.08, 0.16, 0.2)
 
@@ -32,35 +31,31 @@ _READ_LOCKERS: Final = f"""
 """
 
 
-async def outwait_lockers(
-    connection: Connection, schema: Schema, table: Table, replaced: Sequence[Partition] = ()
-) -> None:
+async def outwait_lockers(connection: Connection, table: Table, replaced: Sequence[Partition] = ()) -> None:
     """Wait until the transactions that now use a table have ended. Call this outside any transaction.
 
     Raises:
         LockNotAvailable: one of them is still open after half a second.
     """
     parent, oids = None if table.kind == "hypertable" else table.oid, [one.oid for one in replaced if one.oid]
-    if await _outlasts(connection, schema, parent, oids, any_snapshot=False):
+    if await _outlasts(connection, parent, oids, any_snapshot=False):
         raise errors.LockNotAvailable("a long query or an open transaction is using the table")
 
 
-async def has_long_transaction(connection: Connection, schema: Schema, oid: int) -> bool:
+async def has_long_transaction(connection: Connection, oid: int) -> bool:
     """Whether a transaction that uses a table, or has a snapshot of the database, is still open after half a second."""
-    return await _outlasts(connection, schema, None, [oid], any_snapshot=True)
+    return await _outlasts(connection, None, [oid], any_snapshot=True)
 
 
-async def is_in_long_use(connection: Connection, schema: Schema, oids: list[int]) -> bool:
+async def is_in_long_use(connection: Connection, oids: list[int]) -> bool:
     """Whether a transaction that uses one of these relations is still open after half a second."""
-    return await _outlasts(connection, schema, None, oids, any_snapshot=False)
+    return await _outlasts(connection, None, oids, any_snapshot=False)
 
 
-async def _outlasts(
-    connection: Connection, schema: Schema, parent: int | None, oids: list[int], *, any_snapshot: bool
-) -> bool:
+async def _outlasts(connection: Connection, parent: int | None, oids: list[int], *, any_snapshot: bool) -> bool:
     async def read() -> set[object]:
         async with transaction(connection):
-            return set(await fetch(connection, schema.statement(_READ_LOCKERS), parent, oids, any_snapshot))
+            return set(await connection.fetch(_READ_LOCKERS, parent, oids, any_snapshot))
 
     lockers = await read()
     for pause_s in _PAUSES_S:

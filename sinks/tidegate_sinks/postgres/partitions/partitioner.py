@@ -12,7 +12,7 @@ import psycopg
 import structlog
 
 from tidegate import Event
-from tidegate_sinks.postgres.database import Connection, can_continue, fetch, reason_of, transaction
+from tidegate_sinks.postgres.database import Connection, can_continue, reason_of, transaction
 from tidegate_sinks.postgres.partitions.catalog import IS_GIVEN_HYPERTABLE, date_of, read_bytes_by_day, read_table
 from tidegate_sinks.postgres.partitions.layout import (
     DAY_S,
@@ -28,7 +28,6 @@ from tidegate_sinks.postgres.partitions.lockers import outwait_lockers
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.conversion_functions import FENCE
 from tidegate_sinks.postgres.tables.partition_functions import MOVED_BYTES_MAX
-from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.turns import turn
 from tidegate_sinks.postgres.value_rows import received_ms
 
@@ -67,7 +66,6 @@ def retention_days_of(settings: PostgresSettings) -> dict[str, float | None]:
 
 async def rebuild(
     connection: Connection,
-    schema: Schema,
     table: Table,
     replaced: Sequence[Partition],
     *,
@@ -76,16 +74,15 @@ async def rebuild(
 ) -> bool:
     """Replace partitions, without the rows that have expired by the cutoff. Return False if nothing was changed."""
     oids, dates = [one.oid for one in replaced if one.oid], list(map(date_of, bounds))
-    return await fetch(connection, schema.statement(_REBUILD), table.oid, oids, dates, cutoff) == [(True,)]
+    return await connection.fetch(_REBUILD, table.oid, oids, dates, cutoff) == [(True,)]
 
 
 class Partitioner:
     """Works for one connection, outside any transaction."""
 
-    def __init__(self, schema: Schema, settings: PostgresSettings) -> None:
+    def __init__(self, settings: PostgresSettings) -> None:
         self.unfinished: set[str] = set()
         """The relations whose conversion has begun."""
-        self._schema = schema
         self._converts = bool(settings.partition_tables)
         self._retention_days = retention_days_of(settings)
         self._staying_plain: set[int] = set()
@@ -121,10 +118,9 @@ class Partitioner:
     async def maintain(self, connection: Connection, relation: str) -> None:
         """Convert and analyse the table. If it gets rows, cut the partitions of the coming days."""
         table = await self._convert(connection, relation, await self._read(connection, relation))
-        statement = self._schema.statement
         if table.kind == "partitioned":
-            async with turn(connection, self._schema):
-                await connection.execute(statement(_SHARE_RIGHTS), [table.oid])
+            async with turn(connection):
+                await connection.run(_SHARE_RIGHTS, table.oid)
             today = int(table.now_day)
             is_active = any(one.first_day <= today < one.end_day and one.size_bytes for one in table.partitions)
             try:
@@ -132,20 +128,20 @@ class Partitioner:
             except psycopg.errors.LockNotAvailable as error:
                 self._log_delay(error)
             async with transaction(connection, is_long=True):
-                await connection.execute(statement(_ANALYZE), [table.oid])
+                await connection.run(_ANALYZE, table.oid)
         elif table.kind == "hypertable" and relation == "events" and (days := self._retention_days[relation]):
             # The chunks of values stay a week wide, because one event's values may span five years.
-            async with turn(connection, self._schema):
-                for (command,) in await fetch(connection, statement(_NARROW_CHUNKS), table.oid, width_days(days)):
+            async with turn(connection):
+                for (command,) in await connection.fetch(_NARROW_CHUNKS, table.oid, width_days(days)):
                     await connection.execute(command)
 
     async def _read(self, connection: Connection, relation: str) -> Table:
         async with transaction(connection):
-            return await read_table(connection, self._schema, relation)
+            return await read_table(connection, relation)
 
     async def _lock_and_read(self, connection: Connection, relation: str) -> Table:
-        await connection.execute(_LOCK, [self._schema.quoted(relation)])
-        return await read_table(connection, self._schema, relation)
+        await connection.execute(_LOCK, [connection.schema.quoted(relation)])
+        return await read_table(connection, relation)
 
     def _needs_conversion(self, table: Table) -> bool:
         """A conversion that has begun is finished under any settings, because it holds later times back."""
@@ -154,14 +150,14 @@ class Partitioner:
 
     async def _convert(self, connection: Connection, relation: str, table: Table) -> Table:
         """Convert the table if it needs that, and return its new state."""
-        name = self._schema.quoted(relation)
+        name = connection.schema.quoted(relation)
         while self._needs_conversion(table):
             if table.kind == "converting":
                 self.unfinished.add(relation)
             async with transaction(connection):
-                blocks_nobody = await fetch(connection, self._schema.statement(_IS_VALIDATION_NEXT), table.oid)
+                blocks_nobody = await connection.fetch(_IS_VALIDATION_NEXT, table.oid)
             if not blocks_nobody:
-                await outwait_lockers(connection, self._schema, table)
+                await outwait_lockers(connection, table)
             # The writer waits for an empty table's conversion, so that keeps the usual time limits.
             async with transaction(connection, is_long=not table.is_empty):
                 table = await self._lock_and_read(connection, relation)
@@ -169,7 +165,7 @@ class Partitioner:
                     break  # another connection was faster
                 is_large = table.partitions[0].size_bytes > SMALL_BYTES
                 needs_owner = table.kind == "plain" and is_large and self._retention_days[relation] is not None
-                ((obstacle,),) = await fetch(connection, self._schema.statement(_CONVERT), table.oid, needs_owner)
+                ((obstacle,),) = await connection.fetch(_CONVERT, table.oid, needs_owner)
             if obstacle:
                 self._staying_plain.add(table.oid)
                 _log.info("sink_table_stays_plain", table=name, reason=obstacle)
@@ -190,15 +186,15 @@ class Partitioner:
                 return
             partition, bounds = cut
             if partition.oid:  # a missing partition is only attached, which takes no exclusive lock
-                await outwait_lockers(connection, self._schema, table, [partition])
+                await outwait_lockers(connection, table, [partition])
             async with transaction(connection):
                 locked = await self._lock_and_read(connection, relation)
                 if [one[:2] for one in locked.partitions] != [one[:2] for one in table.partitions]:
                     continue  # another connection was faster
                 if partition.size_bytes > MOVED_BYTES_MAX:
-                    bounds = around_rows(bounds, await read_bytes_by_day(connection, self._schema, relation, partition))
+                    bounds = around_rows(bounds, await read_bytes_by_day(connection, relation, partition))
                 if len(bounds) > 2 or not partition.oid:
-                    await rebuild(connection, self._schema, table, [partition], bounds=bounds)
+                    await rebuild(connection, table, [partition], bounds=bounds)
             if partition.oid:
                 self._narrowed.add(partition.oid)
 

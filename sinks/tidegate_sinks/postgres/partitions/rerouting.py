@@ -9,9 +9,8 @@ from typing import Any, Final
 
 from psycopg import errors, sql
 
-from tidegate_sinks.postgres.database import Connection, fetch
+from tidegate_sinks.postgres.database import Connection
 from tidegate_sinks.postgres.rows import as_arrays
-from tidegate_sinks.postgres.tables.schema import Schema
 
 _INSERT: Final = "INSERT INTO {events}"
 _READ_PARTITIONS: Final = """
@@ -19,11 +18,9 @@ _READ_PARTITIONS: Final = """
 """
 
 
-async def insert_anywhere(
-    connection: Connection, schema: Schema, template: str, rows: Sequence[bytes]
-) -> list[tuple[Any, ...]]:
+async def insert_anywhere(connection: Connection, template: str, rows: Sequence[bytes]) -> list[tuple[Any, ...]]:
     """Run a statement that begins with `INSERT INTO {events}`, and return its rows."""
-    rest = schema.statement(template.strip().removeprefix(_INSERT))
+    rest = connection.schema.statement(template.strip().removeprefix(_INSERT))
 
     async def insert(table: str, some: Sequence[bytes]) -> list[tuple[Any, ...]] | None:
         try:
@@ -34,15 +31,15 @@ async def insert_anywhere(
                 raise
             return None
         except errors.InsufficientPrivilege:
-            if table == schema.quoted("events"):
+            if table == connection.schema.quoted("events"):
                 raise
             return None  # row-level security closes the partitions themselves
         return await cursor.fetchall() if cursor.description else []
 
-    tables = [schema.quoted("events")]
+    tables = [connection.schema.quoted("events")]
     if (returned := await insert(tables[0], rows)) is not None:
         return returned
-    tables += [name for (name,) in await fetch(connection, schema.statement(_READ_PARTITIONS))]
+    tables += [name for (name,) in await connection.fetch(_READ_PARTITIONS)]
     returned = []
     for row in rows:
         for table in tables:

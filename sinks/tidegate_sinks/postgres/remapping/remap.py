@@ -19,7 +19,7 @@ from psycopg import errors
 
 from tidegate import Event
 from tidegate.errors import RefusedError
-from tidegate_sinks.postgres.database import Connection, Database, fetch, transaction
+from tidegate_sinks.postgres.database import Connection, connected, transaction
 from tidegate_sinks.postgres.erasing.ledger import Ledger
 from tidegate_sinks.postgres.lease import NOTE_FINISHED, NOTE_UNFINISHED, Lease
 from tidegate_sinks.postgres.remapping.content_type import (
@@ -32,7 +32,6 @@ from tidegate_sinks.postgres.remapping.remap_index import Content, EventEntry, R
 from tidegate_sinks.postgres.remapping.remap_scans import Scans, Selection, chunks, decode_value, value_arrays
 from tidegate_sinks.postgres.rows import POSTGRES_EPOCH_US, as_arrays, unnest_of
 from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.tables.upgrade import require_current
 from tidegate_sinks.postgres.turns import TAKE_ALL_TURNS
 from tidegate_sinks.postgres.value_rows import SENT_COLUMNS
@@ -105,20 +104,18 @@ async def replace_values(
         TidegateError: the database fails, its tables are not up to date, a mapping may be missing, or another
             remap has started.
     """
-    database, schema = Database(settings), Schema(settings.table)
     lease = None if is_dry_run else Lease(settings, "remap")
     async with AsyncExitStack() as stack:
-        stack.push_async_callback(database.close)
-        connection = await stack.enter_async_context(database.connection())
+        connection = await stack.enter_async_context(connected(settings))
         async with transaction(connection):
-            await require_current(connection, schema)
+            await require_current(connection)
         if lease is not None:
             await stack.enter_async_context(lease.held())
 
         async def one_round() -> RemapCounts:
             try:
                 with closing(RemapIndex()) as index:
-                    return await _Round(connection, schema, settings, mappings, selection, index, lease, show).run()
+                    return await _Round(connection, settings, mappings, selection, index, lease, show).run()
             except sqlite3.OperationalError as error:
                 raise RefusedError(
                     f"the remap can't write its temporary file: {error}",
@@ -134,20 +131,20 @@ async def replace_values(
             counts.series_removed += second.series_removed
             counts.is_limited = second.is_limited
         if lease is not None:
-            await _note_finished(connection, schema, selection, mappings)
-            await count_queued(connection, schema)
+            await _note_finished(connection, selection, mappings)
+            await count_queued(connection)
         return counts
 
 
-async def _note_finished(connection: Connection, schema: Schema, selection: Selection, mappings: TopicMappings) -> None:
+async def _note_finished(connection: Connection, selection: Selection, mappings: TopicMappings) -> None:
     """A remap can do no more for a mixed topic whose events are all deleted, so that report ends too."""
     async with transaction(connection):
-        selected = [pair for pair in await mixed_topics(connection, schema) if selection.has(*pair)]
-        await clear_problems(connection, schema, selected, of_history=True)
-        await settle_mixes(connection, schema, mappings)
-        await release_remapped(connection, schema, selection.has)
+        selected = [pair for pair in await mixed_topics(connection) if selection.has(*pair)]
+        await clear_problems(connection, selected, of_history=True)
+        await settle_mixes(connection, mappings)
+        await release_remapped(connection, selection.has)
         is_all = not (selection.topics or selection.sites)
-        await connection.execute(schema.statement(NOTE_FINISHED), [str(selection), is_all])
+        await connection.run(NOTE_FINISHED, str(selection), is_all)
 
 
 @dataclass(slots=True)
@@ -163,7 +160,6 @@ class _Round:
     def __init__(  # noqa: PLR0917 # one caller
         self,
         connection: Connection,
-        schema: Schema,
         settings: PostgresSettings,
         mappings: TopicMappings,
         selection: Selection,
@@ -172,16 +168,15 @@ class _Round:
         show: Progress,
     ) -> None:
         self._connection = connection
-        self._schema = schema
         self._settings = settings
         self._mappings = mappings
         self._selection = selection
         self._index = index
         self._lease = lease
         self._show = show
-        self._scans = Scans(connection, schema, selection)
-        self._ledger = Ledger(schema)
-        self._writer = ValueWriter(schema, settings, self._ledger)
+        self._scans = Scans(connection, selection)
+        self._ledger = Ledger()
+        self._writer = ValueWriter(settings, self._ledger)
         self._counts = RemapCounts()
         self._unfinished: dict[int, tuple[str, str]] = {}  # the edge and topic of the last event, by its place
 
@@ -189,15 +184,15 @@ class _Round:
         counts, index = self._counts, self._index
         total = await self._survey()  # it reads every event, so a missing mapping is noticed before any change
         async with self._turn():
-            await self._connection.execute(self._schema.statement(NOTE_UNFINISHED), [str(self._selection)])
+            await self._connection.run(NOTE_UNFINISHED, str(self._selection))
         for page in self._pages(with_values=True):
             await self._replace_or_split(page)
             self._show("Reading events again", counts.events, total)
         async with self._turn():
-            await clear_problems(self._connection, self._schema, self._unfinished.values(), of_history=True)
+            await clear_problems(self._connection, self._unfinished.values(), of_history=True)
         for hours in chunks(index.restorable_hours(), _PAGE_HOURS):  # no value has come back to some of them
             async with self._turn():
-                await summaries.rebuild_hours(self._connection, self._schema, hours)
+                await summaries.rebuild_hours(self._connection, hours)
         if index.count_unsettled():  # some may belong to events that the sink has stored meanwhile
             done = 0
             async for entries in self._scans.events():
@@ -252,8 +247,8 @@ class _Round:
     async def _turn(self) -> AsyncIterator[None]:
         """A transaction that no sink's writing or upkeep overlaps."""
         async with transaction(self._connection, rolls_back=self._lease is None):
-            await self._connection.execute(self._schema.statement(TAKE_ALL_TURNS))
-            await self._schema.notice_layout(self._connection)
+            await self._connection.run(TAKE_ALL_TURNS)
+            await self._connection.notice_layout()
             await self._ledger.refresh(self._connection)
             if self._lease is not None:
                 await self._lease.check(self._connection)
@@ -270,7 +265,7 @@ class _Round:
 
     async def _replace(self, page: _Page) -> None:
         """Replace the values of a page in one transaction, and count them after it has committed."""
-        connection, statement, index, counts = self._connection, self._schema.statement, self._index, self._counts
+        connection, index, counts = self._connection, self._index, self._counts
         found = await self._read(page.entries)
         events = [self._as_published(event, page.stored[number]) for number, event in found.items()]
         events.sort(key=position_of)  # a sink has judged them in the order of their arrival
@@ -280,29 +275,25 @@ class _Round:
         examples = await self._scans.read(keys, self._mappings)
         async with self._turn():
             # Reading the events records again the problems that remain.
-            await clear_problems(
-                connection, self._schema, (one for key, one in places.items() if key not in self._unfinished)
-            )
+            await clear_problems(connection, (one for key, one in places.items() if key not in self._unfinished))
             # The catalog first sees two sources of each shared topic, so the first events leave a mixed series too.
             await self._writer.introduce(connection, examples.values())
             all_series = await self._writer.resolve(connection, events)
-            await summaries.mark_parallel(connection, self._schema, all_series)
+            await summaries.mark_parallel(connection, all_series)
             wanted = {decode_value(row): row for series in all_series for row in series.rows}
             missing = {key: row for (key, content), row in wanted.items() if stored.get(key) != content}
             wrong = [key for key, content in stored.items() if (key, content) not in wanted]
             hours = {(series, (time_us + POSTGRES_EPOCH_US) // _HOUR_US) for series, time_us, _ in (*wrong, *missing)}
-            await open_hours(connection, self._schema, hours)
-            removed = (await connection.execute(statement(_DELETE_VALUES), value_arrays(wrong))).rowcount
+            await open_hours(connection, hours)
+            removed = await connection.run(_DELETE_VALUES, *value_arrays(wrong))
             arrays = as_arrays(list(missing.values()), SENT_COLUMNS)
-            added = (await connection.execute(statement(_INSERT_VALUES), arrays)).rowcount
-            await summaries.rebuild_hours(
-                self._connection, self._schema, [hour for hour in hours if not index.is_kept(*hour)]
-            )
+            added = await connection.run(_INSERT_VALUES, *arrays)
+            await summaries.rebuild_hours(self._connection, [hour for hour in hours if not index.is_kept(*hour)])
             finished = self._unfinished | places
             unfinished = {last: finished.pop(last)} if (last := page.entries[-1].place) in finished else {}
-            await clear_problems(connection, self._schema, finished.values(), of_history=True)
+            await clear_problems(connection, finished.values(), of_history=True)
             names = [[pair[column] for pair in places.values()] for column in (0, 1)]
-            is_limited = bool(await fetch(connection, statement(_IS_LIMITED), *names))
+            is_limited = bool(await connection.fetch(_IS_LIMITED, *names))
         self._unfinished = unfinished
         index.settle(page.entries[number] for number in found)
         counts.events += len(events)
@@ -325,10 +316,10 @@ class _Round:
     async def _delete_series(self, ids: list[int]) -> int:
         async with self._turn():
             if self._lease is not None:  # in a dry run, they still have their values
-                ids = [row[0] for row in await fetch(self._connection, self._schema.statement(_FIND_EMPTY), ids)]
-            for name, topic in await fetch(self._connection, self._schema.statement(_NAME_SERIES), ids):
+                ids = [row[0] for row in await self._connection.fetch(_FIND_EMPTY, ids)]
+            for name, topic in await self._connection.fetch(_NAME_SERIES, ids):
                 if len(self._counts.removed_fields) < _NAMED_FIELDS_MAX:
                     self._counts.removed_fields.setdefault(name, topic)
-            await summaries.forget(self._connection, self._schema, ids)
-            await self._connection.execute(self._schema.statement(_DELETE_SERIES), [ids])
+            await summaries.forget(self._connection, ids)
+            await self._connection.run(_DELETE_SERIES, ids)
         return len(ids)

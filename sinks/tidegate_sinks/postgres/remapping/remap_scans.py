@@ -8,13 +8,12 @@ from itertools import islice
 from typing import Any, Final
 
 from tidegate.errors import ConfigError
-from tidegate_sinks.postgres.database import Connection, fetch, transaction
+from tidegate_sinks.postgres.database import Connection, transaction
 from tidegate_sinks.postgres.remapping.remap_index import Content, EventEntry, RemapIndex, ValueKey
 from tidegate_sinks.postgres.rows import NULL, EncodedArray, as_arrays, text_field
 from tidegate_sinks.postgres.stored_event import STORED_COLUMNS, StoredEvent, in_ms
 from tidegate_sinks.postgres.tables.hourly import summary_of
 from tidegate_sinks.postgres.tables.packs import VALUE_COLUMNS, if_packed, packs_of, unpacked, values_in_hour, values_of
-from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.value_rows import digest, event_key
 from tidegate_values.mappings import TopicMappings
 from tidegate_values.sensors.sender import device_of
@@ -126,15 +125,14 @@ class Selection:
 class Scans:
     """Reads the selected part of the tables."""
 
-    def __init__(self, connection: Connection, schema: Schema, selection: Selection) -> None:
+    def __init__(self, connection: Connection, selection: Selection) -> None:
         self._connection = connection
-        self._schema = schema
         self._selection = selection
 
     async def _fetch(self, template: str, *parameters: object) -> list[tuple[Any, ...]]:
         async with transaction(self._connection):
-            await self._schema.notice_layout(self._connection)
-            return await fetch(self._connection, self._schema.statement(template), *parameters)
+            await self._connection.notice_layout()
+            return await self._connection.fetch(template, *parameters)
 
     async def events(self) -> AsyncIterator[list[EventEntry]]:
         """Yield the selected events among each few thousand."""

@@ -15,14 +15,13 @@ import psycopg
 import structlog
 
 from tidegate_sinks.disk_watch import DiskWatch
-from tidegate_sinks.postgres.database import Connection, fetch, transaction
+from tidegate_sinks.postgres.database import Connection, transaction
 from tidegate_sinks.postgres.partitions.catalog import read_table
 from tidegate_sinks.postgres.partitions.lockers import has_long_transaction
 from tidegate_sinks.postgres.retention import compaction_plan
 from tidegate_sinks.postgres.retention.compaction_plan import PAGE_BYTES, Files
 from tidegate_sinks.postgres.tables.definitions import TRIGGER_NAME
 from tidegate_sinks.postgres.tables.partition_functions import is_replicated, restore_trigger, stored_columns
-from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.tables.summary_definitions import NOTING_TRIGGER
 from tidegate_sinks.postgres.turns import turn
 
@@ -64,11 +63,10 @@ _log = structlog.get_logger()
 class Compaction:
     """Works for one connection, outside any transaction. It keeps nothing that a crash may not lose."""
 
-    def __init__(self, schema: Schema, relation: str, disk: DiskWatch, *, has_retention: bool) -> None:
+    def __init__(self, relation: str, disk: DiskWatch, *, has_retention: bool) -> None:
         self.rest_s = 0.0
         """How much longer than usual a table is left alone after it was shrunk."""
         self._disk = disk
-        self._schema = schema
         self._relation = relation
         self._has_retention = has_retention
         self._examined: dict[int, tuple[Files, bool]] = {}
@@ -77,7 +75,7 @@ class Compaction:
     async def compact(self, connection: Connection) -> None:
         """Shrink the partitions that need it."""
         async with transaction(connection):
-            table = await read_table(connection, self._schema, self._relation)
+            table = await read_table(connection, self._relation)
         oids = {partition.oid for partition in table.partitions}
         self._examined = {oid: seen for oid, seen in self._examined.items() if oid in oids}
         self._retry_s = {oid: due_s for oid, due_s in self._retry_s.items() if due_s > time.monotonic()}
@@ -98,7 +96,7 @@ class Compaction:
             self._examined[oid] = files, is_past
             return
         # Both kinds of work would end with a wait for an older transaction, and be done again at each attempt.
-        if await has_long_transaction(connection, self._schema, oid):
+        if await has_long_transaction(connection, oid):
             return
         self._retry_s[oid] = time.monotonic() + _RETRY_DELAY_S  # one that begins meanwhile may still be in the way
         try:
@@ -111,7 +109,7 @@ class Compaction:
             raise
 
     async def _describe(self, connection: Connection, oid: int, parent: int) -> Files | None:
-        rows = await fetch(connection, self._schema.statement(_DESCRIBE), oid, parent)
+        rows = await connection.fetch(_DESCRIBE, oid, parent)
         return Files(*rows[0]) if rows else None
 
     async def _shrink(self, connection: Connection, oid: int, parent: int, before: Files) -> None:
@@ -133,14 +131,14 @@ class Compaction:
 
     async def _move(self, connection: Connection, oid: int, parent: int, pages: range) -> bool:
         """Move the rows of some pages, with the triggers off. Return whether all went to earlier pages."""
-        async with turn(connection, self._schema):
+        async with turn(connection):
             if files := await self._describe(connection, oid, parent):
                 await connection.execute(f"LOCK ONLY {files.name} IN SHARE ROW EXCLUSIVE MODE")
                 files = await self._describe(connection, oid, parent)  # now no column or foreign key can be added
             if not files or not compaction_plan.may_move_rows(files):
                 return False
             silenced = [TRIGGER_NAME, NOTING_TRIGGER]
-            switches = await fetch(connection, self._schema.statement(_SWITCH_TRIGGERS), oid, silenced)
+            switches = await connection.fetch(_SWITCH_TRIGGERS, oid, silenced)
             async with connection.transaction() as savepoint:
                 try:
                     await connection.execute("; ".join([_BEGIN_MOVING, *(off for off, _ in switches)]))
@@ -164,8 +162,8 @@ class Compaction:
         self, connection: Connection, oid: int, files: Files, *, is_past: bool, all_indexes: bool
     ) -> None:
         """REINDEX waits for every older transaction, and can't run in one that would limit its time."""
-        async with turn(connection, self._schema):
-            indexes = await fetch(connection, self._schema.statement(_READ_INDEXES), oid)
+        async with turn(connection):
+            indexes = await connection.fetch(_READ_INDEXES, oid)
             if is_past:
                 await connection.execute(f"ALTER INDEX {files.key} SET (fillfactor = 100)")
         commands = [f"DROP INDEX CONCURRENTLY {name}" for name, is_valid in indexes if not is_valid]  # from a crash

@@ -1,15 +1,14 @@
 """Tells an operator's command what a shorter retention deletes, and passes the operator's answer on to the sinks."""
 
-from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
+from collections.abc import Mapping
 from typing import NamedTuple
 
-from tidegate_sinks.postgres.database import Connection, connected, fetch, transaction
+from tidegate_sinks.postgres.database import connected, transaction
 from tidegate_sinks.postgres.retention import guard
 from tidegate_sinks.postgres.retention.expired import count_expired, read_clock
 from tidegate_sinks.postgres.retention.records import read_records, store_answer
 from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_sinks.postgres.tables.creation import tables_state
 from tidegate_sinks.postgres.tables.upgrade import refusal, require_current
 
 
@@ -35,18 +34,18 @@ async def shorter_retentions(
         TidegateError: the database does not answer or refuses the login, or the tables need an upgrade.
     """
     found: dict[str, Shorter] = {}
-    async with _transaction(settings) as (connection, schema):
-        if not (state := await schema.state(connection)).has_events:
+    async with connected(settings) as connection, transaction(connection):
+        if not (state := await tables_state(connection)).has_events:
             return found
         if not state.is_current:
-            raise refusal(schema, state)
-        records, clock = await read_records(connection, schema), await read_clock(connection, schema)
+            raise refusal(connection.schema, state)
+        records, clock = await read_records(connection), await read_clock(connection)
         for kind, wanted in guard.wanted_days(settings).items():
             standings = records.of_kind(kind)
             own = guard.starting_point(guard.sink_key(settings), standings)
             in_force_days = own.days if own else earlier_days.get(kind)
             if days := guard.unconfirmed(wanted, in_force_days, standings.values()):
-                rows = await count_expired(connection, schema, kind, guard.expired_cutoff_s(days, clock))
+                rows = await count_expired(connection, kind, guard.expired_cutoff_s(days, clock))
                 others = {one.waiting_days for one in standings.values() if one.waiting_days} - {days}
                 found[kind] = Shorter(days, rows, (days, in_force_days, rows) == (wanted, None, "0"), sorted(others))
     return found
@@ -58,14 +57,8 @@ async def store_answers(settings: PostgresSettings, retentions: Mapping[str, flo
     Raises:
         TidegateError: the database fails, or the tables are not those of this version.
     """
-    async with _transaction(settings) as (connection, schema):
-        await require_current(connection, schema)
-        ((now_s,),) = await fetch(connection, schema.statement("SELECT date_part('epoch', now())"))
-        for kind, days in retentions.items():
-            await store_answer(connection, schema, kind, guard.Answer(days, is_confirmed, now_s))
-
-
-@asynccontextmanager
-async def _transaction(settings: PostgresSettings) -> AsyncIterator[tuple[Connection, Schema]]:
     async with connected(settings) as connection, transaction(connection):
-        yield connection, Schema(settings.table)
+        await require_current(connection)
+        ((now_s,),) = await connection.fetch("SELECT date_part('epoch', now())")
+        for kind, days in retentions.items():
+            await store_answer(connection, kind, guard.Answer(days, is_confirmed, now_s))

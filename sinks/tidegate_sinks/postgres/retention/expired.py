@@ -4,7 +4,7 @@ from typing import Final
 
 from psycopg import errors
 
-from tidegate_sinks.postgres.database import Connection, fetch
+from tidegate_sinks.postgres.database import Connection
 from tidegate_sinks.postgres.partitions.catalog import read_table
 from tidegate_sinks.postgres.partitions.layout import Partition
 from tidegate_sinks.postgres.retention.guard import Clock
@@ -54,48 +54,48 @@ _LISTED_HOURS: Final = f"""(
 _PACK_SIZE: Final = "SELECT coalesce(avg(cardinality(offsets)), 0)::float8 FROM (TABLE {packed} LIMIT 1000) AS sample"
 
 
-async def read_clock(connection: Connection, schema: Schema) -> Clock:
+async def read_clock(connection: Connection) -> Clock:
     """Return the database's time, and the receive times in the tables."""
-    return Clock(*(await fetch(connection, schema.statement(_READ_CLOCK)))[0])
+    return Clock(*(await connection.fetch(_READ_CLOCK))[0])
 
 
-async def oldest_expired_s(connection: Connection, schema: Schema, kind: str, cutoff_s: float) -> float | None:
+async def oldest_expired_s(connection: Connection, kind: str, cutoff_s: float) -> float | None:
     """Return the time of the oldest row that has expired by a cutoff, or None if there is no such row."""
     for times in _RANGES:
-        template = _gathered(schema, kind, times, "date_part('epoch', min(found))", "TIME")
-        ((oldest_s,),) = await fetch(connection, schema.statement(template), cutoff_s)
+        template = _gathered(connection.schema, kind, times, "date_part('epoch', min(found))", "TIME")
+        ((oldest_s,),) = await connection.fetch(template, cutoff_s)
         if oldest_s is not None:
             return float(oldest_s)
     return None
 
 
-async def read_partitions(connection: Connection, schema: Schema, kind: str) -> list[Partition]:
+async def read_partitions(connection: Connection, kind: str) -> list[Partition]:
     """Return the partitions that a kind of rows may wait for."""
-    return [] if kind == "hourly" else (await read_table(connection, schema, kind)).partitions
+    return [] if kind == "hourly" else (await read_table(connection, kind)).partitions
 
 
-async def count_expired(connection: Connection, schema: Schema, kind: str, cutoff_s: float) -> str:
+async def count_expired(connection: Connection, kind: str, cutoff_s: float) -> str:
     """Return how many rows have expired by a cutoff, as text such as `1,587` or `about 2,000,000`."""
-    past, future = (_gathered(schema, kind, times, "coalesce(sum(found), 0)::bigint", "count(*)") for times in _RANGES)
+    past, future = (
+        _gathered(connection.schema, kind, times, "coalesce(sum(found), 0)::bigint", "count(*)") for times in _RANGES
+    )
     try:
         async with connection.transaction(force_rollback=True):
             await connection.execute(f"SET LOCAL statement_timeout = {COUNT_TIMEOUT_MS}")
-            ((count,),) = await fetch(connection, schema.statement(f"SELECT ({past}) + ({future})"), cutoff_s)
+            ((count,),) = await connection.fetch(f"SELECT ({past}) + ({future})", cutoff_s)
     except errors.QueryCanceled:
         table, column, _ = _TABLES[kind]
-        count = await _estimate(connection, schema, f"{table} WHERE {column} < {CUTOFF}", cutoff_s)
-        if kind == "values" and schema.is_packed:
-            ((size,),) = await fetch(connection, schema.statement(_PACK_SIZE))
-            count += size * await _estimate(connection, schema, f"{{packed}} WHERE hour < {CUTOFF}", cutoff_s)
+        count = await _estimate(connection, f"{table} WHERE {column} < {CUTOFF}", cutoff_s)
+        if kind == "values" and connection.schema.is_packed:
+            ((size,),) = await connection.fetch(_PACK_SIZE)
+            count += size * await _estimate(connection, f"{{packed}} WHERE hour < {CUTOFF}", cutoff_s)
         estimate = float(format(count, ".2g"))
         return f"about {estimate:,.0f}"
     return f"{count:,}"
 
 
-async def _estimate(connection: Connection, schema: Schema, rows: str, cutoff_s: float) -> float:
-    (((explained,),),) = await fetch(
-        connection, schema.statement(f"EXPLAIN (FORMAT JSON) SELECT FROM {rows}"), cutoff_s
-    )
+async def _estimate(connection: Connection, rows: str, cutoff_s: float) -> float:
+    (((explained,),),) = await connection.fetch(f"EXPLAIN (FORMAT JSON) SELECT FROM {rows}", cutoff_s)
     return float(explained["Plan"]["Plan Rows"])
 
 

@@ -16,7 +16,7 @@ from typing import Final
 import structlog
 from psycopg import errors
 
-from tidegate_sinks.postgres.database import Connection, fetch, transaction
+from tidegate_sinks.postgres.database import Connection, transaction
 from tidegate_sinks.postgres.partitions.catalog import read_table
 from tidegate_sinks.postgres.partitions.layout import DAY_S, Partition
 from tidegate_sinks.postgres.partitions.lockers import outwait_lockers
@@ -30,7 +30,6 @@ from tidegate_sinks.postgres.tables.partition_functions import (
     is_replicated,
     reacts_to_deletes,
 )
-from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.turns import turn
 
 _READ_OBSERVERS: Final = f"""
@@ -57,26 +56,22 @@ class Expiry:
         self._is_locked = False
         self._logged_reason: str | None = None
 
-    async def drop_partitions(
-        self, connection: Connection, schema: Schema, retention_days: float, now_s: float
-    ) -> None:
+    async def drop_partitions(self, connection: Connection, retention_days: float, now_s: float) -> None:
         """Drop the partitions that have expired by the Unix time `now_s`, the oldest first."""
-        plan = await self._plan(connection, schema, retention_days, now_s)
+        plan = await self._plan(connection, retention_days, now_s)
         self._is_locked = False
         for partition in plan.dropped:
             try:
-                await self._drop_patiently(connection, schema, partition, plan.drop_cutoff)
+                await self._drop_patiently(connection, partition, plan.drop_cutoff)
             except errors.DependentObjectsStillExist as error:
                 if (reason := error.diag.message_detail) != self._logged_reason:
                     self._logged_reason = reason
                     _log.warning("sink_partition_kept", reason=reason, hint="its expired rows are deleted instead")
 
-    async def _drop_patiently(
-        self, connection: Connection, schema: Schema, partition: Partition, cutoff: datetime | None
-    ) -> None:
+    async def _drop_patiently(self, connection: Connection, partition: Partition, cutoff: datetime | None) -> None:
         for attempts_left in reversed(range(_ATTEMPTS)):
             try:
-                await self._drop(connection, schema, partition, cutoff)
+                await self._drop(connection, partition, cutoff)
             except errors.LockNotAvailable, errors.DeadlockDetected:
                 if not attempts_left:
                     self._is_locked = True
@@ -85,47 +80,44 @@ class Expiry:
             else:
                 return
 
-    async def delete_rows(self, connection: Connection, schema: Schema, retention_days: float, now_s: float) -> None:
+    async def delete_rows(self, connection: Connection, retention_days: float, now_s: float) -> None:
         """Delete the rows that have expired by the Unix time `now_s`, and that will not go with their partition."""
-        plan = await self._plan(connection, schema, retention_days, now_s)
-        await delete_rows(connection, schema, self._relation, plan.cutoff_s, plan.deleted_end_s)
+        plan = await self._plan(connection, retention_days, now_s)
+        await delete_rows(connection, self._relation, plan.cutoff_s, plan.deleted_end_s)
 
-    async def _plan(self, connection: Connection, schema: Schema, retention_days: float, now_s: float) -> ExpiryPlan:
+    async def _plan(self, connection: Connection, retention_days: float, now_s: float) -> ExpiryPlan:
         async with transaction(connection):
-            table = await read_table(connection, schema, self._relation)
-            (observers,) = await fetch(connection, schema.statement(_READ_OBSERVERS), table.oid)
+            table = await read_table(connection, self._relation)
+            (observers,) = await connection.fetch(_READ_OBSERVERS, table.oid)
         return plan_expiry(
             table, Observers(*observers), retention_days=retention_days, now_s=now_s, is_locked=self._is_locked
         )
 
-    async def _drop(
-        self, connection: Connection, schema: Schema, partition: Partition, cutoff: datetime | None
-    ) -> None:
+    async def _drop(self, connection: Connection, partition: Partition, cutoff: datetime | None) -> None:
         relation = self._relation
         async with transaction(connection):
-            table = await read_table(connection, schema, relation)
+            table = await read_table(connection, relation)
         if (drop := plan_drop(table, partition)) is None:
             return
-        await outwait_lockers(connection, schema, table, drop.replaced)
-        async with turn(connection, schema, is_long=True):
-            keeps_more = await self._keeps_more(connection, schema, partition, cutoff, drop.kept_bytes_max)
+        await outwait_lockers(connection, table, drop.replaced)
+        async with turn(connection, is_long=True):
+            keeps_more = await self._keeps_more(connection, partition, cutoff, drop.kept_bytes_max)
             self._is_locked = keeps_more and math.isfinite(partition.first_day)  # its late rows may expire soon
             if keeps_more:
                 return
-            if await is_held(connection, schema, relation):
+            if await is_held(connection, relation):
                 return
-            if not await rebuild(connection, schema, table, drop.replaced, bounds=drop.bounds, cutoff=cutoff):
+            if not await rebuild(connection, table, drop.replaced, bounds=drop.bounds, cutoff=cutoff):
                 return
             if relation == "events":
-                await connection.execute(schema.statement(CHOOSE_ANOTHER))
+                await connection.run(CHOOSE_ANOTHER)
         if partition.size_bytes:
             end = datetime.fromtimestamp(max(partition.end_day, 0) * DAY_S, UTC)
-            _log.info("sink_partition_dropped", table=schema.quoted(relation), up_to=f"{end:%F}")
+            _log.info("sink_partition_dropped", table=connection.schema.quoted(relation), up_to=f"{end:%F}")
 
     async def _keeps_more(
         self,
         connection: Connection,
-        schema: Schema,
         partition: Partition,
         cutoff: datetime | None,
         bytes_max: int | None,
@@ -135,4 +127,4 @@ class Expiry:
         template = _KEEPS_MORE.replace("TABLE", f"{{{self._relation}}}")
         template = template.replace("IS_KEPT", f"$1::timestamptz IS NULL OR {_IS_KEPT[self._relation]}")
         parameters = cutoff, partition.first_day, partition.end_day, bytes_max
-        return bool(await fetch(connection, schema.statement(template), *parameters))
+        return bool(await connection.fetch(template, *parameters))

@@ -9,9 +9,8 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any, Final
 
-from tidegate_sinks.postgres.database import Connection, fetch
+from tidegate_sinks.postgres.database import Connection
 from tidegate_sinks.postgres.retention.guard import Answer, Standing
-from tidegate_sinks.postgres.tables.schema import Schema
 
 _WORD: Final = "retention "
 _NEVER_DUE: Final = {"due_s": 2**37}
@@ -36,10 +35,10 @@ class Records:
         return {sink: standing for (of_kind, sink), standing in self.standings.items() if of_kind == kind}
 
 
-async def read_records(connection: Connection, schema: Schema) -> Records:
+async def read_records(connection: Connection) -> Records:
     """Return the records. One that can't be read counts as missing."""
     records = Records()
-    for (text,) in await fetch(connection, schema.statement(_READ)):
+    for (text,) in await connection.fetch(_READ):
         with suppress(ValueError, KeyError, TypeError):
             record = json.loads(text.removeprefix(_WORD))
             kind, sink = record["key"]
@@ -50,20 +49,20 @@ async def read_records(connection: Connection, schema: Schema) -> Records:
     return records
 
 
-async def store_standing(connection: Connection, schema: Schema, kind: str, sink: str, standing: Standing) -> None:
+async def store_standing(connection: Connection, kind: str, sink: str, standing: Standing) -> None:
     """Replace the state of a sink's retention."""
-    await _store(connection, schema, [kind, sink], asdict(standing) | _NEVER_DUE)
+    await _store(connection, [kind, sink], asdict(standing) | _NEVER_DUE)
 
 
-async def store_answer(connection: Connection, schema: Schema, kind: str, answer: Answer) -> None:
+async def store_answer(connection: Connection, kind: str, answer: Answer) -> None:
     """Replace the last answer about a kind of rows. It holds for all sinks of the table."""
-    await _store(connection, schema, [kind, None], answer._asdict())
+    await _store(connection, [kind, None], answer._asdict())
 
 
-async def _store(connection: Connection, schema: Schema, key: list[str | None], values: dict[str, Any]) -> None:
-    await connection.execute(schema.statement(_LOCK))
-    await connection.execute(schema.statement(_DELETE), [_text({"key": key}).removesuffix("}")])
-    await connection.execute(schema.statement(_INSERT), [_text({"key": key, **values})])
+async def _store(connection: Connection, key: list[str | None], values: dict[str, Any]) -> None:
+    await connection.run(_LOCK)
+    await connection.run(_DELETE, _text({"key": key}).removesuffix("}"))
+    await connection.run(_INSERT, _text({"key": key, **values}))
 
 
 def _text(record: dict[str, Any]) -> str:

@@ -3,12 +3,11 @@
 import math
 from typing import Final, NamedTuple
 
-from tidegate_sinks.postgres.database import Connection, fetch, transaction
+from tidegate_sinks.postgres.database import Connection, transaction
 from tidegate_sinks.postgres.retention.expiry_plan import SummaryPlan
 from tidegate_sinks.postgres.tables.locks import SERIES_LOCK
-from tidegate_sinks.postgres.tables.marker import CHOOSE_ANOTHER, Marker
+from tidegate_sinks.postgres.tables.marker import CHOOSE_ANOTHER, is_table_lost
 from tidegate_sinks.postgres.tables.packs import unpack
-from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.turns import series_pages, turn
 from tidegate_sinks.postgres.values.spans import IS_SUMMARIZED, is_closed
 from tidegate_sinks.postgres.values.summaries import delete_empty_series
@@ -81,60 +80,60 @@ class ReferringKey(NamedTuple):
     """The condition that the key does not refer to a row."""
 
 
-async def referring_keys(connection: Connection, schema: Schema, relation: str) -> list[ReferringKey]:
+async def referring_keys(connection: Connection, relation: str) -> list[ReferringKey]:
     """Return the foreign keys that keep rows of a relation, as far as the role may read their tables."""
-    rows = await fetch(connection, schema.statement(_READ_REFERRING_KEYS), schema.quoted(relation))
+    rows = await connection.fetch(_READ_REFERRING_KEYS, connection.schema.quoted(relation))
     return [ReferringKey(*row) for row in rows]
 
 
-async def is_held(connection: Connection, schema: Schema, relation: str) -> bool:
+async def is_held(connection: Connection, relation: str) -> bool:
     """Whether some values are not stored yet, a reload or remap is running, or a delete would hide a lost table."""
-    if await fetch(connection, schema.statement(f"{IS_BEHIND} UNION ALL {_IS_REPAIRING}")):
+    if await connection.fetch(f"{IS_BEHIND} UNION ALL {_IS_REPAIRING}"):
         return True
-    return relation == "events" and await Marker(schema).is_lost(connection)
+    return relation == "events" and await is_table_lost(connection)
 
 
-async def delete_rows(connection: Connection, schema: Schema, relation: str, cutoff_s: float, end_s: float) -> None:
+async def delete_rows(connection: Connection, relation: str, cutoff_s: float, end_s: float) -> None:
     """Delete the `events` or `values` from before a cutoff, but not those from `end_s` until tomorrow."""
     if relation == "events":
-        await _delete(connection, schema, "events", _DELETE_EVENTS, cutoff_s, end_s)
-        await _delete(connection, schema, "times", _DELETE_TIMES, cutoff_s, end_s)
+        await _delete(connection, "events", _DELETE_EVENTS, cutoff_s, end_s)
+        await _delete(connection, "times", _DELETE_TIMES, cutoff_s, end_s)
         return
-    async for page in series_pages(connection, schema):
-        for first in (_DELETE_PACKS, _UNPACK_MIXED) if schema.is_packed else ():
-            await _delete(connection, schema, "packed", first, cutoff_s, math.inf, page)
+    async for page in series_pages(connection):
+        for first in (_DELETE_PACKS, _UNPACK_MIXED) if connection.schema.is_packed else ():
+            await _delete(connection, "packed", first, cutoff_s, math.inf, page)
         # A row that waited for its partition would be packed again.
-        kept_from_s = math.inf if schema.is_packed else end_s
-        await _delete(connection, schema, "values", _DELETE_VALUES, cutoff_s, kept_from_s, page)
+        kept_from_s = math.inf if connection.schema.is_packed else end_s
+        await _delete(connection, "values", _DELETE_VALUES, cutoff_s, kept_from_s, page)
 
 
-async def delete_summaries(connection: Connection, schema: Schema, plan: SummaryPlan) -> None:
+async def delete_summaries(connection: Connection, plan: SummaryPlan) -> None:
     """Delete the expired summaries, and the series and gaps of which nothing else is left."""
-    async for page in series_pages(connection, schema):
-        await _delete(connection, schema, "hours", _DELETE_HOURS, plan.cutoff_s, math.inf, page)
-        await _delete(connection, schema, "spans", _DELETE_SPANS, plan.cutoff_s, math.inf, page)
+    async for page in series_pages(connection):
+        await _delete(connection, "hours", _DELETE_HOURS, plan.cutoff_s, math.inf, page)
+        await _delete(connection, "spans", _DELETE_SPANS, plan.cutoff_s, math.inf, page)
         if plan.deletes_series:
-            async with turn(connection, schema):  # if a sink is writing, the next round does it
-                if await fetch(connection, schema.statement(_TRY_TO_LOCK_SERIES)):
-                    await delete_empty_series(connection, schema, page)
+            async with turn(connection):  # if a sink is writing, the next round does it
+                if await connection.fetch(_TRY_TO_LOCK_SERIES):
+                    await delete_empty_series(connection, page)
     if plan.gaps_cutoff_s is not None:
-        async with turn(connection, schema):
-            await connection.execute(schema.statement(_DELETE_LOSSES), [plan.gaps_cutoff_s])
+        async with turn(connection):
+            await connection.run(_DELETE_LOSSES, plan.gaps_cutoff_s)
 
 
-async def _delete(connection: Connection, schema: Schema, relation: str, template: str, *parameters: object) -> None:
+async def _delete(connection: Connection, relation: str, template: str, *parameters: object) -> None:
     """A row that a foreign key refers to is left out, because it would fail the statement for all others."""
     column = "hour" if relation in {"hours", "spans", "packed"} else "event_time"
     async with transaction(connection):
-        is_free = "".join(f" AND {key.is_free}" for key in await referring_keys(connection, schema, relation))
+        is_free = "".join(f" AND {key.is_free}" for key in await referring_keys(connection, relation))
     is_free = is_free.replace("{", "{{").replace("}", "}}")
     for times in _RANGES:
         text = template.replace("TIME", column).replace("RANGE", times.replace("TIME", column) + is_free)
-        statement, count = schema.statement(text), 1
+        count = 1
         while count:
-            async with turn(connection, schema):
-                if await is_held(connection, schema, relation):
+            async with turn(connection):
+                if await is_held(connection, relation):
                     return
-                count = (await connection.execute(statement, parameters)).rowcount
+                count = await connection.run(text, *parameters)
                 if count and relation == "events":
-                    await connection.execute(schema.statement(CHOOSE_ANOTHER))
+                    await connection.run(CHOOSE_ANOTHER)

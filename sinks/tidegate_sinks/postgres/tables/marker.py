@@ -3,15 +3,16 @@
 The sink remembers one event that the table holds: the marker. If the marker is gone, and the table is empty or is in
 another file than before, then it was emptied, dropped or replaced. So deleting old rows, restoring a dump of all tables
 and moving all rows to a new table raise no alarm.
+
+Each function runs in the caller's transaction.
 """
 
 from typing import Final
 
 from tidegate import Event
 from tidegate.errors import IntegrityError
-from tidegate_sinks.postgres.database import Connection, fetch
+from tidegate_sinks.postgres.database import Connection
 from tidegate_sinks.postgres.rows import storable_text
-from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.values import storable_time_ms
 
 _STORAGE: Final = """concat({events_name}::regclass::oid, '/', coalesce(
@@ -64,31 +65,27 @@ class TableLostError(IntegrityError):
         )
 
 
-class Marker:
-    """The marker of one table. Each method runs in the caller's transaction."""
+async def add_state(connection: Connection, *, is_table_new: bool) -> None:
+    """Add the sink's row of state, if it is missing."""
+    await connection.run(_INITIALIZE)
+    if is_table_new:
+        await connection.run(_MARK_DROPPED)
 
-    def __init__(self, schema: Schema) -> None:
-        self._statement = schema.statement
 
-    async def initialize(self, connection: Connection, *, is_table_new: bool) -> None:
-        """Add the sink's row of state, if it is missing."""
-        await connection.execute(self._statement(_INITIALIZE))
-        if is_table_new:
-            await connection.execute(self._statement(_MARK_DROPPED))
+async def is_table_lost(connection: Connection) -> bool:
+    """Whether the table has lost its rows."""
+    for time, marker_id, is_same_storage in await connection.fetch(_READ):
+        if marker_id is None:
+            break
+        is_present = bool(await connection.fetch(_FIND, time, marker_id))
+        if not is_present and await connection.fetch(_IS_LOST, marker_id):
+            return True
+        if not is_present or not is_same_storage:
+            await connection.run(f"{CHOOSE_ANOTHER} WHERE {_UNLESS_LOCKED}")
+    return False
 
-    async def is_lost(self, connection: Connection) -> bool:
-        """Whether the table has lost its rows."""
-        for time, marker_id, is_same_storage in await fetch(connection, self._statement(_READ)):
-            if marker_id is None:
-                break
-            is_present = bool(await fetch(connection, self._statement(_FIND), time, marker_id))
-            if not is_present and await fetch(connection, self._statement(_IS_LOST), marker_id):
-                return True
-            if not is_present or not is_same_storage:
-                await connection.execute(self._statement(f"{CHOOSE_ANOTHER} WHERE {_UNLESS_LOCKED}"))
-        return False
 
-    async def move_to(self, connection: Connection, event: Event) -> None:
-        """Make an event the marker, if the table really has it. A trigger may have dropped it."""
-        parameters = [storable_time_ms(event.event_time_ms), storable_text(event.id)]
-        await connection.execute(self._statement(_MOVE), parameters)
+async def move_marker(connection: Connection, event: Event) -> None:
+    """Make an event the marker, if the table really has it. A trigger may have dropped it."""
+    parameters = [storable_time_ms(event.event_time_ms), storable_text(event.id)]
+    await connection.run(_MOVE, *parameters)

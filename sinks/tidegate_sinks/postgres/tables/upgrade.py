@@ -16,10 +16,11 @@ from psycopg import errors
 
 from tidegate.errors import RefusedError
 from tidegate_runtime.backoff import Backoff
-from tidegate_sinks.postgres.database import Connection, fetch, reason_of
+from tidegate_sinks.postgres.database import Connection, reason_of
 from tidegate_sinks.postgres.partitions.lockers import is_in_long_use
+from tidegate_sinks.postgres.tables.creation import TablesState, create_tables, tables_state
 from tidegate_sinks.postgres.tables.definitions import ADDED_TABLES, VIEWS
-from tidegate_sinks.postgres.tables.schema import Schema, TablesState
+from tidegate_sinks.postgres.tables.schema import Schema
 
 RETRY_S: Final = Backoff(first=1.0, longest=600.0)
 
@@ -34,10 +35,11 @@ class TablesNotReadyError(RefusedError):
 class Upgrade:
     """The attempts of one sink to create or upgrade its tables."""
 
-    def __init__(self, schema: Schema, *, is_partitioned: bool) -> None:
-        self._schema = schema
+    def __init__(self, *, is_partitioned: bool) -> None:
         self._is_partitioned = is_partitioned
         self._delay_s = self._retry_s = 0.0
+        self._error: errors.Error | None = None
+        """Why the last attempt has left earlier tables as they were."""
 
     async def run(self, connection: Connection) -> list[str]:
         """Make the tables current, and return the keys of the new relations. The caller opens a transaction.
@@ -46,40 +48,29 @@ class Upgrade:
             TablesNotReadyError: the sink has to wait. The caller rolls the transaction back.
             ConfigError: the database or an existing table does not fit the sink.
         """
-        schema = self._schema
-        state = await schema.state(connection)
+        schema = connection.schema
+        state = await tables_state(connection)
         if state.is_later:
             raise refusal(schema, state)
         if state.has_events and state.is_earlier:
-            if await self._is_in_long_use(connection):
-                raise self._in_use()
+            if await _is_in_long_use(connection):
+                raise _in_use(schema)
             if time.monotonic() < self._retry_s:
-                raise self._failure(state)
-        created = await schema.create(connection, is_partitioned=self._is_partitioned)
-        if not (state := await schema.state(connection)).is_current:
+                raise self._failure(schema, state)
+        created, self._error = await create_tables(connection, is_partitioned=self._is_partitioned)
+        if not (state := await tables_state(connection)).is_current:
             self._delay_s = RETRY_S.after(self._delay_s)
             self._retry_s = time.monotonic() + self._delay_s
-            raise self._failure(state)
+            raise self._failure(schema, state)
         self._delay_s = self._retry_s = 0.0
         return created
 
-    async def _is_in_long_use(self, connection: Connection) -> bool:
-        schema = self._schema
-        rows = await fetch(connection, schema.statement(_READ_OIDS), list(map(schema.quoted, _CHANGED)))
-        return await is_in_long_use(connection, schema, [row[0] for row in rows])
-
-    def _in_use(self) -> TablesNotReadyError:
-        return TablesNotReadyError(
-            f"a long query or an open transaction delays the upgrade of the tables of {self._schema.table}",
-            hint="wait until it ends, or find it in pg_stat_activity and end it",
-        )
-
-    def _failure(self, state: TablesState) -> TablesNotReadyError:
-        schema, error = self._schema, self._schema.upgrade_error
+    def _failure(self, schema: Schema, state: TablesState) -> TablesNotReadyError:
+        error = self._error
         if not state.is_earlier or error is None:
             return refusal(schema, state)
         if isinstance(error, errors.LockNotAvailable | errors.DeadlockDetected):
-            return self._in_use()
+            return _in_use(schema)
         if isinstance(error, errors.InsufficientPrivilege):
             problem = f"the tables of {schema.table} need an upgrade, and the role {state.role} may not alter them"
             return TablesNotReadyError(problem, hint=_run_the_script(schema, state))
@@ -89,10 +80,22 @@ class Upgrade:
         )
 
 
-async def require_current(connection: Connection, schema: Schema) -> None:
+async def _is_in_long_use(connection: Connection) -> bool:
+    rows = await connection.fetch(_READ_OIDS, list(map(connection.schema.quoted, _CHANGED)))
+    return await is_in_long_use(connection, [row[0] for row in rows])
+
+
+def _in_use(schema: Schema) -> TablesNotReadyError:
+    return TablesNotReadyError(
+        f"a long query or an open transaction delays the upgrade of the tables of {schema.table}",
+        hint="wait until it ends, or find it in pg_stat_activity and end it",
+    )
+
+
+async def require_current(connection: Connection) -> None:
     """Raise `TablesNotReadyError` unless a command can use the tables."""
-    if not (state := await schema.state(connection)).is_current:
-        raise refusal(schema, state)
+    if not (state := await tables_state(connection)).is_current:
+        raise refusal(connection.schema, state)
 
 
 def refusal(schema: Schema, state: TablesState, *, outcome: str = "") -> TablesNotReadyError:
@@ -111,6 +114,12 @@ def refusal(schema: Schema, state: TablesState, *, outcome: str = "") -> TablesN
 
 
 def _run_the_script(schema: Schema, state: TablesState) -> str:
-    options = ["--table", schema.table, "--writer", state.role, *(["--compact-history"] if schema.is_packed else [])]
+    options = [
+        "--table",
+        schema.table,
+        "--writer",
+        state.role,
+        *(["--compact-history"] if schema.is_packed else []),
+    ]
     psql = shlex.join(["psql", "-v", "ON_ERROR_STOP=1", "-d", state.database])
     return f"as the tables' owner, run `tidegate sink postgres schema {shlex.join(options)} | {psql}`"

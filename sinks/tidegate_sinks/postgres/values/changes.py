@@ -4,11 +4,10 @@ from collections.abc import Collection, Sequence
 from typing import Final
 
 from tidegate_sinks.postgres.database import Connection
-from tidegate_sinks.postgres.rows import EncodedArray, as_lists, bigint_array
+from tidegate_sinks.postgres.rows import EncodedArray, bigint_array
 from tidegate_sinks.postgres.tables.hourly import RECEIVED, SUMMARY_COLUMNS, TOTALS, added
 from tidegate_sinks.postgres.tables.locks import HOURS_LOCK
 from tidegate_sinks.postgres.tables.packs import unpack
-from tidegate_sinks.postgres.tables.schema import Schema
 
 type Hours = Collection[tuple[int, int]]
 """Distinct pairs of a series' id and an hour, which counts from 1970."""
@@ -30,10 +29,11 @@ _LIST: Final = f"""
     WHERE (SELECT true FROM {{changes}} WHERE due = given.hour AND series = given.series LIMIT 1) IS NULL
     ORDER BY 1, 2 ON CONFLICT DO NOTHING
 """
-_LIST_UNCOUNTED: Final = """
+QUEUE_UNCOUNTED: Final = """
     INSERT INTO {uncounted} SELECT series, to_timestamp(time_ms / 1000), extent
     FROM unnest($1::bigint[], $2::float8[], $3::integer[]) AS given (series, time_ms, extent) ON CONFLICT DO NOTHING
 """
+"""Queues hours of counters. Each row has a series, a time in ms and an `Extent`."""
 UNPACK: Final = unpack(f"SELECT * FROM {GIVEN_HOURS}")
 COUNT_RETRIED: Final = f"""
     UPDATE {{hours}} AS old SET ({SUMMARY_COLUMNS}) = (SELECT {added("old", "new")}) FROM (
@@ -45,28 +45,22 @@ COUNT_RETRIED: Final = f"""
 """Adds the `inserted` values of events that were set aside. A stored summary would take them for a replay."""
 
 
-async def open_hours(connection: Connection, schema: Schema, hours: Hours) -> None:
+async def open_hours(connection: Connection, hours: Hours) -> None:
     """Unpack the hours, and keep them from being closed until the transaction ends.
 
     Raises:
         UniqueViolation: a pack has a value that this transaction has already inserted.
     """
     if hours:
-        await connection.execute(schema.statement(_SHARE_LOCK), [min(hour for _, hour in hours)])
-        if schema.is_packed:
-            await connection.execute(schema.statement(UNPACK), hour_arrays(hours))
+        await connection.run(_SHARE_LOCK, min(hour for _, hour in hours))
+        if connection.schema.is_packed:
+            await connection.run(UNPACK, *hour_arrays(hours))
 
 
-async def list_hours(connection: Connection, schema: Schema, hours: Hours) -> None:
+async def list_hours(connection: Connection, hours: Hours) -> None:
     """Note that open hours have new values."""
     if hours:
-        await connection.execute(schema.statement(_LIST), hour_arrays(hours))
-
-
-async def list_uncounted(connection: Connection, schema: Schema, rows: Collection[tuple[int, float, int]]) -> None:
-    """Queue hours of counters. Each row has a series, a time in ms and an `Extent`."""
-    if rows:
-        await connection.execute(schema.statement(_LIST_UNCOUNTED), as_lists(rows))
+        await connection.run(_LIST, *hour_arrays(hours))
 
 
 def hour_arrays(hours: Hours) -> Sequence[EncodedArray]:

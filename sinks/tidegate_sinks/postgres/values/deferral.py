@@ -6,7 +6,6 @@ from typing import Final
 from tidegate import Event
 from tidegate_sinks.postgres.database import Connection
 from tidegate_sinks.postgres.rows import as_arrays, text_field, time_field, unnest_of
-from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_values.payloads import why_withheld
 
 _COLUMNS: Final = {"event_time": "timestamptz", "id": "text", "content_type": "text", "client_id": "text"}
@@ -21,7 +20,7 @@ _QUEUE: Final = f"""
 """
 
 
-async def defer_withheld(connection: Connection, schema: Schema, events: Sequence[Event]) -> Sequence[Event]:
+async def defer_withheld(connection: Connection, events: Sequence[Event]) -> Sequence[Event]:
     """Queue the events that have no values yet, and return the others."""
     rows = [
         b"".join([b"\0\4", time_field(one.event_time_ms), *map(text_field, (one.id, one.content_type, one.client_id))])
@@ -29,5 +28,5 @@ async def defer_withheld(connection: Connection, schema: Schema, events: Sequenc
     ]
     if not rows:
         return events
-    await connection.execute(schema.statement(_QUEUE), as_arrays(rows, _COLUMNS))
+    await connection.run(_QUEUE, *as_arrays(rows, _COLUMNS))
     return [event for event in events if not why_withheld(event)]

@@ -17,10 +17,9 @@ from typing import Final
 
 from tidegate import Event
 from tidegate.errors import ConfigError
-from tidegate_sinks.postgres.database import Connection, fetch
+from tidegate_sinks.postgres.database import Connection
 from tidegate_sinks.postgres.rows import as_arrays, as_lists, storable_text, time_field
 from tidegate_sinks.postgres.tables.packs import values_of
-from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.value_rows import REPEATS_END, VALUE_COLUMNS, Origin, event_key
 from tidegate_sinks.postgres.values.problems import layers_json, mapping_key
 from tidegate_sinks.values import TIME_MS_MAX
@@ -72,18 +71,16 @@ DELETE_OLD_MAPPINGS: Final = f"""
 """
 
 
-async def remember_mappings(connection: Connection, schema: Schema, events: Iterable[Event]) -> None:
+async def remember_mappings(connection: Connection, events: Iterable[Event]) -> None:
     """Store the mappings with which the values of events were written."""
     mappings = {event.mapping for event in {event.topic: event for event in events}.values()}
     by_key = {mapping_key(one): one for one in mappings if one is not None}
-    new = await fetch(connection, schema.statement(_FIND_NEW_MAPPINGS), list(by_key)) if by_key else []
-    if rows := [(key, layers_json(by_key[key])) for (key,) in new]:
-        await connection.execute(schema.statement(_STORE_MAPPINGS), as_lists(rows))
+    new = await connection.fetch(_FIND_NEW_MAPPINGS, list(by_key)) if by_key else []
+    await connection.send_rows(_STORE_MAPPINGS, [(key, layers_json(by_key[key])) for (key,) in new])
 
 
 async def read_otherwise(
     connection: Connection,
-    schema: Schema,
     events: Sequence[Event],
     rows: Sequence[bytes],
     hosts: Iterable[tuple[Origin, str]],
@@ -92,7 +89,7 @@ async def read_otherwise(
 
     `hosts` has the origins whose values may be in the series of an earlier client id, each with that id.
     """
-    used = await _used_mappings(connection, schema)
+    used = await _used_mappings(connection)
     times_ms: defaultdict[Origin, set[int]] = defaultdict(set)
     matching: dict[str, list[TopicMappings]] = {}
     for event in events:
@@ -112,7 +109,7 @@ async def read_otherwise(
         for index, (event, key) in enumerate(zip(events, map(event_key, events), strict=True))
         for step in (0, 1)
     )
-    return {row[0] for row in await fetch(connection, schema.statement(_FIND), *names, *bounds, *primary_keys, *blocks)}
+    return {row[0] for row in await connection.fetch(_FIND, *names, *bounds, *primary_keys, *blocks)}
 
 
 def _places(event: Event, used: Iterable[TopicMappings]) -> set[tuple[str, int]]:
@@ -142,9 +139,9 @@ def _places(event: Event, used: Iterable[TopicMappings]) -> set[tuple[str, int]]
     }
 
 
-async def _used_mappings(connection: Connection, schema: Schema) -> list[TopicMappings]:
+async def _used_mappings(connection: Connection) -> list[TopicMappings]:
     used = []
-    for (settings,) in await fetch(connection, schema.statement(_READ_MAPPINGS)):
+    for (settings,) in await connection.fetch(_READ_MAPPINGS):
         with suppress(ConfigError):  # a later version has stored it
             layers = json.loads(settings)
             used.append(TopicMappings(map(TopicMapping.parse, layers if isinstance(layers, list) else [layers])))

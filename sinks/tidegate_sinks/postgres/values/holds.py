@@ -12,7 +12,6 @@ from tidegate_sinks.postgres.database import Connection
 from tidegate_sinks.postgres.rows import bigint_array
 from tidegate_sinks.postgres.tables.holding import HOUR_MS, ms
 from tidegate_sinks.postgres.tables.packs import values_of
-from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.value_rows import ANY_UNIT, Series
 from tidegate_sinks.postgres.values.spans import WHERE_WHOLE
 from tidegate_sinks.values import TIME_MS_MAX
@@ -77,7 +76,7 @@ END_HOLDS: Final = f"""
 """Ends the stored hold of the last value before the time $2, in each of the series $1. Later values keep theirs."""
 
 
-async def store_holds(connection: Connection, schema: Schema, all_series: Sequence[Series], *, is_remap: bool) -> None:
+async def store_holds(connection: Connection, all_series: Sequence[Series], *, is_remap: bool) -> None:
     """Store the holds of the series' values. Only a remap resets the hold of a series that has lost its mapping."""
     rows = []
     for one in all_series:
@@ -89,4 +88,4 @@ async def store_holds(connection: Connection, schema: Schema, all_series: Sequen
                     (one.id, meaning.since_ms if meaning else ALWAYS_MS, latest_ms, int(min(hold_ms or 0, INT64_MAX)))
                 )
     if rows:
-        await connection.execute(schema.statement(_STORE), list(map(bigint_array, zip(*rows, strict=True))))
+        await connection.run(_STORE, *map(bigint_array, zip(*rows, strict=True)))

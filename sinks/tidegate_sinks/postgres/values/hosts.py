@@ -11,10 +11,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from tidegate_sinks.postgres.database import Connection, fetch
-from tidegate_sinks.postgres.rows import as_lists, storable_text
+from tidegate_sinks.postgres.database import Connection
+from tidegate_sinks.postgres.rows import storable_text
 from tidegate_sinks.postgres.tables.packs import values_of
-from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.value_rows import Sent, Series, digest
 from tidegate_values.sensors import Doubt, Sensor
 from tidegate_values.sensors.advisor import Advisor
@@ -100,22 +99,20 @@ class _Topic:
         return None
 
 
-async def find_hosts(
-    connection: Connection, schema: Schema, all_series: Sequence[Series], advisor: Advisor
-) -> dict[Sent, Host]:
+async def find_hosts(connection: Connection, all_series: Sequence[Series], advisor: Advisor) -> dict[Sent, Host]:
     """Return the host of each sender that has no name from a mapping. Show the advisor the topics that it lacks."""
     events = {one.sent: one.event for one in all_series if not one.sent.sender.is_named}
     if not events:
         return {}
     keys = {sent: (storable_text(sent.sender.edge), storable_text(node_topic(sent.sender.topic))) for sent in events}
     topics: defaultdict[tuple[str, str], _Topic] = defaultdict(_Topic)
-    for edge, topic, *rest in await fetch(connection, schema.statement(_READ_NAMES), *as_lists(set(keys.values()))):
+    for edge, topic, *rest in await connection.send_rows(_READ_NAMES, set(keys.values())):
         topics[edge, node_topic(topic)].add(_Stored(topic, *rest))
     for sent, event in events.items():
         if not (advisor.knows(*(sender := sent.sensor.sender)[:2]) or sent.is_stored):  # a remap shows it all events
             stored = _senders(sender, topics[keys[sent]].names)
             advisor.recall(Sensor.of(one, event.mappings if event else None) for one in stored)
-    joined = await _read_joined(connection, schema, events)
+    joined = await _read_joined(connection, events)
     return {sent: topics[keys[sent]].host_of(sent, joined.get(sent)) for sent in events}
 
 
@@ -131,12 +128,10 @@ def _senders(like: Sender, names: Sequence[_Stored]) -> list[Sender]:
     return sorted(senders, key=lambda one: one is like)
 
 
-async def _read_joined(
-    connection: Connection, schema: Schema, all_sent: Iterable[Sent]
-) -> Mapping[Sent, Joined | None]:
+async def _read_joined(connection: Connection, all_sent: Iterable[Sent]) -> Mapping[Sent, Joined | None]:
     keys = {sent: (digest(sent.sender.edge), digest(*group_of(sent.sender))) for sent in all_sent}
     joined = {}
-    for key, text in await fetch(connection, schema.statement(_READ_JOINED), *as_lists(set(keys.values()))):
+    for key, text in await connection.send_rows(_READ_JOINED, set(keys.values())):
         with suppress(ValueError):
             joined[key] = Joined.read(json.loads(text))
     return {sent: joined.get(key) for sent, (_, key) in keys.items()}

@@ -20,13 +20,11 @@ from itertools import groupby, pairwise, product
 from operator import add
 from typing import Any, Final, NamedTuple
 
-from tidegate_sinks.postgres.database import Connection, fetch, transaction
-from tidegate_sinks.postgres.rows import as_lists
+from tidegate_sinks.postgres.database import Connection, transaction
 from tidegate_sinks.postgres.tables.counters import Extent
 from tidegate_sinks.postgres.tables.holding import HOUR_MS
-from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.turns import turn
-from tidegate_sinks.postgres.values.changes import list_uncounted
+from tidegate_sinks.postgres.values.changes import QUEUE_UNCOUNTED
 from tidegate_sinks.values import TIME_MS_MAX
 from tidegate_values.counters import Counter, Reading, State, Step, add_up, count, provisional
 from tidegate_values.durations import DAY_MS
@@ -106,42 +104,42 @@ class _Kinds:
         return int(point[0]), point[-1], counter
 
 
-async def count_queued(connection: Connection, schema: Schema, *, duration_s: float = math.inf) -> None:
+async def count_queued(connection: Connection, *, duration_s: float = math.inf) -> None:
     """Pass over the queue until only new values are left in it, outside any transaction.
 
     No pass begins after `duration_s`. Each pass counts one hour of every queued sensor, so a long history holds no
     other counter up.
     """
-    await _copy_former(connection, schema, time.monotonic() + duration_s)
+    await _copy_former(connection, time.monotonic() + duration_s)
     deadline_s, has_more = time.monotonic() + duration_s, True
     while has_more and time.monotonic() < deadline_s:
         page, has_more = [-1], False
         while True:
-            async with turn(connection, schema):
+            async with turn(connection):
                 await connection.execute("SET LOCAL enable_seqscan = off; SET LOCAL extra_float_digits = 1")
-                rows = await fetch(connection, schema.statement(_NEXT_PAGE), page[-1], PAGE_SERIES)
+                rows = await connection.fetch(_NEXT_PAGE, page[-1], PAGE_SERIES)
                 if page := [row[0] for row in rows]:
-                    has_more |= await _count_page(connection, schema, page)
+                    has_more |= await _count_page(connection, page)
             if len(page) < PAGE_SERIES:
                 break
 
 
-async def _copy_former(connection: Connection, schema: Schema, deadline_s: float) -> None:
+async def _copy_former(connection: Connection, deadline_s: float) -> None:
     """Store the figures of 0.6.0."""
     async with transaction(connection):
-        found = await fetch(connection, schema.statement(_READ_FORMER))
+        found = await connection.fetch(_READ_FORMER)
     for series in [*found[0][0], None] if found else ():
         has_more = True
         while has_more and time.monotonic() < deadline_s:
-            async with turn(connection, schema, is_long=True):
-                ((has_more,),) = await fetch(connection, schema.statement(_COPY_FORMER), series)
+            async with turn(connection, is_long=True):
+                ((has_more,),) = await connection.fetch(_COPY_FORMER, series)
 
 
-async def _count_page(connection: Connection, schema: Schema, page: list[int]) -> bool:
+async def _count_page(connection: Connection, page: list[int]) -> bool:
     """Count an hour of each sensor, and return whether one of them has more to count."""
     limit = PAGE_VALUES // len(page)
-    hours = list(map(_Hour._make, await fetch(connection, schema.statement(_TAKE), page, limit)))
-    kinds = _Kinds(await fetch(connection, schema.statement(_READ_KINDS), [one for hour in hours for one in hour.ids]))
+    hours = list(map(_Hour._make, await connection.fetch(_TAKE, page, limit)))
+    kinds = _Kinds(await connection.fetch(_READ_KINDS, [one for hour in hours for one in hour.ids]))
     cleared: list[tuple[int, str]] = []
     queued: list[tuple[int, float, int]] = []
     rows = []
@@ -160,9 +158,9 @@ async def _count_page(connection: Connection, schema: Schema, page: list[int]) -
             queued += product(hour.ids, [hour.next_ms], [Extent.ONWARD if is_onward else Extent.HOUR])
         await asyncio.sleep(0)
     if cleared:
-        await connection.execute(schema.statement(_CLEAR), as_lists(cleared))
-        await connection.execute(schema.statement(_STORE), [json.dumps(rows, default=str)])
-    await list_uncounted(connection, schema, queued)
+        await connection.send_rows(_CLEAR, cleared)
+        await connection.run(_STORE, json.dumps(rows, default=str))
+    await connection.send_rows(QUEUE_UNCOUNTED, queued)
     return bool(queued) or any(hour.has_later_entries for hour in hours)
 
 

@@ -8,13 +8,12 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
-from tidegate_sinks.postgres.database import Connection, fetch
+from tidegate_sinks.postgres.database import Connection
 from tidegate_sinks.postgres.tables.counters import Extent
 from tidegate_sinks.postgres.tables.holding import HOUR_MS, sibling_ids
 from tidegate_sinks.postgres.tables.packs import values_of
-from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.value_rows import Series
-from tidegate_sinks.postgres.values.changes import Hours, list_uncounted
+from tidegate_sinks.postgres.values.changes import QUEUE_UNCOUNTED, Hours
 from tidegate_sinks.postgres.values.spans import WHERE_WHOLE
 from tidegate_values.counters import counter_of
 from tidegate_values.mapping_fields import ALWAYS_MS, Meaning
@@ -55,16 +54,16 @@ _Timeline = dict[int, _Declared]
 """The rows of one series, by their start in ms."""
 
 
-async def store_kinds(connection: Connection, schema: Schema, all_series: Sequence[Series], *, is_remap: bool) -> None:
+async def store_kinds(connection: Connection, all_series: Sequence[Series], *, is_remap: bool) -> None:
     """Store the kinds of the series' values. Only a remap removes the kinds of a series that has lost its mapping."""
     relevant = [one for one in all_series if one.meanings or is_remap]
     if not relevant:
         return
     has_rows = any(_corrected({}, one.meanings) for one in relevant if any(one.meanings))
-    if not has_rows and not await fetch(connection, schema.statement(_HAS_ANY)):
+    if not has_rows and not await connection.fetch(_HAS_ANY):
         return
     stored: defaultdict[int, _Timeline] = defaultdict(dict)
-    for series, since_ms, *columns in await fetch(connection, schema.statement(_READ), [one.id for one in relevant]):
+    for series, since_ms, *columns in await connection.fetch(_READ, [one.id for one in relevant]):
         stored[series][since_ms] = _Declared(*columns)
     removed, added, renewed = [], [], []
     for one in relevant:
@@ -74,15 +73,14 @@ async def store_kinds(connection: Connection, schema: Schema, all_series: Sequen
             added += [(one.id, since_ms, *row) for since_ms, row in new.items() if old.get(since_ms) != row]
             renewed += [(one.id,)] if any(row.kind == "state" for row in new.values()) else []
     for template, rows in ((_DELETE, removed), (_STORE, added), (_RENEW_MARKS, renewed)):
-        if rows:
-            await connection.execute(schema.statement(template), [list(column) for column in zip(*rows, strict=True)])
+        await connection.send_rows(template, rows)
 
 
-async def queue_counters(connection: Connection, schema: Schema, all_series: Sequence[Series], hours: Hours) -> None:
+async def queue_counters(connection: Connection, all_series: Sequence[Series], hours: Hours) -> None:
     """Queue the hours in which counters get values."""
     if starts := {one.id: one.earliest_ms for one in all_series if one.meanings and any(map(counter_of, one.meanings))}:
         rows = [(one, max(starts[one], hour * HOUR_MS), Extent.APPENDED) for one, hour in hours if one in starts]
-        await list_uncounted(connection, schema, rows)
+        await connection.send_rows(QUEUE_UNCOUNTED, rows)
 
 
 def _corrected(timeline: _Timeline, meanings: Mapping[Meaning | None, int]) -> _Timeline:

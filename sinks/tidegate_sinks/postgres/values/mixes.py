@@ -9,9 +9,8 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from tidegate import Event
-from tidegate_sinks.postgres.database import Connection, fetch
-from tidegate_sinks.postgres.rows import as_lists, storable_text
-from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_sinks.postgres.database import Connection
+from tidegate_sinks.postgres.rows import storable_text
 from tidegate_sinks.postgres.value_rows import Series, digest, received_ms
 from tidegate_values.mapping_fields import ALWAYS_MS
 from tidegate_values.mappings import LATEST_MS, TopicMappings, mapping_for
@@ -62,7 +61,7 @@ _STORE_IDS: Final = """
 
 
 async def store_mixes(
-    connection: Connection, schema: Schema, all_series: Iterable[Series], advice: Iterable[tuple[Event, Report]]
+    connection: Connection, all_series: Iterable[Series], advice: Iterable[tuple[Event, Report]]
 ) -> None:
     """Store the doubts of a statement's events with the series that they concern. Replacements count once an hour."""
     mixes = {(one.sender, *one[2:]): (event, one) for event, one in advice if isinstance(one, Mix)}
@@ -75,35 +74,32 @@ async def store_mixes(
         times_s = [_SECONDS.get(one, one / 1000) for one in (mix.since_ms, mix.until_ms, received_ms(event))]
         texts = [*map(storable_text, (mix.place, json.dumps(mix.known), mix.doubt.kind, mix.doubt.detail))]
         rows |= {(one, key): (one, key, *times_s, *texts) for name in mix.fields for one in ids[mix.sender, name]}
-    if rows:
-        await connection.execute(schema.statement(_STORE), as_lists(rows.values()))
+    await connection.send_rows(_STORE, rows.values())
 
 
-async def settle_mixes(connection: Connection, schema: Schema, mappings: TopicMappings) -> None:
+async def settle_mixes(connection: Connection, mappings: TopicMappings) -> None:
     """Apply the gateway's mappings. What no remap can separate stays withheld, unless it is one sensor."""
-    for topic, place, known, stored in await fetch(connection, schema.statement(_READ_VERDICTS)):
+    for topic, place, known, stored in await connection.fetch(_READ_VERDICTS):
         verdict = verdict_on(place, json.loads(known), mapping_for(topic, mappings))
         if verdict != stored and (stored != "past" or verdict == "one"):
-            await connection.execute(schema.statement(_SETTLE), [topic, place, known, stored, verdict])
+            await connection.run(_SETTLE, topic, place, known, stored, verdict)
 
 
-async def release_remapped(connection: Connection, schema: Schema, is_selected: Callable[[str, str], bool]) -> None:
+async def release_remapped(connection: Connection, is_selected: Callable[[str, str], bool]) -> None:
     """Give the periods their numbers back that a remap of the selected sites and topics has separated."""
-    ids = [row[0] for row in await fetch(connection, schema.statement(_READ_SEPARATED)) if is_selected(*row[1:])]
-    await connection.execute(schema.statement(_NARROW), [ids])
-    await connection.execute(schema.statement(_DELETE_EMPTY))
+    ids = [row[0] for row in await connection.fetch(_READ_SEPARATED) if is_selected(*row[1:])]
+    await connection.run(_NARROW, ids)
+    await connection.run(_DELETE_EMPTY)
 
 
-async def recall_ids(
-    connection: Connection, schema: Schema, topics: Iterable[tuple[str, str]], advisor: Advisor
-) -> None:
+async def recall_ids(connection: Connection, topics: Iterable[tuple[str, str]], advisor: Advisor) -> None:
     """Give the advisor the steady ids of pairs of edge and topic."""
     if keys := [digest(edge, shortened(topic)) for edge, topic in topics]:
-        stored = [json.loads(text) for (text,) in await fetch(connection, schema.statement(_READ_IDS), keys)]
+        stored = [json.loads(text) for (text,) in await connection.fetch(_READ_IDS, keys)]
         advisor.turns.recall((tuple(owner), tuple(steady)) for owner, steady in stored)
 
 
-async def store_ids(connection: Connection, schema: Schema, all_series: Iterable[Series], advisor: Advisor) -> None:
+async def store_ids(connection: Connection, all_series: Iterable[Series], advisor: Advisor) -> None:
     """Store the steady ids that are new, so that the next start notices their replacement."""
     unsaved, advisor.turns.unsaved = advisor.turns.unsaved, {}
     ids = {
@@ -111,9 +107,9 @@ async def store_ids(connection: Connection, schema: Schema, all_series: Iterable
         for one in (all_series if unsaved else ())
         if one.known and not one.sent.is_stored
     }
-    if rows := [
+    rows = [
         (digest(*owner[:2]), digest(owner[2]), ids[owner[:2]], json.dumps([owner, steady]))
         for owner, steady in unsaved.items()
         if owner[:2] in ids
-    ]:
-        await connection.execute(schema.statement(_STORE_IDS), as_lists(rows))
+    ]
+    await connection.send_rows(_STORE_IDS, rows)

@@ -13,13 +13,13 @@ from psycopg import errors
 
 from tidegate.sink_report import SinkNotice
 from tidegate_sinks.disk_watch import DiskWatch
-from tidegate_sinks.postgres.database import Connection, fetch, reason_of, transaction
+from tidegate_sinks.postgres.database import Connection, reason_of, transaction
 from tidegate_sinks.postgres.partitions.catalog import read_table
 from tidegate_sinks.postgres.partitions.lockers import outwait_lockers
+from tidegate_sinks.postgres.tables.creation import switch_layout
 from tidegate_sinks.postgres.tables.holding import HOUR_VALUES_MAX, point_of
 from tidegate_sinks.postgres.tables.hourly import BEGIN_CLOSING, LAST_DUE
 from tidegate_sinks.postgres.tables.packs import pack, unpack
-from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.turns import series_pages, turn
 from tidegate_sinks.postgres.values.changes import GIVEN_HOURS, UNPACK, Hours, hour_arrays
 from tidegate_sinks.postgres.values.spans import PAGE_VALUES, is_closed
@@ -86,20 +86,20 @@ class Packing:
         """Return why the tables don't have the layout that the setting asks for."""
         return [SinkNotice(LAYOUT, "", "", self._obstacle)] if self._obstacle else []
 
-    async def apply(self, connection: Connection, schema: Schema, disk: DiskWatch) -> None:
+    async def apply(self, connection: Connection, disk: DiskWatch) -> None:
         """Run one round."""
         self.is_unfinished, self.lacks_room, obstacle = False, False, ""
-        if self._wanted and not schema.is_packed:
-            obstacle = await _switch(connection, schema, is_packed=True)
-        if schema.is_packed:
+        if self._wanted and not connection.schema.is_packed:
+            obstacle = await _switch(connection, is_packed=True)
+        if connection.schema.is_packed:
             run_pass, end_s = _unpack if self._wanted is False else _pack, time.monotonic() + ROUND_S
             try:
-                while not self.is_unfinished and await run_pass(connection, schema, disk):
+                while not self.is_unfinished and await run_pass(connection, disk):
                     self.is_unfinished = time.monotonic() > end_s
             except errors.DiskFull:
                 self.lacks_room, obstacle = True, _lack_of_room(disk, unpacks=self._wanted is False)
             if self._wanted is False and not (self.is_unfinished or self.lacks_room):
-                obstacle = await _switch(connection, schema, is_packed=False)
+                obstacle = await _switch(connection, is_packed=False)
         if obstacle and obstacle != self._obstacle:
             _log.warning("sink_layout_not_changed", reason=obstacle)
         self._obstacle = obstacle
@@ -112,14 +112,14 @@ def _lack_of_room(disk: DiskWatch, *, unpacks: bool) -> str:
     return f"{start} Free some space."
 
 
-async def _switch(connection: Connection, schema: Schema, *, is_packed: bool) -> str:
+async def _switch(connection: Connection, *, is_packed: bool) -> str:
     """Return what prevents the switch, in whole sentences, or nothing."""
     async with transaction(connection):
-        table = await read_table(connection, schema, "values")
+        table = await read_table(connection, "values")
     try:
-        await outwait_lockers(connection, schema, table)
-        async with turn(connection, schema):
-            error = await schema.switch(connection, is_packed=is_packed)
+        await outwait_lockers(connection, table)
+        async with turn(connection):
+            error = await switch_layout(connection, is_packed=is_packed)
     except errors.LockNotAvailable as delay:
         error = delay
     if error is None:
@@ -137,37 +137,37 @@ async def _switch(connection: Connection, schema: Schema, *, is_packed: bool) ->
     return f"{start}: {reason}. Change that, or remove the setting."
 
 
-async def _pack(connection: Connection, schema: Schema, disk: DiskWatch) -> bool:
+async def _pack(connection: Connection, disk: DiskWatch) -> bool:
     """Run one pass, and return whether it has packed anything. Raises `DiskFull` before the disk is."""
     count = 0
-    async for page in series_pages(connection, schema):
+    async for page in series_pages(connection):
         async with transaction(connection):
-            found = await fetch(connection, schema.statement(_FIND_CLOSED), page)
+            found = await connection.fetch(_FIND_CLOSED, page)
         for hours, values in _portions(found):
             if not await disk.can_borrow(_UNPACKED_BYTES * values):  # the rows' space comes back only by compaction
                 raise errors.DiskFull
-            async with turn(connection, schema):
-                await connection.execute(schema.statement(_BEGIN_PACKING))
+            async with turn(connection):
+                await connection.run(_BEGIN_PACKING)
                 arrays = hour_arrays(hours)
-                await connection.execute(schema.statement(UNPACK), arrays)  # a user may have added a row beside a pack
-                count += (await connection.execute(schema.statement(_PACK), arrays)).rowcount
+                await connection.run(UNPACK, *arrays)  # a user may have added a row beside a pack
+                count += await connection.run(_PACK, *arrays)
     return count > 0
 
 
-async def _unpack(connection: Connection, schema: Schema, disk: DiskWatch) -> bool:
+async def _unpack(connection: Connection, disk: DiskWatch) -> bool:
     """Run one pass, and return whether it has unpacked anything. Raises `DiskFull` before the disk is."""
     count = 0
-    async for page in series_pages(connection, schema):
+    async for page in series_pages(connection):
         async with transaction(connection):
-            found = await fetch(connection, schema.statement(_FIND_PACKS), page)
+            found = await connection.fetch(_FIND_PACKS, page)
         for hours, values in _portions(found):
             if not await disk.has_room_for(_UNPACKED_BYTES * values):
                 raise errors.DiskFull
-            async with turn(connection, schema):
-                count += (await connection.execute(schema.statement(UNPACK), hour_arrays(hours))).rowcount
+            async with turn(connection):
+                count += await connection.run(UNPACK, *hour_arrays(hours))
     if not count:
-        async with turn(connection, schema):
-            count = (await connection.execute(schema.statement(_UNPACK_WITHOUT_SERIES))).rowcount
+        async with turn(connection):
+            count = await connection.run(_UNPACK_WITHOUT_SERIES)
     return count > 0
 
 

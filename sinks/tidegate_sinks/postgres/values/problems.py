@@ -16,13 +16,12 @@ from typing import Final
 
 from tidegate import Event
 from tidegate.sink_report import SinkNotice
-from tidegate_sinks.postgres.database import Connection, fetch
+from tidegate_sinks.postgres.database import Connection
 from tidegate_sinks.postgres.lease import READ_UNFINISHED
 from tidegate_sinks.postgres.partitions.catalog import advice_on_publications
-from tidegate_sinks.postgres.rows import as_lists, storable_text
+from tidegate_sinks.postgres.rows import storable_text
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.definitions import NEEDS_ATTENTION, PROBLEMS
-from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.value_rows import digest, received_ms
 from tidegate_sinks.postgres.values.rateless import rateless_counters
 from tidegate_values.mappings import TopicMapping
@@ -123,14 +122,10 @@ class Findings:
         if is_mapped and not any(problem.needs_attention for problem in problems):
             self._clean[event.edge, event.topic] = event
 
-    async def store(
-        self, connection: Connection, schema: Schema, settings: PostgresSettings, *, may_repeat: bool
-    ) -> None:
+    async def store(self, connection: Connection, settings: PostgresSettings, *, may_repeat: bool) -> None:
         """Store the problems. With `may_repeat`, an event within the period that a row covers is not counted again."""
         found = {(_short(key[0]), digest(*key)): (key[2], one) for key, one in self._found.items()}
-        counted = (
-            await fetch(connection, schema.statement(_READ_TIMES), *as_lists(found)) if found and may_repeat else []
-        )
+        counted = await connection.send_rows(_READ_TIMES, found) if may_repeat else []
         periods, rows = {key: range(first_ms, last_ms + 1) for key, first_ms, last_ms in counted}, []
         for (edge, key), (kind, one) in found.items():
             all_ms = map(_plausible, set(one.times_ms) if kind == SERIES else one.times_ms)  # an event has many series
@@ -139,59 +134,55 @@ class Findings:
                 numbers = len(times_ms), min(times_ms), max(times_ms)
                 detail = storable_text(one.detail[:_DETAIL_CHARS_MAX])
                 rows.append((edge, key, *texts, detail, *numbers, one.needs_attention, mapping_key(one.event.mapping)))
-        if rows:
-            stored = await fetch(connection, schema.statement(_STORE), *as_lists(rows), _limits(settings))
-            if new := set(stored) & {(row[0], row[1], row[6]) for row in rows}:  # they have no earlier count
-                await connection.execute(schema.statement(_TRIM), [list({row[0] for row in new}), EDGE_PROBLEMS_MAX])
-        if clean := [
+        stored = await connection.send_rows(_STORE, rows, _limits(settings))
+        if new := set(stored) & {(row[0], row[1], row[6]) for row in rows}:  # they have no earlier count
+            await connection.run(_TRIM, list({row[0] for row in new}), EDGE_PROBLEMS_MAX)
+        clean = [
             (_short(edge), storable_text(topic), mapping_key(event.mapping), _plausible(received_ms(event)))
             for (edge, topic), event in self._clean.items()
-        ]:
-            await connection.execute(schema.statement(_END_BY_MAPPING), as_lists(clean))
+        ]
+        await connection.send_rows(_END_BY_MAPPING, clean)
 
 
-async def record_problem(
-    connection: Connection, schema: Schema, settings: PostgresSettings, event: Event, problem: Problem
-) -> None:
+async def record_problem(connection: Connection, settings: PostgresSettings, event: Event, problem: Problem) -> None:
     """Record a problem that is not in the event's payload."""
     findings = Findings()
     findings.add(event, problem.kind, problem.detail, [received_ms(event)], needs_attention=problem.needs_attention)
-    await findings.store(connection, schema, settings, may_repeat=True)
+    await findings.store(connection, settings, may_repeat=True)
 
 
-async def current_notices(connection: Connection, schema: Schema) -> list[SinkNotice]:
+async def current_notices(connection: Connection) -> list[SinkNotice]:
     """Return the problems that need attention now, the most important first."""
-    await schema.notice_layout(connection)
+    await connection.notice_layout()
     rows = [
         (UNFINISHED, "", "", f"A remap of {what} did not finish, so their values are read in two different ways.")
-        for (what,) in await fetch(connection, schema.statement(READ_UNFINISHED))
+        for (what,) in await connection.fetch(READ_UNFINISHED)
     ]
-    rows += [(REPLICATION, "", "", advice) for advice in await advice_on_publications(connection, schema)]
-    rows += await rateless_counters(connection, schema)
-    return [SinkNotice(*row) for row in (*rows, *await fetch(connection, schema.statement(_READ_NOTICES)))]
+    rows += [(REPLICATION, "", "", advice) for advice in await advice_on_publications(connection)]
+    rows += await rateless_counters(connection)
+    return [SinkNotice(*row) for row in (*rows, *await connection.fetch(_READ_NOTICES))]
 
 
-async def mixed_topics(connection: Connection, schema: Schema) -> list[tuple[str, str]]:
+async def mixed_topics(connection: Connection) -> list[tuple[str, str]]:
     """Return the edges and topics whose history is reported as mixed."""
-    return await fetch(connection, schema.statement(f"SELECT edge, topic FROM {{findings}} WHERE kind = '{MIXED}'"))
+    return await connection.fetch(f"SELECT edge, topic FROM {{findings}} WHERE kind = '{MIXED}'")
 
 
 async def clear_problems(
-    connection: Connection, schema: Schema, topics: Iterable[tuple[str, str]], *, of_history: bool = False
+    connection: Connection, topics: Iterable[tuple[str, str]], *, of_history: bool = False
 ) -> None:
     """Delete the problems of pairs of edge and topic.
 
     A remap calls this before it reads the events again, which records the problems that remain. When it has finished,
     it calls this with `of_history`, which deletes only the report that the history is mixed.
     """
-    if pairs := [(_short(edge), storable_text(topic)) for edge, topic in topics]:
-        await connection.execute(schema.statement(_CLEAR), [*as_lists(pairs), of_history])
+    await connection.send_rows(_CLEAR, [(_short(edge), storable_text(topic)) for edge, topic in topics], of_history)
 
 
-async def expire_problems(connection: Connection, schema: Schema, settings: PostgresSettings) -> None:
+async def expire_problems(connection: Connection, settings: PostgresSettings) -> None:
     """End the problems with limits that have changed since, and delete those that have not recurred for 90 days."""
-    await connection.execute(schema.statement(_END_BY_LIMITS), [_limits(settings)])
-    await connection.execute(schema.statement(_DELETE_OLD))
+    await connection.run(_END_BY_LIMITS, _limits(settings))
+    await connection.run(_DELETE_OLD)
 
 
 def quoted(name: str) -> str:

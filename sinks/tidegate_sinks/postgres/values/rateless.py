@@ -4,9 +4,8 @@ import json
 import shlex
 from typing import Final
 
-from tidegate_sinks.postgres.database import Connection, fetch
+from tidegate_sinks.postgres.database import Connection
 from tidegate_sinks.postgres.tables.holding import data_topic
-from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_wire.mqtt.topics import filter_matches
 
 _READ_COUNTERS: Final = f"""
@@ -17,11 +16,11 @@ _READ_COUNTERS: Final = f"""
 _READ_MAPPINGS: Final = """SELECT settings FROM {mappings} WHERE settings LIKE '%"counter"%' ORDER BY first_used DESC"""
 
 
-async def rateless_counters(connection: Connection, schema: Schema) -> list[tuple[str, str, str, str]]:
+async def rateless_counters(connection: Connection) -> list[tuple[str, str, str, str]]:
     """Return the fields of a notice for each mapping that has such counters."""
-    counters = await fetch(connection, schema.statement(_READ_COUNTERS))
+    counters = await connection.fetch(_READ_COUNTERS)
     filters = []
-    for (settings,) in await fetch(connection, schema.statement(_READ_MAPPINGS)) if counters else ():
+    for (settings,) in await connection.fetch(_READ_MAPPINGS) if counters else ():
         layers = stored if isinstance(stored := json.loads(settings), list) else [stored]
         filters += [one["topic"] for one in layers if "counter" in (f.get("kind") for f in one.get("fields", ()))]
     fields: dict[str, dict[str, None]] = {}

@@ -24,10 +24,9 @@ from dataclasses import dataclass
 from operator import attrgetter
 from typing import Any, Final
 
-from tidegate_sinks.postgres.database import Connection, fetch
-from tidegate_sinks.postgres.rows import as_lists, bigint_array, storable_text
+from tidegate_sinks.postgres.database import Connection
+from tidegate_sinks.postgres.rows import bigint_array, storable_text
 from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.value_rows import ANY_UNIT, Known, Origin, Sent, Series, field_key, received_ms
 from tidegate_sinks.postgres.values.hosts import Host, find_hosts
 from tidegate_sinks.postgres.values.problems import MIXED, SHARED, Findings, quoted
@@ -185,14 +184,13 @@ class _Wanted:
 class SeriesCatalog:
     """Finds and adds the series for one connection."""
 
-    def __init__(self, schema: Schema, settings: PostgresSettings, advisor: Advisor) -> None:
+    def __init__(self, settings: PostgresSettings, advisor: Advisor) -> None:
         self.known: dict[int, Known] = {}
         """By the key of a series."""
         self.without_numbers: dict[int, Past] = {}
         """The pasts of the fields that have sent no number, by their `field_key`."""
         self._cleared_s = time.monotonic()
-        self._schema = schema
-        self._limits = SeriesLimits(schema, settings)
+        self._limits = SeriesLimits(settings)
         self._advisor = advisor
 
     async def admit(self, connection: Connection, all_series: Sequence[Series], findings: Findings) -> None:
@@ -215,7 +213,7 @@ class SeriesCatalog:
 
     async def _stale_checksums(self, connection: Connection, remembered: Sequence[Known]) -> set[int]:
         arrays = (bigint_array(map(attrgetter(name), remembered)) for name in ("id", "checksum"))
-        return {row[0] for row in await self._select(connection, _FIND_STALE, *arrays)}
+        return {row[0] for row in await connection.fetch(_FIND_STALE, *arrays)}
 
     async def _look_up(
         self, connection: Connection, all_series: Sequence[Series], found: dict[int, Known], findings: Findings
@@ -232,7 +230,7 @@ class SeriesCatalog:
         await self._load_rows(connection, wanted)
         rows = {one: row for one in wanted if (row := one.best_row()) and not one.changes(row)}
         if topics := {_topic_of(one.series) for one in wanted if one not in rows and not one.series.is_question}:
-            await connection.execute(self._schema.statement(_LOCK_EDGES), [[storable_text(one[0]) for one in topics]])
+            await connection.run(_LOCK_EDGES, [storable_text(one[0]) for one in topics])
             # A second source also affects the series that were found.
             affected = [one for one in all_series if _topic_of(one) in topics]
             again, more = await self._wanted(connection, affected, hosts)
@@ -257,7 +255,7 @@ class SeriesCatalog:
     ) -> tuple[list[_Wanted], dict[Sent, tuple[Doubt, ...]]]:
         """Give the series the names of their sensors. Also return the advice on each sender that 0.5.0 has joined."""
         new = [one for one in some if one.sent not in hosts]
-        hosts = hosts | await find_hosts(connection, self._schema, new, self._advisor)
+        hosts = hosts | await find_hosts(connection, new, self._advisor)
         for one in some:
             if host := hosts.get(one.sent):
                 one.rename(host.device, host.source)
@@ -266,9 +264,6 @@ class SeriesCatalog:
     def forget(self, ids: Container[int]) -> None:
         """Stop remembering these series, because some of their keys now lead to others."""
         self.known = {key: known for key, known in self.known.items() if known.id not in ids}
-
-    async def _select(self, connection: Connection, template: str, *parameters: object) -> list[tuple[Any, ...]]:
-        return await fetch(connection, self._schema.statement(template), *parameters)
 
     async def _load_rows(self, connection: Connection, wanted: Sequence[_Wanted]) -> None:
         """Give all that have the same origin and name the same list of rows."""
@@ -286,7 +281,7 @@ class SeriesCatalog:
     async def _ask(self, connection: Connection, asked: dict[tuple[Origin, str, str], _Wanted]) -> None:
         askers = list(asked.values())
         names = [(*origin, field, number) for number, (origin, _, field) in enumerate(asked)]
-        for number, *columns in await self._select(connection, _BY_NAME, *as_lists(names)) if names else ():
+        for number, *columns in await connection.send_rows(_BY_NAME, names):
             if (row := _Row(*columns)).name == askers[number].name:
                 askers[number].rows.append(row)
 
@@ -299,7 +294,7 @@ class SeriesCatalog:
         await self._load_rows(connection, [one for one in wanted if one.origin in shared])
         # An earlier value may close the unit of a row that a later one counted on, so any of them may need a new row.
         unsettled = [one.series for one in wanted if (row := one.best_row()) is None or one.changes(row)]
-        taken = {row[0] for row in await self._select(connection, _READ_TAKEN, [one.plain_id for one in unsettled])}
+        taken = {row[0] for row in await connection.fetch(_READ_TAKEN, [one.plain_id for one in unsettled])}
         room = await self._limits.room(connection, unsettled)
         await self._report_positions(connection, wanted, findings)
         found, changed = {}, {}
@@ -323,11 +318,10 @@ class SeriesCatalog:
                     row.unit, row.is_unit_open = one.unit, False
                 changed[row.id] = one.origin, row
             found[one] = row
-        if rows := [(*origin, *row.columns()[:-1]) for origin, row in changed.values()]:
-            stored = await self._select(connection, _STORE, *as_lists(rows))
-            checksums = {one[:-1]: one[-1] for one in stored}
-            for _, row in changed.values():  # one that the table holds differently is read again next time
-                row.checksum = checksums.get(row.columns(), 0)
+        rows = [(*origin, *row.columns()[:-1]) for origin, row in changed.values()]
+        checksums = {one[:-1]: one[-1] for one in await connection.send_rows(_STORE, rows)}
+        for _, row in changed.values():  # one that the table holds differently is read again next time
+            row.checksum = checksums.get(row.columns(), 0)
         return found
 
     async def _reopened_row(self, connection: Connection, one: _Wanted) -> _Row | None:
@@ -337,7 +331,7 @@ class SeriesCatalog:
             return None
         meaning = mapping.meanings.find(one.name, Place((one.source,), event.edge, None, event.event_time_ms))
         if meaning and meaning.unit_like and not meaning.unit:
-            stored = await self._select(connection, _READ_UNITS, *one.origin)
+            stored = await connection.fetch(_READ_UNITS, *one.origin)
             if {conversion(unit, one.unit) for (unit,) in stored} - {None} == {UNCHANGED}:
                 row.is_unit_open = True
                 return row
@@ -346,10 +340,8 @@ class SeriesCatalog:
     async def _report_positions(self, connection: Connection, wanted: Sequence[_Wanted], findings: Findings) -> None:
         """Report each topic whose lists tables 2 named by position, when their records first get names of their own."""
         new = [one for one in wanted if not one.rows]
-        if not (origins := {one.origin for one in new}):
-            return
         lists = defaultdict(list)
-        for *origin, start in await fetch(connection, self._schema.statement(_READ_LISTS), *as_lists(origins)):
+        for *origin, start in await connection.send_rows(_READ_LISTS, {one.origin for one in new}):
             lists[tuple(origin)].append(start)
         for one in new:
             rests = (one.name[len(start) :] for start in lists.get(one.origin, ()) if one.name.startswith(start))
@@ -367,7 +359,7 @@ class SeriesCatalog:
             if not any(map(one.fits, one.rows)) and NO_PLACE not in one.series.sent.declared_source:
                 of_fields[one.origin, one.name] |= {one.source, *(row.source for row in one.rows)}
         contested = {origin for (origin, _), some in of_fields.items() if len(some) > 1}
-        rows = await fetch(connection, self._schema.statement(_READ_SOURCES), *as_lists(sources))
+        rows = await connection.send_rows(_READ_SOURCES, sources)
         stored, shared = {row[:4]: row[4:] for row in rows}, set()
         for origin, by_source in sources.items():
             first, is_shared, may_be_mixed = stored.get(origin, ("", False, False))
@@ -378,7 +370,7 @@ class SeriesCatalog:
                 continue
             shared.add(origin)
             if not is_shared:
-                await connection.execute(self._schema.statement(_SHARE), origin)
+                await connection.run(_SHARE, *origin)
             if not is_shared and len(names) > 1:
                 _report_shared(by_source[names[1]], names, findings, may_be_mixed=may_be_mixed)
         return shared

@@ -12,10 +12,9 @@ from typing import Final
 
 import structlog
 
-from tidegate_sinks.postgres.database import Connection, fetch
-from tidegate_sinks.postgres.rows import as_lists, encoded, storable_text
+from tidegate_sinks.postgres.database import Connection
+from tidegate_sinks.postgres.rows import encoded, storable_text
 from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.value_rows import Series, received_ms
 from tidegate_sinks.postgres.values.problems import SERIES, Findings, quoted
 
@@ -103,8 +102,7 @@ class Room:
 class SeriesLimits:
     """Applies the limits for one connection."""
 
-    def __init__(self, schema: Schema, settings: PostgresSettings) -> None:
-        self._schema = schema
+    def __init__(self, settings: PostgresSettings) -> None:
         self._settings = settings
         self._logged: set[_Owner] = set()
 
@@ -126,7 +124,7 @@ class SeriesLimits:
             topics[edge, device].append(topic)
             topics[edge, None].append(topic)
         devices = [owner for owner in topics if owner[1] is not None]
-        rows = await fetch(connection, self._schema.statement(_COUNT), *as_lists(devices)) if devices else []
+        rows = await connection.send_rows(_COUNT, devices)
         counts, quotas = {row[:2]: row[2] for row in rows}, {}
         for owner, names in topics.items():
             setting = "edge_series_max" if owner[1] is None else "device_series_max"
@@ -136,7 +134,7 @@ class SeriesLimits:
         return Room(quotas, self._logged)
 
     async def _count_by_topic(self, connection: Connection, owner: _Owner, quota: _Quota, topics: list[str]) -> None:
-        rows = await fetch(connection, self._schema.statement(_COUNT_BY_TOPIC), *owner, topics)
+        rows = await connection.fetch(_COUNT_BY_TOPIC, *owner, topics)
         quota.by_topic.update({topic: count for topic, count, _ in rows})
         quota.added_reserve = min(quota.reserve, sum(earlier for _, count, earlier in rows if count >= quota.large))
 

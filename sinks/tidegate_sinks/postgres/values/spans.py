@@ -7,7 +7,7 @@ Each transaction holds the upkeep's lock, so only one connection stores spans or
 from collections.abc import AsyncIterator
 from typing import Final
 
-from tidegate_sinks.postgres.database import Connection, fetch
+from tidegate_sinks.postgres.database import Connection
 from tidegate_sinks.postgres.tables.definitions import VIEWS
 from tidegate_sinks.postgres.tables.holding import (
     ANY_EDGE,
@@ -19,7 +19,6 @@ from tidegate_sinks.postgres.tables.holding import (
 )
 from tidegate_sinks.postgres.tables.hourly import BEGIN_CLOSING, LAST_DUE
 from tidegate_sinks.postgres.tables.packs import values_in_hour, values_of
-from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.turns import turn
 from tidegate_sinks.postgres.values.changes import GIVEN_HOURS, hour_arrays
 from tidegate_values.durations import DAY_MS
@@ -168,29 +167,29 @@ STORE_FUTURE_SUMMARIES: Final = """
 """Retention deletes values from the far future before their hours end. Those stay listed, as they have no span yet."""
 
 
-async def copy_gaps(connection: Connection, schema: Schema) -> None:
+async def copy_gaps(connection: Connection) -> None:
     """Make the breaks match the view of gaps, and list the stored hours that this changes."""
-    await connection.execute(schema.statement(_COPY_GAPS))
+    await connection.run(_COPY_GAPS)
 
 
-async def close_hours(connection: Connection, schema: Schema) -> AsyncIterator[None]:
+async def close_hours(connection: Connection) -> AsyncIterator[None]:
     """Pass once over the hours that are due, outside any transaction. Call `copy_gaps` first, and at each yield.
 
     An hour that a writer changes again waits for the next pass. Otherwise a backlog would close it after every batch.
     """
-    statement, has_ranges = schema.statement, True
+    has_ranges = True
     while has_ranges:
         position: tuple[int, int | None] = _AFTER_RANGES
-        async with turn(connection, schema):
-            if has_ranges := bool(await fetch(connection, statement(_HAS_RANGES))):
-                await connection.execute(statement(_SPLIT_RANGES))
+        async with turn(connection):
+            if has_ranges := bool(await connection.fetch(_HAS_RANGES)):
+                await connection.run(_SPLIT_RANGES)
         while True:
-            async with turn(connection, schema):
-                if not (page := await fetch(connection, statement(_NEXT_PAGE), *position, PAGE_HOURS)):
+            async with turn(connection):
+                if not (page := await connection.fetch(_NEXT_PAGE, *position, PAGE_HOURS)):
                     break
-                await connection.execute(statement(BEGIN_CLOSING))
+                await connection.run(BEGIN_CLOSING)
                 # A change after the first statement stays listed, even if the second one has seen its values.
                 for template in (_UNLIST, _STORE_SPANS):
-                    await connection.execute(statement(template), hour_arrays(page))
+                    await connection.run(template, *hour_arrays(page))
             position = page[-1]
             yield

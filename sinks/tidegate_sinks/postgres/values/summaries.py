@@ -5,12 +5,11 @@ from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from typing import Final
 
-from tidegate_sinks.postgres.database import Connection, fetch
+from tidegate_sinks.postgres.database import Connection
 from tidegate_sinks.postgres.tables.counters import Extent, is_counter
 from tidegate_sinks.postgres.tables.holding import sibling_ids
 from tidegate_sinks.postgres.tables.hourly import store_summaries
 from tidegate_sinks.postgres.tables.packs import has_no_values
-from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.value_rows import REPEATS_END, Series
 from tidegate_sinks.postgres.values.changes import GIVEN_HOURS, Hours, hour_arrays, open_hours
 
@@ -40,26 +39,26 @@ _DELETE_SERIES: Final = f"""
 """
 
 
-async def mark_parallel(connection: Connection, schema: Schema, all_series: Sequence[Series]) -> None:
+async def mark_parallel(connection: Connection, all_series: Sequence[Series]) -> None:
     """Note the series that measure beside another unit of their field, so that neither ends the other's values."""
     if parallel := set(_parallel_series(all_series)):
-        await connection.execute(schema.statement(_MARK_PARALLEL), [list(parallel)])
+        await connection.run(_MARK_PARALLEL, list(parallel))
 
 
-async def rebuild_hours(connection: Connection, schema: Schema, hours: Hours) -> None:
+async def rebuild_hours(connection: Connection, hours: Hours) -> None:
     """Compute summaries again from the values that the table has now. Their spans follow when they are closed."""
-    await open_hours(connection, schema, hours)
+    await open_hours(connection, hours)
     for template in (_CLEAR_SPANS, _CLEAR_HOURS, _STORE_HOURS, _QUEUE_COUNTERS) if hours else ():
-        await connection.execute(schema.statement(template), hour_arrays(hours))
+        await connection.run(template, *hour_arrays(hours))
 
 
-async def delete_empty_series(connection: Connection, schema: Schema, series_ids: list[int]) -> None:
+async def delete_empty_series(connection: Connection, series_ids: list[int]) -> None:
     """Delete those of the series that have neither values nor summaries."""
-    deleted = await fetch(connection, schema.statement(_DELETE_SERIES), series_ids)
-    await forget(connection, schema, [row[0] for row in deleted])
+    deleted = await connection.fetch(_DELETE_SERIES, series_ids)
+    await forget(connection, [row[0] for row in deleted])
 
 
-async def forget(connection: Connection, schema: Schema, series_ids: Sequence[int]) -> None:
+async def forget(connection: Connection, series_ids: Sequence[int]) -> None:
     """Delete the summaries of series that are deleted."""
     for table in (
         "{changes}",
@@ -73,7 +72,7 @@ async def forget(connection: Connection, schema: Schema, series_ids: Sequence[in
         "{mixes}",
         "{histories}",
     ):
-        statement = schema.statement(f"DELETE FROM {table} WHERE series = ANY($1::bigint[])")
+        statement = connection.schema.statement(f"DELETE FROM {table} WHERE series = ANY($1::bigint[])")
         await connection.execute(statement, [list(series_ids)])
 
 

@@ -7,20 +7,17 @@ Rows are locked in the order of their keys, so that several sinks don't deadlock
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from itertools import chain
 from typing import Final, NamedTuple
 
-from psycopg.sql import Composed
-
 from tidegate import Event
-from tidegate_sinks.postgres.database import Connection, fetch
+from tidegate_sinks.postgres.database import Connection
 from tidegate_sinks.postgres.erasing.ledger import Ledger
 from tidegate_sinks.postgres.overlap import overlap
 from tidegate_sinks.postgres.parsed_events import ParsedEvents
 from tidegate_sinks.postgres.rows import COPY_HEADER, COPY_TRAILER, as_arrays, unnest_of
 from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.value_rows import (
     SENT_COLUMNS,
     VALUE_COLUMNS,
@@ -47,10 +44,11 @@ _CHUNK_VALUES: Final = 600
 """Rows are sent in chunks, so that the server inserts one chunk while the sink encodes the next."""
 _STATEMENT_VALUES: Final = 150_000
 
-_COPY: Final = "COPY {values} (COLUMNS) FROM STDIN (FORMAT binary)"
-_INSERTED: Final = """
+_COPY: Final = f"COPY {{values}} ({', '.join(VALUE_COLUMNS)}) FROM STDIN (FORMAT binary)"
+_COPY_WITH_SENDERS: Final = f"COPY {{values}} ({', '.join(SENT_COLUMNS)}) FROM STDIN (FORMAT binary)"
+_INSERTED: Final = f"""
     WITH inserted AS (
-        INSERT INTO {values} (COLUMNS) SELECT * FROM GIVEN_ROWS
+        INSERT INTO {{values}} ({", ".join(SENT_COLUMNS)}) SELECT * FROM {unnest_of(SENT_COLUMNS)}
         ON CONFLICT (series, event_time, id) DO NOTHING RETURNING series, event_time, receive_time, value
     )"""
 _COUNT_BY_HOUR: Final = f"SELECT series, {HOUR_NUMBER}, count(*) FROM inserted GROUP BY 1, 2"
@@ -86,14 +84,12 @@ class _Admitted(NamedTuple):
 class ValueWriter:
     """Writes values for one connection. What it remembers is only a hint, so a rollback or restore does no harm."""
 
-    def __init__(self, schema: Schema, settings: PostgresSettings, ledger: Ledger) -> None:
+    def __init__(self, settings: PostgresSettings, ledger: Ledger) -> None:
         """The caller keeps `ledger` up to date."""
         self._ledger = ledger
-        self._schema = schema
-        self._statement = schema.statement
         self._settings = settings
         self._advisor = Advisor()
-        self._catalog = SeriesCatalog(schema, settings, self._advisor)
+        self._catalog = SeriesCatalog(settings, self._advisor)
         self._clocks = Clocks()
         self._senders = Senders()
 
@@ -117,7 +113,7 @@ class ValueWriter:
             expects_duplicates: Without it the faster COPY is used, and a duplicate raises `UniqueViolation`.
             is_retry: The events were set aside, so no hour has counted them.
         """
-        await self._schema.notice_layout(connection)
+        await connection.notice_layout()
         remaining, had_duplicates, parsed = iter(events), False, parsed or ParsedEvents()
         for first in remaining:  # each statement takes as many of the remaining events as fit
             encoder = self._encoder(streams=not expects_duplicates)
@@ -137,12 +133,12 @@ class ValueWriter:
                 await self._store_times(connection, encoder)
                 admitted = await self._admit(connection, self._encoded(again))
                 admitted.encoder.advice[:0] = encoder.advice
-            await store_first_numbers(connection, self._schema, self._catalog, admitted.encoder.series)
+            await store_first_numbers(connection, connection.schema, self._catalog, admitted.encoder.series)
             series = self._merged(admitted)
-            await store_kinds(connection, self._schema, series, is_remap=False)
-            await store_holds(connection, self._schema, series, is_remap=False)
-            await mark_parallel(connection, self._schema, series)
-            await queue_counters(connection, self._schema, series, hours := admitted.encoder.hours())
+            await store_kinds(connection, series, is_remap=False)
+            await store_holds(connection, series, is_remap=False)
+            await mark_parallel(connection, series)
+            await queue_counters(connection, series, hours := admitted.encoder.hours())
             if expects_duplicates:
                 had_duplicates |= await self._insert_new(connection, series, hours, is_retry=is_retry)
             else:
@@ -152,24 +148,19 @@ class ValueWriter:
 
     async def resolve(self, connection: Connection, events: Iterable[Event]) -> list[Series]:
         """Store all that `write` stores, except the values and their summaries. Return the series with their rows."""
-        await self._schema.notice_layout(connection)
+        await connection.notice_layout()
         admitted = await self._admit(connection, self._encoded(events))
         await self._store_remarks(connection, admitted, may_repeat=False)
-        await store_first_numbers(connection, self._schema, self._catalog, admitted.encoder.series)
+        await store_first_numbers(connection, connection.schema, self._catalog, admitted.encoder.series)
         series = self._merged(admitted)
-        await store_kinds(connection, self._schema, series, is_remap=True)
-        await store_holds(connection, self._schema, series, is_remap=True)
+        await store_kinds(connection, series, is_remap=True)
+        await store_holds(connection, series, is_remap=True)
         return series
 
     async def introduce(self, connection: Connection, events: Iterable[Event]) -> None:
         """Add the series of events that will be written later."""
         admitted = await self._admit(connection, self._encoded(events))
-        await admitted.findings.store(connection, self._schema, self._settings, may_repeat=True)
-
-    def _with_columns(self, template: str, columns: Mapping[str, str]) -> Composed:
-        return self._statement(
-            template.replace("COLUMNS", ", ".join(columns)).replace("GIVEN_ROWS", unnest_of(columns))
-        )
+        await admitted.findings.store(connection, self._settings, may_repeat=True)
 
     def _encoder(self, *, streams: bool) -> ValueEncoder:
         catalog = self._catalog
@@ -185,11 +176,11 @@ class ValueWriter:
 
     async def _admit(self, connection: Connection, encoder: ValueEncoder) -> _Admitted:
         if encoder.questions:
-            await answer(connection, self._schema, self._catalog, list(encoder.questions.values()))
+            await answer(connection, connection.schema, self._catalog, list(encoder.questions.values()))
         encoder.add_answered()
         if encoder.ready:
             await self._copy_while_encoding(connection, encoder.ready, iter(()))
-        await recall_ids(connection, self._schema, encoder.new_topics(), self._advisor)
+        await recall_ids(connection, encoder.new_topics(), self._advisor)
         findings = Findings()
         await self._catalog.admit(connection, encoder.series, findings)
         return _Admitted(encoder, findings)
@@ -207,7 +198,7 @@ class ValueWriter:
             return encoder.events if stale else None
         rows = [row for one in _with_ids(admitted) for row in one.rows]
         hosts = {(one.sent.origin, one.origin[2]) for one in encoder.series}
-        stored = await read_otherwise(connection, self._schema, encoder.events, rows, hosts) if encoder.series else None
+        stored = await read_otherwise(connection, encoder.events, rows, hosts) if encoder.series else None
         return [event for index, event in enumerate(encoder.events) if index not in stored] if stored else None
 
     def _merged(self, admitted: _Admitted) -> list[Series]:
@@ -229,13 +220,13 @@ class ValueWriter:
 
     async def _copy_rest(self, connection: Connection, series: Sequence[Series], hours: Hours) -> None:
         if rows := [row for one in series for row in one.rows]:
-            async with connection.cursor().copy(self._with_columns(_COPY, SENT_COLUMNS)) as copy:
+            async with connection.cursor().copy(connection.schema.statement(_COPY_WITH_SENDERS)) as copy:
                 await copy.write(b"".join([COPY_HEADER, *rows, COPY_TRAILER]))
-        await open_hours(connection, self._schema, hours)
-        await list_hours(connection, self._schema, hours)
+        await open_hours(connection, hours)
+        await list_hours(connection, hours)
 
     async def _copy_while_encoding(self, connection: Connection, ready: list[bytes], steps: Iterator[None]) -> None:
-        async with connection.cursor().copy(self._with_columns(_COPY, VALUE_COLUMNS)) as copy:
+        async with connection.cursor().copy(connection.schema.statement(_COPY)) as copy:
             await copy.write(COPY_HEADER)
             for _ in chain([None], steps, [None]):
                 await copy.write(b"".join(ready))
@@ -249,15 +240,14 @@ class ValueWriter:
         """Insert the rows that the table lacks. Return whether it had any."""
         if not (rows := [row for one in series for row in one.rows]):
             return False
-        await open_hours(connection, self._schema, hours)
-        statement = self._with_columns(_INSERT_RETRIED if is_retry else _INSERT_NEW, SENT_COLUMNS)
-        inserted = await fetch(connection, statement, *as_arrays(rows, SENT_COLUMNS))
-        await list_hours(connection, self._schema, [row[:2] for row in inserted])
+        await open_hours(connection, hours)
+        inserted = await connection.fetch(_INSERT_RETRIED if is_retry else _INSERT_NEW, *as_arrays(rows, SENT_COLUMNS))
+        await list_hours(connection, [row[:2] for row in inserted])
         return sum(row[2] for row in inserted) < len(rows)
 
     async def _store_times(self, connection: Connection, encoder: ValueEncoder) -> None:
         if keys := encoder.sparkplug_keys:
-            await connection.execute(self._statement(_INSERT_TIMES), as_arrays(keys, _KEY_COLUMNS))
+            await connection.run(_INSERT_TIMES, *as_arrays(keys, _KEY_COLUMNS))
 
     async def _store_remarks(self, connection: Connection, admitted: _Admitted, *, may_repeat: bool) -> None:
         """Store what the events have shown beside their values."""
@@ -268,10 +258,10 @@ class ValueWriter:
         for event, one in (advice := encoder.all_advice()):
             if isinstance(one, Doubt):
                 findings.add(event, one.kind, one.detail, [received_ms(event)], needs_attention=one.needs_attention)
-        await store_mixes(connection, self._schema, encoder.series, advice)
-        await store_ids(connection, self._schema, encoder.series, self._advisor)
-        await remember_mappings(connection, self._schema, [one[0] for one in encoder.remarkable if one[2]])
-        await findings.store(connection, self._schema, self._settings, may_repeat=may_repeat)
+        await store_mixes(connection, encoder.series, advice)
+        await store_ids(connection, encoder.series, self._advisor)
+        await remember_mappings(connection, [one[0] for one in encoder.remarkable if one[2]])
+        await findings.store(connection, self._settings, may_repeat=may_repeat)
 
 
 def _with_ids(admitted: _Admitted) -> Iterator[Series]:

@@ -19,7 +19,6 @@ from tidegate_sinks.postgres.database import (
     Connection,
     about_a_row,
     can_continue,
-    fetch,
     transaction,
 )
 from tidegate_sinks.postgres.erasing.ledger import Ledger
@@ -29,8 +28,7 @@ from tidegate_sinks.postgres.rows import COPY_HEADER, COPY_TRAILER, Fields, RowE
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.stored_event import STORED_COLUMNS, as_stored, in_ms
 from tidegate_sinks.postgres.tables.locks import SERIES_LOCK
-from tidegate_sinks.postgres.tables.marker import Marker
-from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_sinks.postgres.tables.marker import move_marker
 from tidegate_sinks.postgres.values.deferral import defer_withheld
 from tidegate_sinks.postgres.values.problems import record_problem
 from tidegate_sinks.postgres.values.value_writer import ValueWriter
@@ -87,14 +85,12 @@ _log = structlog.get_logger()
 class EventWriter:
     """Writes events for one connection."""
 
-    def __init__(self, schema: Schema, settings: PostgresSettings, limit: BatchLimit, ledger: Ledger) -> None:
+    def __init__(self, settings: PostgresSettings, limit: BatchLimit, ledger: Ledger) -> None:
         self.expects_duplicates = False
         """Otherwise the faster COPY is used, and a duplicate raises `UniqueViolation`."""
-        self._schema = schema
         self._settings = settings
         self._limit = limit
-        self._values = ValueWriter(schema, settings, ledger)
-        self._marker = Marker(schema)
+        self._values = ValueWriter(settings, ledger)
         self._replayed_up_to_ms = 0  # of an event that was received by then, only the values may be left in the tables
 
     async def check_rights(self, connection: Connection) -> None:
@@ -102,7 +98,7 @@ class EventWriter:
         try:
             async with connection.transaction():
                 for template in (_INSERT_NEW, UPDATE_LAST):
-                    await connection.execute(self._schema.statement(template), as_arrays(()))
+                    await connection.run(template, *as_arrays(()))
         except psycopg.Error as error:  # a statement's trigger may refuse all for now
             if not can_continue(connection):
                 raise
@@ -110,7 +106,7 @@ class EventWriter:
 
     async def expect_replay(self, connection: Connection) -> None:
         """Check the next events for stored values, until a batch has only events that are newer than the tables."""
-        if newest := await fetch(connection, self._schema.statement(_READ_NEWEST)):
+        if newest := await connection.fetch(_READ_NEWEST):
             self.expects_duplicates, self._replayed_up_to_ms = True, newest[0][0]
 
     async def insert(
@@ -125,13 +121,13 @@ class EventWriter:
         """Insert the events and values that the tables lack, and return the number of new events."""
         reads_back = forbids_copy = had_values = False
         if events:
-            ((reads_back, forbids_copy, *_),) = await fetch(connection, self._schema.statement(_BEGIN_WRITING))
+            ((reads_back, forbids_copy, *_),) = await connection.fetch(_BEGIN_WRITING)
         can_copy = not (self.expects_duplicates or reads_back or forbids_copy)  # COPY can't skip duplicates
         inserted, remaining, stored = 0, iter(events), list(events) if can_copy else []
         copied: list[tuple[Event, Fields]] = []
 
         async def store_copied() -> None:
-            await store_last(connection, self._schema, copied)
+            await store_last(connection, copied)
             copied.clear()
 
         for first in remaining:  # each statement takes as many of the remaining events as fit
@@ -146,12 +142,12 @@ class EventWriter:
                 inserted += count
                 stored += held
         if stored:
-            light = await self._without_heavy(connection, await defer_withheld(connection, self._schema, stored))
+            light = await self._without_heavy(connection, await defer_withheld(connection, stored))
             had_values = await self._values.write(
                 connection, light, parsed, store_copied, expects_duplicates=not can_copy, is_retry=is_retry
             )
             if not is_retry:
-                await self._marker.move_to(connection, stored[-1])
+                await move_marker(connection, stored[-1])
         await store_copied()  # unless that has run while the values were encoded
         if not can_copy and events:
             is_old = any(0 < (event.receive_time_ms or 0) <= self._replayed_up_to_ms for event in events)
@@ -161,12 +157,12 @@ class EventWriter:
     async def _without_heavy(self, connection: Connection, events: Sequence[Event]) -> Sequence[Event]:
         if too_heavy := self._limit.too_heavy(events, time.monotonic()):
             for event in too_heavy:
-                await record_problem(connection, self._schema, self._settings, event, Problem("limit", _TOO_HEAVY))
+                await record_problem(connection, self._settings, event, Problem("limit", _TOO_HEAVY))
             events = [event for event in events if not self._limit.is_too_heavy(event)]
         return events
 
     async def _copy(self, connection: Connection, events: Iterator[Event], encoder: RowEncoder) -> None:
-        async with connection.cursor().copy(self._schema.statement(_COPY_TO_EVENTS)) as copy:
+        async with connection.cursor().copy(connection.schema.statement(_COPY_TO_EVENTS)) as copy:
             await copy.write(COPY_HEADER)
             while encoder.size_bytes < _STATEMENT_BYTES and (rows := encoder.encode(events, _CHUNK_BYTES)):
                 await copy.write(b"".join(rows))
@@ -177,35 +173,35 @@ class EventWriter:
         self, connection: Connection, events: Iterator[Event], encoder: RowEncoder, *, reads_back: bool
     ) -> tuple[int, list[Event]]:
         """Insert as many events as fit in a statement. Return how many were new, and those that the table holds."""
-        statement, rows = self._schema.statement, encoder.encode(events, _STATEMENT_BYTES)
+        rows = encoder.encode(events, _STATEMENT_BYTES)
         held, arrays = [one[0] for one in encoder.encoded], event_arrays(one[1] for one in encoder.encoded)
         if reads_back:
-            old_ids = {row[0] for row in await fetch(connection, statement(_READ_ROWS), *arrays)}
-            found = await insert_anywhere(connection, self._schema, _INSERT_AND_READ, rows)
+            old_ids = {row[0] for row in await connection.fetch(_READ_ROWS, *arrays)}
+            found = await insert_anywhere(connection, _INSERT_AND_READ, rows)
             if len(found) < len(rows):  # duplicates, and rows that a trigger has moved to a child table
-                found += await fetch(connection, statement(_READ_ROWS), *arrays)
+                found += await connection.fetch(_READ_ROWS, *arrays)
             held, new_ids = as_stored(held, found), {row[0] for row in found} - old_ids
             (encoder := RowEncoder(with_json=encoder.with_json)).encode(held)
         else:
-            new_ids = {row[0] for row in await fetch(connection, statement(_INSERT_NEW), *arrays)}
+            new_ids = {row[0] for row in await connection.fetch(_INSERT_NEW, *arrays)}
         if new_ids:  # a replay has brought an event that was set aside before
-            await connection.execute(statement(_FORGET_REJECTED), [list(new_ids)])
+            await connection.run(_FORGET_REJECTED, list(new_ids))
         for is_replay in (True, False):
             some = (one for one in encoder.encoded if (one[0].id in new_ids) != is_replay)
-            await store_last(connection, self._schema, some, is_replay=is_replay)
+            await store_last(connection, some, is_replay=is_replay)
         return len(new_ids), held
 
     async def store_one(self, connection: Connection, event: Event, with_json: bool) -> None:
         """Insert one event as a trial, even if the table has it."""
         rows = RowEncoder(with_json=with_json).encode([event])
-        await insert_anywhere(connection, self._schema, _INSERT, rows)
-        await connection.execute(self._schema.statement(UPDATE_LAST), as_arrays(rows))
+        await insert_anywhere(connection, _INSERT, rows)
+        await connection.run(UPDATE_LAST, *as_arrays(rows))
         await self._values.write(connection, await self._without_heavy(connection, [event]), expects_duplicates=True)
 
     async def blame_values(self, connection: Connection, event: Event) -> None:
         """Leave the event's values out, unless one value alone times out too, as it does in a table that is locked."""
         async with transaction(connection, rolls_back=True):
-            await connection.execute(self._schema.statement(_BEGIN_WRITING))
+            await connection.run(_BEGIN_WRITING)
             control = replace(event, payload=b"1", mappings=None, sparkplug_context=None)
             await self._values.write(connection, [control], expects_duplicates=True)
         self._limit.blame(event, time.monotonic())

@@ -12,7 +12,6 @@ from typing import Final
 from tidegate import Event
 from tidegate_sinks.postgres.database import Connection
 from tidegate_sinks.postgres.rows import Fields, event_arrays
-from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.values import is_historical
 
 _HOLD_MS: Final = 15 * 60_000
@@ -56,11 +55,11 @@ _REFILL_LAST: Final = f"""
 
 
 async def store_last(
-    connection: Connection, schema: Schema, encoded: Iterable[tuple[Event, Fields]], *, is_replay: bool = False
+    connection: Connection, encoded: Iterable[tuple[Event, Fields]], *, is_replay: bool = False
 ) -> None:
     """Store the newest events of `RowEncoder.encoded`. With `is_replay`, the events were stored before."""
     if rows := list(_newest(encoded)):
-        await connection.execute(schema.statement(_REFILL_LAST if is_replay else UPDATE_LAST), event_arrays(rows))
+        await connection.run(_REFILL_LAST if is_replay else UPDATE_LAST, *event_arrays(rows))
 
 
 def _newest(encoded: Iterable[tuple[Event, Fields]]) -> Iterator[Fields]:

@@ -10,9 +10,8 @@ from typing import Final
 
 from tidegate import StreamPartition
 from tidegate.checkpoint import Checkpoint, Fingerprint
-from tidegate_sinks.postgres.database import Connection, fetch
+from tidegate_sinks.postgres.database import Connection
 from tidegate_sinks.postgres.losses.holes import FORGET_SEEN, source_key
-from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.target import Source
 from tidegate_sinks.values import TIME_MS_MAX, TIME_MS_MIN
 from tidegate_values.event import event_id
@@ -36,34 +35,32 @@ _READ_SEEN: Final = """
 
 
 async def advance_offsets(
-    connection: Connection, schema: Schema, sources: Mapping[str, Source], offsets: Mapping[StreamPartition, int]
+    connection: Connection, sources: Mapping[str, Source], offsets: Mapping[StreamPartition, int]
 ) -> dict[StreamPartition, int]:
     """Lock the stored offsets, raise them to at least `offsets`, and return them."""
     rows = [(*sources[stream], partition, offset) for (stream, partition), offset in offsets.items()]
     columns = [[row[index] for row in rows] for index in range(5)]
-    cursor = await connection.execute(schema.statement(_ADVANCE), columns)
-    return {StreamPartition(stream, partition): offset for stream, partition, offset in await cursor.fetchall()}
+    stored = await connection.fetch(_ADVANCE, *columns)
+    return {StreamPartition(stream, partition): offset for stream, partition, offset in stored}
 
 
-async def rewind_offset(connection: Connection, schema: Schema, source: Source, partition: int, offset: int) -> None:
+async def rewind_offset(connection: Connection, source: Source, partition: int, offset: int) -> None:
     """Lower a stored offset, and delete the evidence from there on."""
-    await connection.execute(schema.statement(_REWIND), [*source, partition, offset])
-    await connection.execute(schema.statement(FORGET_SEEN), [source_key(source, partition), offset])
+    await connection.run(_REWIND, *source, partition, offset)
+    await connection.run(FORGET_SEEN, source_key(source, partition), offset)
 
 
-async def read_reloaded_offset(connection: Connection, schema: Schema, source: Source, partition: int) -> int:
+async def read_reloaded_offset(connection: Connection, source: Source, partition: int) -> int:
     """Return the offset up to which the table had a partition before a reload, or 0."""
     key = source_key(source, partition)
-    rows = await fetch(connection, schema.statement(_READ_RELOADED), key)
+    rows = await connection.fetch(_READ_RELOADED, key)
     return int(rows[0][0]) if rows else 0
 
 
-async def read_checkpoint(
-    connection: Connection, schema: Schema, source: Source, partition: int, offset: int
-) -> Checkpoint:
+async def read_checkpoint(connection: Connection, source: Source, partition: int, offset: int) -> Checkpoint:
     """Return a stored offset with its evidence."""
     key = source_key(source, partition)
-    rows = await fetch(connection, schema.statement(_READ_SEEN), key, offset)
+    rows = await connection.fetch(_READ_SEEN, key, offset)
     fingerprints = [
         Fingerprint.of(at, event_id(edge, source.stream, sequence, receive_ms)) if edge else Fingerprint(at, sequence)
         for at, edge, sequence, receive_ms in rows

@@ -15,10 +15,9 @@ import psycopg
 from psycopg import errors
 
 from tidegate import Event
-from tidegate_sinks.postgres.database import Connection, about_a_row, fetch, reason_of, transaction
+from tidegate_sinks.postgres.database import Connection, about_a_row, reason_of, transaction
 from tidegate_sinks.postgres.rows import RowEncoder, as_arrays
 from tidegate_sinks.postgres.stored_event import STORED_COLUMNS, StoredEvent
-from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.target import NothingAcceptedError
 
 _CONTROLS_MAX: Final = 16
@@ -45,8 +44,7 @@ _READ_CONTROLS: Final = f"""
 class Refusals:
     """Examines the refusals of one table. `store` writes an event to all tables, with or without its JSON."""
 
-    def __init__(self, schema: Schema, store: Callable[[Connection, Event, bool], Awaitable[None]]) -> None:
-        self._schema = schema
+    def __init__(self, store: Callable[[Connection, Event, bool], Awaitable[None]]) -> None:
         self._store = store
 
     async def is_to_blame(
@@ -79,11 +77,10 @@ class Refusals:
 
     async def is_jsonb(self, connection: Connection, event: Event) -> bool:
         """Whether the type jsonb can hold the event's JSON, whatever the table. `1e999999` is too large for it."""
-        parse = self._schema.statement(_PARSE_ROWS)
         async with transaction(connection, rolls_back=True):
-            await connection.execute(parse, as_arrays(RowEncoder(with_json=False).encode([event])))  # the control
+            await connection.run(_PARSE_ROWS, *as_arrays(RowEncoder(with_json=False).encode([event])))  # the control
             try:
-                await connection.execute(parse, as_arrays(RowEncoder().encode([event])))
+                await connection.run(_PARSE_ROWS, *as_arrays(RowEncoder().encode([event])))
             except psycopg.DataError, errors.ProgramLimitExceeded, errors.StatementTooComplex:
                 return False
         return True
@@ -96,7 +93,7 @@ class Refusals:
         lacks_partition = error.diag.source_function == "ExecFindPartition"  # the message depends on the locale
         if not lacks_partition:  # otherwise a stored row only shows that its own partition exists
             async with transaction(connection):
-                rows = await fetch(connection, self._schema.statement(_READ_CONTROLS))
+                rows = await connection.fetch(_READ_CONTROLS)
             controls += map(StoredEvent.from_row, dict.fromkeys(rows))
         elif _has_plausible_time(refused):
             return None

@@ -29,7 +29,6 @@ from tidegate_sinks.postgres.database import (
     Database,
     TimedOutError,
     about_a_row,
-    fetch,
     is_row_error,
     reason_of,
     transaction,
@@ -47,9 +46,9 @@ from tidegate_sinks.postgres.retention.enforcement import Retention
 from tidegate_sinks.postgres.rows import RowEncoder, as_arrays
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.stored_event import STORED_COLUMNS, StoredEvent
+from tidegate_sinks.postgres.tables.creation import are_current
 from tidegate_sinks.postgres.tables.locks import SERIES_LOCK
-from tidegate_sinks.postgres.tables.marker import Marker, TableLostError
-from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_sinks.postgres.tables.marker import TableLostError, add_state, is_table_lost
 from tidegate_sinks.postgres.tables.upgrade import TablesNotReadyError, Upgrade
 from tidegate_sinks.postgres.upkeep import RESTART_SCAN
 from tidegate_sinks.postgres.values.packing import Packing
@@ -107,16 +106,14 @@ class PostgresTarget:
         """The upkeep applies these two."""
         self._settings = settings
         self._database = Database(settings)
-        self._schema = Schema(settings.table)
-        self._upgrade = Upgrade(self._schema, is_partitioned=bool(settings.partition_tables))
-        self._marker = Marker(self._schema)
-        self._partitioner = Partitioner(self._schema, settings)
+        self._upgrade = Upgrade(is_partitioned=bool(settings.partition_tables))
+        self._partitioner = Partitioner(settings)
         self._limit = BatchLimit()
-        self._ledger = Ledger(self._schema)
+        self._ledger = Ledger()
         self._reconcile = reconcile
         self._erase_notices: Sequence[SinkNotice] = ()
-        self._writer = EventWriter(self._schema, settings, self._limit, self._ledger)
-        self._refusals = Refusals(self._schema, self._writer.store_one)
+        self._writer = EventWriter(settings, self._limit, self._ledger)
+        self._refusals = Refusals(self._writer.store_one)
         self._unwritten: tuple[Batch, Sequence[Event]] | None = None  # a batch that failed midway, and its rest
         self._checked_s = 0.0
         self._prepared: Connection | None = None
@@ -128,13 +125,13 @@ class PostgresTarget:
     def name(self) -> str:
         """The table, the database and the server."""
         host, port, database = self._address()
-        return f"table {self._schema.table} of database {database} at {host or 'localhost'}:{port}"
+        return f"table {self._settings.table} of database {database} at {host or 'localhost'}:{port}"
 
     @property
     def identity(self) -> str:
         """See `Target`."""
         host, port, database = self._address()
-        return f"{global_host(host)}:{port}/{database}/{self._schema.table}"
+        return f"{global_host(host)}:{port}/{database}/{self._settings.table}"
 
     def _address(self) -> tuple[str, str, str]:
         parameter = self._database.parameter
@@ -144,8 +141,8 @@ class PostgresTarget:
         """Prepare everything in a transaction that is rolled back."""
         async with self._database.connection() as connection, transaction(connection, rolls_back=True):
             created = await self._prepare(connection)
-            if await self._marker.is_lost(connection):
-                raise TableLostError(self._schema.table)
+            if await is_table_lost(connection):
+                raise TableLostError(connection.schema.table)
             state = "the sink will create its tables" if created else "the tables exist"
             return f"PostgreSQL {connection.info.server_version // 10_000} accepts the login, and {state}"
 
@@ -156,7 +153,7 @@ class PostgresTarget:
             await self._check_table(connection)
         with suppress(TidegateError):  # the upkeep tries again, and logs the reason
             async with self._database.connection() as connection:
-                await self.retention.review(connection, self._schema)
+                await self.retention.review(connection)
 
     def notices(self) -> Sequence[SinkNotice]:
         """See `Target`."""
@@ -187,26 +184,25 @@ class PostgresTarget:
             self._prepared = connection
             self._notices = [one for one in self._notices if one.kind != TABLES_WAIT]
             if created:
-                _log.info("sink_tables_created", tables=list(map(self._schema.quoted, created)))
+                _log.info("sink_tables_created", tables=list(map(connection.schema.quoted, created)))
 
     async def _check_table(self, connection: Connection) -> None:
         """Raise `TableLostError` if the table has lost its rows. Nothing is called complete after that."""
         async with transaction(connection):
-            if is_lost := await self._marker.is_lost(connection):
-                await withdraw_times(connection, self._schema)
+            if is_lost := await is_table_lost(connection):
+                await withdraw_times(connection)
         if is_lost:
-            raise TableLostError(self._schema.table)
+            raise TableLostError(connection.schema.table)
 
     async def _prepare(self, connection: Connection) -> list[str]:
         """Create or upgrade the tables. Then run the statements without rows, which reveals a missing privilege."""
         created = await self._upgrade.run(connection)
-        statement, no_rows = self._schema.statement, as_arrays(())
-        await self._marker.initialize(connection, is_table_new="events" in created)
+        await add_state(connection, is_table_new="events" in created)
         if {"series", "values", "times"} & set(created):
-            await connection.execute(statement(RESTART_SCAN))
+            await connection.run(RESTART_SCAN)
         await self._writer.check_rights(connection)
-        await connection.execute(statement(_INSERT_REJECTED), [*no_rows, ""])
-        await advance_offsets(connection, self._schema, {}, {})
+        await connection.run(_INSERT_REJECTED, *as_arrays(()), "")
+        await advance_offsets(connection, {}, {})
         return created
 
     async def start_offsets(
@@ -217,7 +213,7 @@ class PostgresTarget:
         async with self._database.connection() as connection:
             await self._prepare_once(connection)
             async with transaction(connection):
-                stored = await advance_offsets(connection, self._schema, sources, dict.fromkeys(partitions, 0))
+                stored = await advance_offsets(connection, sources, dict.fromkeys(partitions, 0))
                 await self._writer.expect_replay(connection)
         self._offsets |= stored
         self.partitions.update(partitions)
@@ -233,19 +229,19 @@ class PostgresTarget:
     async def checkpoint(self, partition: StreamPartition, source: Source, offset: int) -> Checkpoint:
         """See `Target`."""
         async with self._database.connection() as connection, transaction(connection):
-            return await read_checkpoint(connection, self._schema, source, partition.partition, offset)
+            return await read_checkpoint(connection, source, partition.partition, offset)
 
     async def reloaded_offset(self, source: Source, partition: int) -> int:
         """See `ReloadedOffset`."""
         async with self._database.connection() as connection, transaction(connection):
-            return await read_reloaded_offset(connection, self._schema, source, partition)
+            return await read_reloaded_offset(connection, source, partition)
 
     async def rewind(self, offsets: Mapping[StreamPartition, int], sources: Mapping[str, Source]) -> None:
         """See `Target`."""
         await self._reconcile_erasures()
         async with self._database.connection() as connection, transaction(connection):
             for (stream, partition), offset in sorted(offsets.items()):
-                await rewind_offset(connection, self._schema, sources[stream], partition, offset)
+                await rewind_offset(connection, sources[stream], partition, offset)
             await self._writer.expect_replay(connection)
         self._offsets |= offsets
 
@@ -278,7 +274,7 @@ class PostgresTarget:
 
     async def _read_notices(self, connection: Connection) -> None:
         async with transaction(connection):
-            self._notices = await current_notices(connection, self._schema)
+            self._notices = await current_notices(connection)
 
     async def _write_in_time(self, batch: Batch, later: Sequence[Event]) -> bool:
         """Write a batch. Return False if it timed out, and the next attempt will be a lighter one."""
@@ -310,11 +306,11 @@ class PostgresTarget:
     async def _check(self, connection: Connection, batch: Batch) -> None:
         """Notice a failover, a reload, a restore or an emptied table, also in a partition that has no new events."""
         async with transaction(connection):
-            if not await self._schema.is_current(connection):
+            if not await are_current(connection):
                 self._prepared = None
         await self._prepare_once(connection)
         async with transaction(connection):
-            rows = await fetch(connection, self._schema.statement(READ_OFFSETS))
+            rows = await connection.fetch(READ_OFFSETS)
             if await self._ledger.refresh(connection):
                 raise OffsetsRewoundError(_ERASURE_LOST)
         stored = {StreamPartition(row[0], row[3]): row[4] for row in rows if row[:3] == batch.sources.get(row[0])}
@@ -394,27 +390,24 @@ class PostgresTarget:
         """Run one transaction, and count its events after it has committed."""
         async with transaction(connection):
             batch, erased = await self._begin(connection, batch)
-            before = await advance_offsets(
-                connection, self._schema, batch.sources, dict.fromkeys(batch.next_offsets, 0)
-            )
+            before = await advance_offsets(connection, batch.sources, dict.fromkeys(batch.next_offsets, 0))
             self._check_offsets(before)
             offsets: Mapping[tuple[str, int], int] = dict((self._offsets | before).items())
             events = [event for event in batch.events if event.offset >= offsets[event.stream, event.partition]]
             parsed = ParsedEvents(PARSED_VALUES_MAX if rejection is None else 0)
-            if await self._marker.is_lost(connection):
-                raise TableLostError(self._schema.table)
-            await overlap(store_gaps(connection, self._schema, batch, before), parsed.keep_in_steps(events))
-            await forget_last_events(connection, self._schema, self._ledger.erasures, {one.edge for one in erased})
+            if await is_table_lost(connection):
+                raise TableLostError(connection.schema.table)
+            await overlap(store_gaps(connection, batch, before), parsed.keep_in_steps(events))
+            await forget_last_events(connection, self._ledger.erasures, {one.edge for one in erased})
             if rejection is None:
                 inserted = await self._writer.insert(connection, events, parsed, with_json=with_json)
             else:
                 parameters = [*as_arrays(RowEncoder(with_json=with_json).encode(events)), rejection]
-                inserted = (await connection.execute(self._schema.statement(_INSERT_REJECTED), parameters)).rowcount
-            stored = await advance_offsets(connection, self._schema, batch.sources, batch.next_offsets)
+                inserted = await connection.run(_INSERT_REJECTED, *parameters)
+            stored = await advance_offsets(connection, batch.sources, batch.next_offsets)
             written, rejected = (inserted, 0) if rejection is None else (0, inserted)
             if events:
-                numbers = [written, len(events) - inserted, rejected]
-                await connection.execute(self._schema.statement(COUNT_FOR_RELOAD), numbers)
+                await connection.run(COUNT_FOR_RELOAD, written, len(events) - inserted, rejected)
         self._offsets |= stored
         self._accepts_nothing = False
         self.counts.written += written
@@ -423,7 +416,7 @@ class PostgresTarget:
 
     async def _begin(self, connection: Connection, batch: Batch) -> tuple[Batch, Sequence[Event]]:
         """Let partitions change first. Return the batch in which erased events count as filtered, and those events."""
-        ((_, stamp),) = await fetch(connection, self._schema.statement(_BEGIN))
+        ((_, stamp),) = await connection.fetch(_BEGIN)
         if await self._ledger.follow(connection, stamp):
             raise OffsetsRewoundError(_ERASURE_LOST)
         erasures = self._ledger.erasures
@@ -434,29 +427,28 @@ class PostgresTarget:
 
     # --- for an operator's commands
 
-    async def repair[T](self, action: Callable[[Connection, Schema], Awaitable[T]]) -> T:
+    async def repair[T](self, action: Callable[[Connection], Awaitable[T]]) -> T:
         """Create what is missing, and run one of the functions of the module `repair`."""
         async with self._database.connection() as connection:
             await self._prepare_once(connection)
-            result = await action(connection, self._schema)
+            result = await action(connection)
         self._writer.expects_duplicates = True
         return result
 
     async def retry_rejected(self, mappings: TopicMappings | None = None) -> None:
         """Move each event that was set aside to the table, in a transaction of its own. `counts` has the outcome."""
         await self._reconcile_erasures()
-        await self.repair(lambda connection, _: self._retry_all(connection, mappings))
+        await self.repair(lambda connection: self._retry_all(connection, mappings))
 
     async def _retry_all(self, connection: Connection, mappings: TopicMappings | None) -> None:
-        statement = self._schema.statement
         await self._check_table(connection)
         async with transaction(connection):
-            ids = await fetch(connection, statement(_LIST_REJECTED))
+            ids = await connection.fetch(_LIST_REJECTED)
         for (event_id,) in ids:
             self._writer.expects_duplicates = True
             try:
                 async with transaction(connection):
-                    rows = await fetch(connection, statement(_TAKE_REJECTED), event_id)
+                    rows = await connection.fetch(_TAKE_REJECTED, event_id)
                     events = [StoredEvent.from_row(row, mappings) for row in rows]
                     with_json = all([await self._refusals.is_jsonb(connection, event) for event in events])
                     inserted = await self._writer.insert(
@@ -465,7 +457,7 @@ class PostgresTarget:
             except psycopg.Error as error:
                 reason = reason_of(about_a_row(error))
                 async with transaction(connection):
-                    await connection.execute(statement(_UPDATE_REASON), [event_id, reason])
+                    await connection.run(_UPDATE_REASON, event_id, reason)
                 self.counts.rejected += 1
             else:
                 self.counts.written += inserted
