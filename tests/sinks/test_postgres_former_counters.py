@@ -26,6 +26,7 @@ FINAL = f"SELECT {HOUR}, increase, final FROM readings_hourly_counters ORDER BY 
 AS_RELEASED = """
 import asyncio, sys
 from tests.sinks.postgres_rig import expire, keep_up, opened
+from tests.sinks.test_postgres_kinds import Feed
 from tests.support.postgres import query, row_count
 from tidegate_sinks.postgres.tables.schema import Schema
 

@@ -13,7 +13,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Any, Final
 
 import psycopg
-from psycopg import errors, sql
+from psycopg import errors
 from psycopg.adapt import Dumper
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from psycopg.pq import TransactionStatus
@@ -265,8 +265,3 @@ def about_a_row(error: psycopg.Error) -> psycopg.Error:
     if not is_row_error(error):
         raise error
     return error
-
-
-async def fetch(connection: Connection, statement: sql.Composed, *parameters: object) -> list[tuple[Any, ...]]:
-    """Run a statement, and return its rows."""
-    return await (await connection.execute(statement, parameters)).fetchall()

@@ -10,9 +10,9 @@ from tidegate_sinks.postgres.tables.marker import CHOOSE_ANOTHER, is_table_lost
 from tidegate_sinks.postgres.tables.packs import if_packed
 from tidegate_sinks.postgres.turns import series_pages
 from tidegate_sinks.postgres.upkeep import RESTART_SCAN
+from tidegate_sinks.postgres.writing.offsets import READ_OFFSETS
 from tidegate_sinks.target import Source
 
-READ_OFFSETS: Final = "SELECT stream, cluster_id, stream_id, partition, next_offset FROM {offsets}"
 _RECORD_DELETION: Final = """
     INSERT INTO {losses} (id, stream, to_time, cause, reason)
     SELECT DISTINCT concat_ws('/', 'deleted', stream, now()), stream, now(), 'deleted',

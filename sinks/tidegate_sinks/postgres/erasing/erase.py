@@ -35,11 +35,12 @@ from tidegate_sinks.postgres.erasing.survey import (
     survey,
 )
 from tidegate_sinks.postgres.remapping.remap_scans import chunks
-from tidegate_sinks.postgres.retention.rows import referring_keys
+from tidegate_sinks.postgres.retention.rows import unless_referred
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.counters import Extent
 from tidegate_sinks.postgres.tables.marker import CHOOSE_ANOTHER
 from tidegate_sinks.postgres.tables.packs import if_packed
+from tidegate_sinks.postgres.tables.phrases import columns_of
 from tidegate_sinks.postgres.turns import TAKE_ALL_TURNS
 from tidegate_sinks.postgres.values.changes import open_hours
 from tidegate_sinks.postgres.values.holds import END_HOLDS
@@ -93,7 +94,7 @@ _PREVIOUS_EVENTS: Final = f"""
 """
 _CONTENT: Final = "stream, sequence, id, event_time, receive_time, payload, json"
 _REPLACE_LAST: Final = f"""
-    UPDATE {{last}} AS old SET ({_CONTENT}) = ({", ".join(f"new.{name}" for name in _CONTENT.split(", "))}) FROM (
+    UPDATE {{last}} AS old SET ({_CONTENT}) = ({columns_of("new", _CONTENT)}) FROM (
         SELECT DISTINCT ON (device, topic) * FROM {{events}} WHERE {_IS_SUCCESSOR} AND {_IS_EARLIER}
         AND event_time >= $7::timestamptz AND (event_time, id) >= ($7, $8::text)
         ORDER BY device, topic, event_time DESC, receive_time DESC, sequence DESC
@@ -103,8 +104,18 @@ _DELETE_LAST: Final = f"DELETE FROM {{last}} WHERE {IS_EVENT}"
 
 # --- values: $1 has the series, and $2 and $3 are the period
 
-_TIME_COLUMNS: Final = {"values": "event_time", "packed": "hour", "hours": "hour", "spans": "hour", "changes": "due"}
-"""In the order of deleting. Removing an hour from the changes stores its summary, if it still has values."""
+_TIME_COLUMNS: Final = {
+    "values": "event_time",
+    "packed": "hour",
+    "hours": "hour",
+    "spans": "hour",
+    "increases": "counted_in",
+    "changes": "due",
+}
+"""In the order of deleting. Removing an hour from the changes stores its summary, if it still has values.
+
+A trigger deletes the increases with their spans. But an hour is counted before it is closed, and then has no span.
+"""
 
 
 def _in_whole_hours(table: str) -> str:
@@ -322,7 +333,6 @@ class _Eraser:
 
     async def _delete_empty_series(self, ids: list[int]) -> None:
         """A series that a row of the user's refers to stays."""
-        keys = await referring_keys(self._connection, "series")
-        is_free = "".join(f" AND {key.is_free}" for key in keys).replace("{", "{{").replace("}", "}}")
+        is_free = await unless_referred(self._connection, "series")
         unused = await self._connection.fetch(_WITHOUT_SPANS + is_free, ids)
         await delete_empty_series(self._connection, [row[0] for row in unused])

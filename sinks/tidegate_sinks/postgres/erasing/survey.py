@@ -213,8 +213,7 @@ async def _check_rights(connection: Connection) -> None:
 async def _check_keys(connection: Connection, scope: Scope) -> None:
     for relation, condition in _CHANGED_ROWS.items():
         for key in await referring_keys(connection, relation):
-            is_free = key.is_free.replace("{", "{{").replace("}", "}}")
-            template = f"SELECT FROM {{{relation}}} WHERE {condition} AND NOT {is_free} LIMIT 1"
+            template = f"SELECT FROM {{{relation}}} WHERE {condition} AND NOT {key.is_free} LIMIT 1"
             if await connection.fetch(template, *scope.parameters):
                 raise RefusedError(
                     f"nothing was erased, because rows of {key.table} refer to selected rows of "

@@ -36,6 +36,7 @@ from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.creation import are_current
 from tidegate_sinks.postgres.tables.locks import LOCK_COMPLETE
 from tidegate_sinks.postgres.tables.marker import is_table_lost
+from tidegate_sinks.postgres.writing.offsets import READ_OFFSETS, stored_offsets
 from tidegate_sinks.target import Source, TargetUnavailableError
 
 INTERVAL_S: Final = 2.0
@@ -45,7 +46,6 @@ REFUSED_INTERVAL_S: Final = 60.0
 _RUNNER_NOTICES_MS: Final = 60_000
 """The runner notices a recreated stream well within this time, and then the tracker is replaced."""
 
-_READ_OFFSETS: Final = "SELECT stream, cluster_id, stream_id, partition, next_offset FROM {offsets}"
 _READ_TIMES: Final = """
     SELECT edge, date_part('epoch', min(complete_up_to)), coalesce(max(receive_time) >= min(complete_up_to), false)
     FROM (
@@ -178,8 +178,8 @@ class CompleteTable:
             async with transaction(connection):
                 if not await are_current(connection):  # the runner reports that
                     return
-                offsets = await self._read_offsets(connection, sources)
-                copied = {row[0] for row in await connection.fetch(_READ_OFFSETS)}
+                offsets = await stored_offsets(connection, sources)
+                copied = {row[0] for row in await connection.fetch(READ_OFFSETS)}
                 recreated = await recreated_streams(connection, sources)
             for lost in recreated:
                 tracker.note_loss(lost)
@@ -203,7 +203,7 @@ class CompleteTable:
             await self._losses.copy(connection, offsets)
             async with transaction(connection):  # through a pooler, this may be another server since a failover
                 await connection.run(LOCK_COMPLETE)
-                current = await self._read_offsets(connection, sources)
+                current = await stored_offsets(connection, sources)
                 if any(current.get(partition, 0) < offset for partition, offset in offsets.items()):
                     return
                 if not await is_table_lost(connection):
@@ -224,10 +224,3 @@ class CompleteTable:
             times = self._pacing.due(times, {edge: StoredTime(*stored) for edge, *stored in rows}, monotonic())
         await connection.run(_STORE_PROGRESS, list(times), list(times.values()), streams)
         await connection.run(_COMBINE)
-
-    async def _read_offsets(self, connection: Connection, sources: Mapping[str, Source]) -> dict[StreamPartition, int]:
-        return {
-            StreamPartition(stream, partition): offset
-            for stream, cluster_id, stream_id, partition, offset in await connection.fetch(_READ_OFFSETS)
-            if sources.get(stream) == Source(stream, cluster_id, stream_id)
-        }

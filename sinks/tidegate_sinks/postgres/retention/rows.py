@@ -77,13 +77,18 @@ class ReferringKey(NamedTuple):
     name: str
     table: str
     is_free: str
-    """The condition that the key does not refer to a row."""
+    """A template for the condition that the key does not refer to a row."""
 
 
 async def referring_keys(connection: Connection, relation: str) -> list[ReferringKey]:
     """Return the foreign keys that keep rows of a relation, as far as the role may read their tables."""
     rows = await connection.fetch(_READ_REFERRING_KEYS, connection.schema.quoted(relation))
-    return [ReferringKey(*row) for row in rows]
+    return [ReferringKey(name, table, text.replace("{", "{{").replace("}", "}}")) for name, table, text in rows]
+
+
+async def unless_referred(connection: Connection, relation: str) -> str:
+    """Return the end of a WHERE clause that leaves out the rows which a foreign key keeps."""
+    return "".join(f" AND {key.is_free}" for key in await referring_keys(connection, relation))
 
 
 async def is_held(connection: Connection, relation: str) -> bool:
@@ -125,8 +130,7 @@ async def _delete(connection: Connection, relation: str, template: str, *paramet
     """A row that a foreign key refers to is left out, because it would fail the statement for all others."""
     column = "hour" if relation in {"hours", "spans", "packed"} else "event_time"
     async with transaction(connection):
-        is_free = "".join(f" AND {key.is_free}" for key in await referring_keys(connection, relation))
-    is_free = is_free.replace("{", "{{").replace("}", "}}")
+        is_free = await unless_referred(connection, relation)
     for times in _RANGES:
         text = template.replace("TIME", column).replace("RANGE", times.replace("TIME", column) + is_free)
         count = 1

@@ -33,6 +33,7 @@ from tidegate_sinks.postgres.tables.kind_views import (
 )
 from tidegate_sinks.postgres.tables.mixes import unless_mixed
 from tidegate_sinks.postgres.tables.packs import values_in_hour
+from tidegate_sinks.postgres.tables.phrases import AS_OWNER
 
 
 class Extent(IntEnum):
@@ -140,12 +141,9 @@ BEGIN
     END IF;
     RETURN NULL;
 END"""
-AS_OWNER: Final = "SECURITY DEFINER SET search_path FROM CURRENT SET jit = off"
-COUNTER_FUNCTIONS: Final = {"tallying": (f"() RETURNS trigger {AS_OWNER} SET enable_seqscan = off", _NOTICE)}
-ADD_KIND_TRIGGER: Final = """
-DROP TRIGGER IF EXISTS tidegate_tallying ON {kinds};
-CREATE TRIGGER tidegate_tallying AFTER INSERT OR UPDATE OR DELETE ON {kinds}
-FOR EACH ROW EXECUTE FUNCTION {tallying}()"""
+COUNTER_FUNCTIONS: Final = {
+    "tallying": (f"() RETURNS trigger {AS_OWNER} SET jit = off SET enable_seqscan = off", _NOTICE)
+}
 
 # A sink of 0.6.0 lists an hour only as changed.
 _STALE_HOURS: Final = f"""

@@ -9,6 +9,7 @@ from tidegate_sinks.postgres.tables.kind_definitions import KIND_FUNCTIONS, KIND
 from tidegate_sinks.postgres.tables.layouts import LAYOUT_LITERALS
 from tidegate_sinks.postgres.tables.mixes import MIX_TABLES
 from tidegate_sinks.postgres.tables.partition_functions import IS_NOT_DUE, IS_NOT_SUMMARIZED, PARTITION_FUNCTIONS
+from tidegate_sinks.postgres.tables.phrases import FIX_SEARCH_PATH, replace_function, replace_trigger
 from tidegate_sinks.postgres.tables.summary_definitions import (
     HELD_UNTIL,
     IS_NOT_ONLY_TEXT,
@@ -272,23 +273,20 @@ FROM {rejected} AS r WHERE NOT EXISTS (SELECT FROM {events} AS e WHERE e.event_t
 }
 
 TRIGGER_NAME: Final = "tidegate_queue_values"
-# The function runs with its owner's rights, so the search path is fixed, with temporary tables last.
-TRIGGER: Final = """
-SELECT set_config('search_path', current_setting('search_path') || ', pg_temp', true);
-CREATE OR REPLACE FUNCTION {queue}() RETURNS trigger
-LANGUAGE plpgsql SECURITY DEFINER SET search_path FROM CURRENT AS {queue_body};
-DROP TRIGGER IF EXISTS tidegate_queue_values ON {events};
-CREATE TRIGGER tidegate_queue_values AFTER INSERT ON {events} FOR EACH ROW
-WHEN (current_setting('tidegate.writes_values', true) IS DISTINCT FROM 'on') EXECUTE FUNCTION {queue}()"""
+_IS_BY_USER: Final = "FOR EACH ROW WHEN (current_setting('tidegate.writes_values', true) IS DISTINCT FROM 'on')"
+TRIGGER: Final = ";".join(
+    [
+        FIX_SEARCH_PATH,
+        replace_function("queue"),
+        replace_trigger(TRIGGER_NAME, "AFTER INSERT", "events", _IS_BY_USER, "queue"),
+    ]
+)
 """Queues the events that a user inserts, so that the sink adds their values."""
 
 FUNCTIONS: Final = PARTITION_FUNCTIONS | CONVERSION_FUNCTIONS | KIND_FUNCTIONS | HOUR_FUNCTIONS
 ADD_FUNCTIONS: Final = [
-    "\nSELECT set_config('search_path', current_setting('search_path') || ', pg_temp', true)",
-    *(
-        f"\nCREATE OR REPLACE FUNCTION {{{name}}}{signature}\nLANGUAGE plpgsql AS {{{name}_body}}"
-        for name, (signature, _) in FUNCTIONS.items()
-    ),
+    FIX_SEARCH_PATH,
+    *(replace_function(name, signature) for name, (signature, _) in FUNCTIONS.items()),
     "\nDO {give_functions_to_owner}",
 ]
 

@@ -7,8 +7,9 @@ that view. It runs with the owner's rights, because the sink's role may be unabl
 
 from typing import Final
 
-from tidegate_sinks.postgres.tables.counters import AS_OWNER, Extent, of_sensor, readings_in, start_before
+from tidegate_sinks.postgres.tables.counters import Extent, of_sensor, readings_in, start_before
 from tidegate_sinks.postgres.tables.holding import data_topic, sibling_ids
+from tidegate_sinks.postgres.tables.phrases import AS_OWNER
 
 HAS_FORMER_RULES: Final = """EXISTS (
         SELECT FROM pg_rewrite AS r JOIN pg_depend AS d ON d.objid = r.oid AND d.classid = 'pg_rewrite'::regclass
@@ -73,5 +74,7 @@ BEGIN
     INSERT INTO {{uncounted}} SELECT given, end_time, {Extent.FORMER} WHERE end_time IS NOT NULL;
     RETURN FOUND;
 END"""
-FORMER_FUNCTIONS: Final = {"copying": (f"(given bigint) RETURNS boolean {AS_OWNER} SET extra_float_digits = 1", _COPY)}
+FORMER_FUNCTIONS: Final = {
+    "copying": (f"(given bigint) RETURNS boolean {AS_OWNER} SET jit = off SET extra_float_digits = 1", _COPY)
+}
 """The function returns whether the series has more figures. Without a series, it drops the view."""

@@ -15,6 +15,7 @@ from typing import Final
 
 from tidegate_sinks.postgres.tables.locks import HOURS_LOCK
 from tidegate_sinks.postgres.tables.packs import values_in_hour
+from tidegate_sinks.postgres.tables.phrases import AS_OWNER, columns_of, replace_trigger
 
 SUMMARY_COLUMNS: Final = "count, minimum, maximum, first_received, last_received, sum"
 RECEIVED: Final = "coalesce(receive_time, event_time)"
@@ -53,7 +54,7 @@ def summary_of(series: str, hour: str) -> str:
 
 def store_summaries(hours: str) -> str:
     """A statement that stores the summaries of a query's distinct `series` and `hour`. It needs `LOCK_HOURS`."""
-    old, new = (", ".join(f"{row}.{name}" for name in SUMMARY_COLUMNS.split(", ")) for row in ("was", "excluded"))
+    old, new = columns_of("was", SUMMARY_COLUMNS), columns_of("excluded", SUMMARY_COLUMNS)
     return f"""
     INSERT INTO {{hours}} AS was (series, hour, {SUMMARY_COLUMNS})
     SELECT changed.series, changed.hour, summary.* FROM ({hours}) AS changed,
@@ -90,9 +91,7 @@ BEGIN
 END"""
 HOUR_FUNCTIONS: Final = {
     "closing": (
-        """() RETURNS trigger
-SECURITY DEFINER SET search_path FROM CURRENT
-SET enable_seqscan = off SET jit = off SET extra_float_digits = 1""",
+        f"() RETURNS trigger {AS_OWNER}\nSET enable_seqscan = off SET jit = off SET extra_float_digits = 1",
         _CLOSE,
     )
 }
@@ -101,14 +100,11 @@ KEEPING_TRIGGER: Final = "tidegate_keep_summaries"
 
 def add_keeping_trigger(relation: str) -> str:
     """Statements that let a relation of values store the summaries that are due, before a user deletes from it."""
-    return f"""
-DROP TRIGGER IF EXISTS {KEEPING_TRIGGER} ON {relation};
-CREATE TRIGGER {KEEPING_TRIGGER} BEFORE DELETE ON {relation}
-WHEN (pg_trigger_depth() = 0 AND current_setting('tidegate.upkeep', true) IS DISTINCT FROM 'on')
-EXECUTE FUNCTION {{closing}}()"""
+    is_by_user = "WHEN (pg_trigger_depth() = 0 AND current_setting('tidegate.upkeep', true) IS DISTINCT FROM 'on')"
+    return replace_trigger(KEEPING_TRIGGER, "BEFORE DELETE", relation, is_by_user, "closing")
 
 
-ADD_CLOSING_TRIGGERS: Final = f"""{add_keeping_trigger("{values}")};
-DROP TRIGGER IF EXISTS tidegate_close_hours ON {{changes}};
-CREATE TRIGGER tidegate_close_hours AFTER DELETE ON {{changes}}
-REFERENCING OLD TABLE AS removed EXECUTE FUNCTION {{closing}}()"""
+ADD_CLOSING_TRIGGERS: Final = [
+    add_keeping_trigger("values"),
+    replace_trigger("tidegate_close_hours", "AFTER DELETE", "changes", "REFERENCING OLD TABLE AS removed", "closing"),
+]

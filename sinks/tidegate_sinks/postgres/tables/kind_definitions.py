@@ -3,9 +3,10 @@
 from typing import Final
 
 from tidegate_sinks.postgres.tables.counter_queue import QUEUE_FUNCTIONS
-from tidegate_sinks.postgres.tables.counters import ADD_KIND_TRIGGER, COUNTER_FUNCTIONS, COUNTER_TABLES, COUNTER_VIEWS
+from tidegate_sinks.postgres.tables.counters import COUNTER_FUNCTIONS, COUNTER_TABLES, COUNTER_VIEWS
 from tidegate_sinks.postgres.tables.former_figures import FORMER_FUNCTIONS
 from tidegate_sinks.postgres.tables.marks import STORE_MARKS
+from tidegate_sinks.postgres.tables.phrases import AS_OWNER, replace_trigger
 from tidegate_sinks.postgres.tables.states import STATE_VIEWS
 
 KIND_TABLES: Final = {
@@ -29,8 +30,7 @@ CREATE TABLE IF NOT EXISTS {marks} (
 # Planning would take longer than storing an hour's marks. The one plan must also suit tables that have grown since.
 KIND_FUNCTIONS: Final = {
     "marking": (
-        """() RETURNS trigger
-SECURITY DEFINER SET search_path FROM CURRENT
+        f"""() RETURNS trigger {AS_OWNER}
 SET plan_cache_mode = force_generic_plan SET enable_seqscan = off SET jit = off""",
         STORE_MARKS,
     ),
@@ -38,14 +38,20 @@ SET plan_cache_mode = force_generic_plan SET enable_seqscan = off SET jit = off"
     **QUEUE_FUNCTIONS,
     **FORMER_FUNCTIONS,
 }
-ADD_MARK_TRIGGERS: Final = ADD_KIND_TRIGGER + "".join(
-    f""";
-DROP TRIGGER IF EXISTS tidegate_{name}_{action.lower()}s ON {{spans}};
-CREATE TRIGGER tidegate_{name}_{action.lower()}s AFTER {action} ON {{spans}}
-REFERENCING {rows} TABLE AS changed EXECUTE FUNCTION {{{name}ing}}()"""
-    for name in ("mark", "tally")
-    for action, rows in (("INSERT", "NEW"), ("UPDATE", "NEW"), ("DELETE", "OLD"))
-)
+KIND_TRIGGERS: Final = [
+    replace_trigger("tidegate_tallying", "AFTER INSERT OR UPDATE OR DELETE", "kinds", "FOR EACH ROW", "tallying"),
+    *(
+        replace_trigger(
+            f"tidegate_{name}_{action.lower()}s",
+            f"AFTER {action}",
+            "spans",
+            f"REFERENCING {rows} TABLE AS changed",
+            f"{name}ing",
+        )
+        for name in ("mark", "tally")
+        for action, rows in (("INSERT", "NEW"), ("UPDATE", "NEW"), ("DELETE", "OLD"))
+    ),
+]
 
 KIND_VIEWS: Final = STATE_VIEWS | COUNTER_VIEWS
 """The first eight letters of all relations differ, because PostgreSQL may truncate a name after them."""

@@ -14,6 +14,13 @@ from tidegate_sinks.postgres.tables.hourly import KEEPING_TRIGGER, add_keeping_t
 from tidegate_sinks.postgres.tables.locks import HOURS_LOCK, SERIES_LOCK
 from tidegate_sinks.postgres.tables.packs import ALL_COLUMNS, PACKED_TABLE, if_packed, received_at, time_at, unpack
 from tidegate_sinks.postgres.tables.partition_functions import is_replicated
+from tidegate_sinks.postgres.tables.phrases import (
+    AS_OWNER,
+    FIX_SEARCH_PATH,
+    columns_of,
+    replace_function,
+    replace_trigger,
+)
 from tidegate_sinks.postgres.tables.summary_definitions import NOTING_TRIGGER
 
 IS_PACKED: Final = """(to_regclass({packed_name}) IS NOT NULL AND to_regclass({unpacked_name}) IS NOT NULL
@@ -135,12 +142,8 @@ def _unpack_hour_of(row: str) -> str:
     return f"{statement};\n    PERFORM set_config('tidegate.unpacking', '', true)"
 
 
-def _columns_of(row: str) -> str:
-    return ", ".join(f"{row}.{name}" for name in ALL_COLUMNS.split(", "))
-
-
 _OLD: Final = "{values} WHERE (series, event_time, id) = (old.series, old.event_time, old.id)"
-_DELETE_OLD: Final = f"DELETE FROM {_OLD} AND ({ALL_COLUMNS}) IS NOT DISTINCT FROM ({_columns_of('old')})"
+_DELETE_OLD: Final = f"DELETE FROM {_OLD} AND ({ALL_COLUMNS}) IS NOT DISTINCT FROM ({columns_of('old', ALL_COLUMNS)})"
 # The first DELETE waits for a transaction that is packing the value. The lock does that for a new one.
 # A trigger can't test the statement's condition again on a value that another transaction has changed, so it fails.
 # A value that this transaction has changed was matched twice by a join, which a table ignores too.
@@ -168,7 +171,7 @@ BEGIN
         END IF;
     END IF;
     PERFORM pg_advisory_xact_lock_shared({HOURS_LOCK});{_unpack_hour_of("new")};
-    INSERT INTO {{values}} ({ALL_COLUMNS}) VALUES ({_columns_of("new")});
+    INSERT INTO {{values}} ({ALL_COLUMNS}) VALUES ({columns_of("new", ALL_COLUMNS)});
     RETURN new;
 END"""
 
@@ -205,12 +208,13 @@ LAYOUT_LITERALS: Final = {"begin_switch": _BEGIN, "end_switch": _END, "editing_b
 
 BEGIN_SWITCH: Final = "\nDO {begin_switch}"
 END_SWITCH: Final = "\nDO {end_switch}"
-ADD_PACKS: Final = f"""{PACKED_TABLE};{_VIEW};
-ALTER VIEW {{all_values}} ALTER sent_as SET DEFAULT {_REFUSE_REPLICA};{add_keeping_trigger("{all_values}")};
-SELECT set_config('search_path', current_setting('search_path') || ', pg_temp', true);
-CREATE OR REPLACE FUNCTION {{editing}}() RETURNS trigger
-LANGUAGE plpgsql SECURITY DEFINER SET search_path FROM CURRENT SET enable_seqscan = off AS {{editing_body}};
-DROP TRIGGER IF EXISTS tidegate_edit ON {{all_values}};
-CREATE TRIGGER tidegate_edit INSTEAD OF INSERT OR UPDATE OR DELETE ON {{all_values}}
-FOR EACH ROW EXECUTE FUNCTION {{editing}}()"""
+ADD_PACKS: Final = [
+    PACKED_TABLE,
+    _VIEW,
+    f"\nALTER VIEW {{all_values}} ALTER sent_as SET DEFAULT {_REFUSE_REPLICA}",
+    add_keeping_trigger("all_values"),
+    FIX_SEARCH_PATH,
+    replace_function("editing", f"() RETURNS trigger {AS_OWNER} SET enable_seqscan = off"),
+    replace_trigger("tidegate_edit", "INSTEAD OF INSERT OR UPDATE OR DELETE", "all_values", "FOR EACH ROW", "editing"),
+]
 """What only compact history has."""

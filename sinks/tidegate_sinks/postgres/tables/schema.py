@@ -24,7 +24,7 @@ from tidegate_sinks.postgres.tables.definitions import (
 )
 from tidegate_sinks.postgres.tables.former_figures import KEEP_FORMER
 from tidegate_sinks.postgres.tables.hourly import ADD_CLOSING_TRIGGERS
-from tidegate_sinks.postgres.tables.kind_definitions import ADD_MARK_TRIGGERS
+from tidegate_sinks.postgres.tables.kind_definitions import KIND_TRIGGERS
 from tidegate_sinks.postgres.tables.layouts import ADD_PACKS, BEGIN_SWITCH, END_SWITCH
 from tidegate_sinks.postgres.tables.migration import MIGRATION
 from tidegate_sinks.postgres.tables.packs import for_layout
@@ -39,8 +39,8 @@ UPGRADE: Final = (
     *MIGRATION,
     KEEP_FORMER,
     *ADD_FUNCTIONS,
-    ADD_MARK_TRIGGERS,
-    ADD_CLOSING_TRIGGERS,
+    *KIND_TRIGGERS,
+    *ADD_CLOSING_TRIGGERS,
 )
 RELATIONS: Final = EVENT_TABLES | ADDED_TABLES | VIEWS
 _READ_BY_USERS: Final = ("events", "last", "rejected", "complete", "series", "values", *VIEWS)
@@ -114,7 +114,7 @@ class Schema:
         return self._switching([*ADD_FUNCTIONS, *self._views_of_layout()])
 
     def _views_of_layout(self) -> list[str]:
-        return [*([ADD_PACKS] if self.is_packed else []), *VIEWS.values()]
+        return [*(ADD_PACKS if self.is_packed else []), *VIEWS.values()]
 
     def _switching(self, templates: Iterable[str]) -> sql.Composed:
         parts = [self.statement(BEGIN_SWITCH), self.keeping_rights(templates), self.statement(END_SWITCH)]

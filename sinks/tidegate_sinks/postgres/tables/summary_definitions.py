@@ -28,6 +28,7 @@ from tidegate_sinks.postgres.tables.holding import (
 from tidegate_sinks.postgres.tables.hourly import SUMMARY_COLUMNS, summary_of
 from tidegate_sinks.postgres.tables.mixes import join_mixes, unless_mixed
 from tidegate_sinks.postgres.tables.packs import VALUE_COLUMNS, if_packed, packs_of, unpacked, values_of
+from tidegate_sinks.postgres.tables.phrases import FIX_SEARCH_PATH, replace_function, replace_trigger
 
 SUMMARY_TABLES: Final = {
     # A sum of floats could overflow, which is an error in PostgreSQL.
@@ -337,7 +338,7 @@ WHERE {is_plausible("value")} AND {is_plausible_time("event_time")}""",
 
 # An hour that has not ended is listed by its first value, and stays listed for longer than a transaction can last.
 SUMMARY_LITERALS: Final = {
-    "note_changes": """
+    "changes_body": """
 BEGIN
     IF TG_LEVEL = 'STATEMENT' THEN
         INSERT INTO {changes} SELECT hour, series, hour, hour FROM changed
@@ -370,6 +371,9 @@ END""",
 """Bodies in PL/pgSQL, which become string literals."""
 
 NOTING_TRIGGER: Final = "tidegate_note_change"
+_HAS_NO_NUMBER: Final = """FOR EACH ROW
+WHEN (new.value IS NULL AND current_setting('tidegate.unpacking', true) IS DISTINCT FROM 'on')"""
+_IS_NOT_BY_TRIGGER: Final = "REFERENCING NEW TABLE AS changed WHEN (pg_trigger_depth() = 0)"
 SUMMARY_UPGRADE: Final = [
     # Writers share this lock, so none of them holds one of the tables while it waits for another.
     "\nSELECT pg_advisory_xact_lock(hashtext('tidegate sink: series'), hashtext({events_name}))",
@@ -379,20 +383,11 @@ SUMMARY_UPGRADE: Final = [
     "\nALTER TABLE {complete} SET (fillfactor = 45);\nALTER TABLE {progress} SET (fillfactor = 45)",
     # The function runs with its owner's rights, so a role that inserts values needs none on the table of changes.
     # A summary that a trigger stores is no change: its hour has just been closed.
-    """
-SELECT set_config('search_path', current_setting('search_path') || ', pg_temp', true);
-CREATE OR REPLACE FUNCTION {changes}() RETURNS trigger
-LANGUAGE plpgsql SECURITY DEFINER SET search_path FROM CURRENT AS {note_changes};
-DROP TRIGGER IF EXISTS tidegate_note_change ON {values};
-CREATE TRIGGER tidegate_note_change AFTER INSERT ON {values} FOR EACH ROW
-WHEN (new.value IS NULL AND current_setting('tidegate.unpacking', true) IS DISTINCT FROM 'on')
-EXECUTE FUNCTION {changes}();
-DROP TRIGGER IF EXISTS tidegate_note_inserts ON {hours};
-CREATE TRIGGER tidegate_note_inserts AFTER INSERT ON {hours}
-REFERENCING NEW TABLE AS changed WHEN (pg_trigger_depth() = 0) EXECUTE FUNCTION {changes}();
-DROP TRIGGER IF EXISTS tidegate_note_updates ON {hours};
-CREATE TRIGGER tidegate_note_updates AFTER UPDATE ON {hours}
-REFERENCING NEW TABLE AS changed WHEN (pg_trigger_depth() = 0) EXECUTE FUNCTION {changes}()""",
+    FIX_SEARCH_PATH,
+    replace_function("changes"),
+    replace_trigger(NOTING_TRIGGER, "AFTER INSERT", "values", _HAS_NO_NUMBER, "changes"),
+    replace_trigger("tidegate_note_inserts", "AFTER INSERT", "hours", _IS_NOT_BY_TRIGGER, "changes"),
+    replace_trigger("tidegate_note_updates", "AFTER UPDATE", "hours", _IS_NOT_BY_TRIGGER, "changes"),
     """
 INSERT INTO {changes} SELECT '-infinity', id, '-infinity', 'infinity' FROM {series}
 WHERE NOT EXISTS (SELECT FROM {spans}) ON CONFLICT DO NOTHING""",

@@ -12,6 +12,7 @@ from tidegate_sinks.postgres.database import Connection
 from tidegate_sinks.postgres.tables.counters import Extent
 from tidegate_sinks.postgres.tables.holding import HOUR_MS, sibling_ids
 from tidegate_sinks.postgres.tables.packs import values_of
+from tidegate_sinks.postgres.tables.phrases import columns_of
 from tidegate_sinks.postgres.value_rows import Series
 from tidegate_sinks.postgres.values.changes import QUEUE_UNCOUNTED, Hours
 from tidegate_sinks.postgres.values.spans import WHERE_WHOLE
@@ -27,7 +28,7 @@ _STORE: Final = f"""
         $1::bigint[], $2::bigint[], $3::text[], $4::float8[], $5::float8[], $6::float8[], $7::float8[], $8::float8[]
     ) ORDER BY 1, 2
     ON CONFLICT (series, since_ms) DO UPDATE
-    SET (kind, {_NUMBERS}) = (excluded.kind, {", ".join(f"excluded.{name}" for name in _NUMBERS.split(", "))})
+    SET (kind, {_NUMBERS}) = (excluded.kind, {columns_of("excluded", _NUMBERS)})
 """
 _RENEW_MARKS: Final = f"""
     INSERT INTO {{changes}} SELECT DISTINCT timestamptz '-infinity', id, hour, timestamptz {WHERE_WHOLE} FROM (

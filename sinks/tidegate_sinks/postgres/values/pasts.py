@@ -10,12 +10,10 @@ An error code at full scale is the only value that is stored with both a bad qua
 from collections.abc import Sequence
 from typing import Final
 
-from tidegate_sinks.postgres.database import Connection, fetch
-from tidegate_sinks.postgres.rows import as_lists
+from tidegate_sinks.postgres.database import Connection
 from tidegate_sinks.postgres.stored_event import in_ms
 from tidegate_sinks.postgres.tables.holding import rank_of, sibling_ids
 from tidegate_sinks.postgres.tables.packs import values_of
-from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.tables.summary_definitions import HAS_SAME_NAME
 from tidegate_sinks.postgres.value_rows import NEVER_MS, Question, Series, field_key
 from tidegate_sinks.postgres.values.problems import Findings
@@ -56,9 +54,7 @@ _STORE: Final = """
 """
 
 
-async def store_first_numbers(
-    connection: Connection, schema: Schema, catalog: SeriesCatalog, all_series: Sequence[Series]
-) -> None:
+async def store_first_numbers(connection: Connection, catalog: SeriesCatalog, all_series: Sequence[Series]) -> None:
     """Note since when admitted series send numbers or are switches. This may be rolled back, so it is not cached."""
     new = {
         one: known
@@ -66,18 +62,18 @@ async def store_first_numbers(
         if (known := one.known)
         and (one.numbers_since_ms < known.numbers_since_ms or one.switch_since_ms < known.switch_since_ms)
     }
-    if rows := [(known.id, one.numbers_since_ms, one.switch_since_ms) for one, known in new.items()]:
-        before = dict(await fetch(connection, schema.statement(_STORE), *as_lists(rows)))
-        for one, known in new.items():
-            known.numbers_since_ms, known.switch_since_ms = before.get(known.id, (NEVER_MS, NEVER_MS))
-            catalog.without_numbers.pop(field_key(one.sent, one.name), None)
+    rows = [(known.id, one.numbers_since_ms, one.switch_since_ms) for one, known in new.items()]
+    before = dict(await connection.send_rows(_STORE, rows))
+    for one, known in new.items():
+        known.numbers_since_ms, known.switch_since_ms = before.get(known.id, (NEVER_MS, NEVER_MS))
+        catalog.without_numbers.pop(field_key(one.sent, one.name), None)
 
 
-async def answer(connection: Connection, schema: Schema, catalog: SeriesCatalog, questions: Sequence[Question]) -> None:
+async def answer(connection: Connection, catalog: SeriesCatalog, questions: Sequence[Question]) -> None:
     """Give each question the past that its field had before its value."""
     await catalog.admit(connection, [one.series for one in questions], Findings())
     stored = {one: (one.series.known.id, one.value.time_ms, *one.place) for one in questions if one.series.known}
-    rows = await fetch(connection, schema.statement(_READ), *as_lists(stored.values())) if stored else []
+    rows = await connection.send_rows(_READ, stored.values())
     found = dict(zip(stored, rows, strict=True))
     for one in questions:
         since_ms, switch_ms, previous_ms, number, is_code = found.get(one, (NEVER_MS, NEVER_MS, None, None, False))

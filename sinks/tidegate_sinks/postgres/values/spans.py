@@ -19,6 +19,7 @@ from tidegate_sinks.postgres.tables.holding import (
 )
 from tidegate_sinks.postgres.tables.hourly import BEGIN_CLOSING, LAST_DUE
 from tidegate_sinks.postgres.tables.packs import values_in_hour, values_of
+from tidegate_sinks.postgres.tables.phrases import columns_of
 from tidegate_sinks.postgres.turns import turn
 from tidegate_sinks.postgres.values.changes import GIVEN_HOURS, hour_arrays
 from tidegate_values.durations import DAY_MS
@@ -158,7 +159,7 @@ _STORE_SPANS: Final = f"""
         FROM {GIVEN_HOURS}, LATERAL (SELECT * FROM {{series}} WHERE id = given.series LIMIT 1) AS s
     ) AS sensor, LATERAL ({spans_of("sensor", "sensor.due")} OFFSET 0) AS span
     ON CONFLICT (series, hour) DO UPDATE
-    SET ({SPAN_COLUMNS}) = ({", ".join(f"excluded.{name}" for name in SPAN_COLUMNS.split(", "))})
+    SET ({SPAN_COLUMNS}) = ({columns_of("excluded", SPAN_COLUMNS)})
 """
 STORE_FUTURE_SUMMARIES: Final = """
     WITH listed AS (DELETE FROM {changes} WHERE due > now() + interval '23 hours' RETURNING due, series)

@@ -13,6 +13,20 @@ from tidegate_sinks.postgres.tables.packs import has_no_values
 from tidegate_sinks.postgres.value_rows import REPEATS_END, Series
 from tidegate_sinks.postgres.values.changes import GIVEN_HOURS, Hours, hour_arrays, open_hours
 
+OF_SERIES: Final = (
+    "changes",
+    "hours",
+    "spans",
+    "kinds",
+    "increases",
+    "uncounted",
+    "holds",
+    "numeric",
+    "mixes",
+    "histories",
+)
+"""The tables whose rows go with their series. The triggers of the earlier ones add rows to the later ones."""
+
 _IS_GIVEN: Final = f"series = ANY($1::bigint[]) AND (series, hour) IN (SELECT * FROM {GIVEN_HOURS})"
 # The values of these series have also ended those of the sensor's other series.
 _CLEAR_SPANS: Final = f"""
@@ -58,22 +72,10 @@ async def delete_empty_series(connection: Connection, series_ids: list[int]) -> 
     await forget(connection, [row[0] for row in deleted])
 
 
-async def forget(connection: Connection, series_ids: Sequence[int]) -> None:
+async def forget(connection: Connection, series_ids: list[int]) -> None:
     """Delete the summaries of series that are deleted."""
-    for table in (
-        "{changes}",
-        "{hours}",
-        "{spans}",
-        "{kinds}",
-        "{increases}",
-        "{uncounted}",
-        "{holds}",
-        "{numeric}",
-        "{mixes}",
-        "{histories}",
-    ):
-        statement = connection.schema.statement(f"DELETE FROM {table} WHERE series = ANY($1::bigint[])")
-        await connection.execute(statement, [list(series_ids)])
+    for table in OF_SERIES:
+        await connection.run(f"DELETE FROM {{{table}}} WHERE series = ANY($1::bigint[])", series_ids)
 
 
 def _parallel_series(all_series: Sequence[Series]) -> Iterator[int]:

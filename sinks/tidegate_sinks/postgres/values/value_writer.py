@@ -133,7 +133,7 @@ class ValueWriter:
                 await self._store_times(connection, encoder)
                 admitted = await self._admit(connection, self._encoded(again))
                 admitted.encoder.advice[:0] = encoder.advice
-            await store_first_numbers(connection, connection.schema, self._catalog, admitted.encoder.series)
+            await store_first_numbers(connection, self._catalog, admitted.encoder.series)
             series = self._merged(admitted)
             await store_kinds(connection, series, is_remap=False)
             await store_holds(connection, series, is_remap=False)
@@ -151,7 +151,7 @@ class ValueWriter:
         await connection.notice_layout()
         admitted = await self._admit(connection, self._encoded(events))
         await self._store_remarks(connection, admitted, may_repeat=False)
-        await store_first_numbers(connection, connection.schema, self._catalog, admitted.encoder.series)
+        await store_first_numbers(connection, self._catalog, admitted.encoder.series)
         series = self._merged(admitted)
         await store_kinds(connection, series, is_remap=True)
         await store_holds(connection, series, is_remap=True)
@@ -176,7 +176,7 @@ class ValueWriter:
 
     async def _admit(self, connection: Connection, encoder: ValueEncoder) -> _Admitted:
         if encoder.questions:
-            await answer(connection, connection.schema, self._catalog, list(encoder.questions.values()))
+            await answer(connection, self._catalog, list(encoder.questions.values()))
         encoder.add_answered()
         if encoder.ready:
             await self._copy_while_encoding(connection, encoder.ready, iter(()))

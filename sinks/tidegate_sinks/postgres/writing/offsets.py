@@ -23,6 +23,7 @@ _ADVANCE: Final = """
     DO UPDATE SET next_offset = greatest(old.next_offset, excluded.next_offset)
     RETURNING stream, partition, next_offset
 """
+READ_OFFSETS: Final = "SELECT stream, cluster_id, stream_id, partition, next_offset FROM {offsets}"
 _REWIND: Final = """
     UPDATE {offsets} SET next_offset = least(next_offset, $5::bigint)
     WHERE (stream, cluster_id, stream_id, partition) = ($1::text, $2::text, $3::text, $4::integer)
@@ -42,6 +43,12 @@ async def advance_offsets(
     columns = [[row[index] for row in rows] for index in range(5)]
     stored = await connection.fetch(_ADVANCE, *columns)
     return {StreamPartition(stream, partition): offset for stream, partition, offset in stored}
+
+
+async def stored_offsets(connection: Connection, sources: Mapping[str, Source]) -> dict[StreamPartition, int]:
+    """Return the stored offsets of these streams, without a lock."""
+    rows = await connection.fetch(READ_OFFSETS)
+    return {StreamPartition(row[0], row[3]): row[4] for row in rows if row[:3] == sources.get(row[0])}
 
 
 async def rewind_offset(connection: Connection, source: Source, partition: int, offset: int) -> None:

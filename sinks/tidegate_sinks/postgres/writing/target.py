@@ -41,7 +41,6 @@ from tidegate_sinks.postgres.losses.gaps import gaps_before_start, store_gaps
 from tidegate_sinks.postgres.overlap import overlap
 from tidegate_sinks.postgres.parsed_events import PARSED_VALUES_MAX, ParsedEvents
 from tidegate_sinks.postgres.partitions.partitioner import Partitioner
-from tidegate_sinks.postgres.repair import READ_OFFSETS
 from tidegate_sinks.postgres.retention.enforcement import Retention
 from tidegate_sinks.postgres.rows import RowEncoder, as_arrays
 from tidegate_sinks.postgres.settings import PostgresSettings
@@ -60,6 +59,7 @@ from tidegate_sinks.postgres.writing.offsets import (
     read_checkpoint,
     read_reloaded_offset,
     rewind_offset,
+    stored_offsets,
 )
 from tidegate_sinks.postgres.writing.refusals import Refusals
 from tidegate_sinks.target import (
@@ -310,10 +310,9 @@ class PostgresTarget:
                 self._prepared = None
         await self._prepare_once(connection)
         async with transaction(connection):
-            rows = await connection.fetch(READ_OFFSETS)
+            stored = await stored_offsets(connection, batch.sources)
             if await self._ledger.refresh(connection):
                 raise OffsetsRewoundError(_ERASURE_LOST)
-        stored = {StreamPartition(row[0], row[3]): row[4] for row in rows if row[:3] == batch.sources.get(row[0])}
         self._check_offsets({partition: stored.get(partition, 0) for partition in batch.next_offsets})
         await self._check_table(connection)
         await self._read_notices(connection)
