@@ -8,9 +8,12 @@ from tests.sinks.feed import HOUR, HOUR_S, START_S, set_complete
 from tests.sinks.postgres_rig import expire, keep_up, message, notices, opened
 from tests.sinks.rig import batch_of
 from tests.support.postgres import query, row_count
+from tidegate_sinks.postgres.erasing.erase import erase, preview
+from tidegate_sinks.postgres.erasing.scope import Scope
 from tidegate_sinks.postgres.remapping.remap import replace_values
 from tidegate_sinks.postgres.remapping.remap_scans import Selection
 from tidegate_sinks.postgres.settings import PostgresSettings
+from tidegate_sinks.postgres.values.summaries import OF_SERIES
 from tidegate_values.mappings import TopicMapping, TopicMappings
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres")]
@@ -129,3 +132,22 @@ async def test_a_rollback_loses_no_doubt(dsn, count):
         await target.write(batch_of(events[:1]))
         await target.write(batch_of([replace(one, offset=one.offset + 1) for one in events]))  # COPY meets a duplicate
     assert await kinds_of_notices(dsn) == ["ambiguous"]
+
+
+@pytest.mark.parametrize(("erased", "kept"), [("anna", "bert"), ("bert", "anna")])
+async def test_an_erase_takes_a_devices_id_from_a_shared_topic_and_leaves_the_others(dsn, erased, kept):
+    settings = KINDS | {"per_client": True}
+    await write(dsn, [sent(step, 7 + step % 2, settings, device=("anna", "bert")[step % 2]) for step in range(24)])
+    named = "SELECT count(*) FROM readings_histories WHERE strpos(history, %s) > 0"
+    before = query(dsn, named, kept)
+    assert before == query(dsn, named, erased) != [(0,)]
+    sink, scope = PostgresSettings(core=["127.0.0.1:1"], dsn=dsn), Scope("plant-7", erased, None, None)
+    await erase(sink, scope, await preview(sink, scope), lambda *_: None)
+    assert (query(dsn, named, erased), query(dsn, named, kept)) == ([(0,)], before)
+
+
+async def test_every_table_with_a_series_loses_its_rows_with_the_series(dsn):
+    await write(dsn, [sent(0, 1)])
+    tables = "SELECT substr(relname, 10) FROM pg_class JOIN pg_attribute ON attrelid = oid WHERE relkind = 'r'"
+    found = query(dsn, f"{tables} AND attname = 'series'")
+    assert {name for (name,) in found} == {*OF_SERIES, "values", "marks"}  # a series stays while it has those two

@@ -100,16 +100,25 @@ async def recall_ids(connection: Connection, topics: Iterable[tuple[str, str]], 
 
 
 async def store_ids(connection: Connection, all_series: Iterable[Series], advisor: Advisor) -> None:
-    """Store the steady ids that are new, so that the next start notices their replacement."""
+    """Store the steady ids that are new, so that the next start notices their replacement.
+
+    An id's row goes with a series of its own sensor, so that erasing a device deletes that device's ids and no others.
+    """
     unsaved, advisor.turns.unsaved = advisor.turns.unsaved, {}
-    ids = {
-        (one.origin[0], shortened(one.origin[3])): one.known.id
-        for one in (all_series if unsaved else ())
-        if one.known and not one.sent.is_stored
-    }
+    ids: defaultdict[tuple[str, str], dict[str, int]] = defaultdict(dict)
+    for one in all_series if unsaved else ():
+        if one.known and not one.sent.is_stored:
+            ids[one.origin[0], shortened(one.origin[3])][one.sent.sensor.label] = one.known.id
     rows = [
-        (digest(*owner[:2]), digest(owner[2]), ids[owner[:2]], json.dumps([owner, steady]))
+        (digest(*owner[:2]), digest(owner[2]), _series_of(owner[2], ids[owner[:2]]), json.dumps([owner, steady]))
         for owner, steady in unsaved.items()
         if owner[:2] in ids
     ]
     await connection.send_rows(_STORE_IDS, rows)
+
+
+def _series_of(name: str, by_label: dict[str, int]) -> int:
+    """The name of an id begins with its sensor's label, unless it was shortened."""
+    while name and name not in by_label:
+        name = name.rpartition("/")[0]
+    return by_label.get(name) or next(iter(by_label.values()))
