@@ -1,5 +1,6 @@
 """The PostgreSQL sink: one row for each event (docs/data/postgres.md).
 
+A `Connection` knows the names of the sink's tables, so a function that runs SQL needs nothing else.
 The sink's interface is at the top, and the rest is grouped by subject:
 
 - `tables/` creates and migrates the tables, and `partitions/` divides them by time.
