@@ -8,7 +8,7 @@ from uuid import uuid4
 
 import pytest
 
-from tests.sinks.feed import DAILY, DAY_S, HOUR, HOUR_S, HOURLY, Feed, delete_values, set_complete
+from tests.sinks.feed import DAILY, DAY_S, HOUR, HOUR_S, HOURLY, START_S, Feed, delete_values, set_complete
 from tests.sinks.postgres_rig import keep_up, notices, opened
 from tests.support.commits import V0_6_0
 from tests.support.counters import M
@@ -25,16 +25,19 @@ FINAL = f"SELECT {HOUR}, increase, final FROM readings_hourly_counters ORDER BY 
 
 AS_RELEASED = """
 import asyncio, sys
-from tests.sinks.postgres_rig import expire, keep_up, opened
-from tests.sinks.test_postgres_kinds import Feed
+from dataclasses import replace
+from tests.sinks.postgres_rig import expire, keep_up, message, opened
+from tests.sinks.rig import batch_of
 from tests.support.postgres import query, row_count
 from tidegate_sinks.postgres.tables.schema import Schema
 
+def event(offset, field, time_s, sent, topic="t"):
+    one = message(offset, {"n": sent}, {"fields": [field]}, topic=topic, time_ms=1000 * (START_S + time_s))
+    return replace(one, headers=[*one.headers[:3], ("received", b"%d" % one.event_time_ms)])
+
 async def write(field, readings):
     async with opened(dsn) as target:
-        feed = Feed(target, field)
-        feed.events = [None] * row_count(dsn)
-        await feed.write(readings)
+        await target.write(batch_of([event(n, field, *one) for n, one in enumerate(readings, row_count(dsn))]))
 
 async def main():
     STEPS
@@ -46,7 +49,7 @@ asyncio.run(main())
 
 def as_released(dsn, *steps):
     """Run lines of Python with the sink and the test rig of 0.6.0."""
-    program = AS_RELEASED.replace("STEPS", "\n    ".join(steps))
+    program = AS_RELEASED.replace("STEPS", "\n    ".join(steps)).replace("START_S", str(START_S))
     environment = os.environ | {"PYTHONPATH": V0_6_0.python_path()}
     subprocess.run([sys.executable, "-", dsn], input=program, text=True, env=environment, cwd=V0_6_0.tree(), check=True)
 
@@ -79,7 +82,7 @@ async def test_the_figures_of_expired_values_stay_also_if_the_upgrade_is_interru
 
     async def stop_in_second_page(connection, statement, *parameters):
         rows = await real(connection, statement, *parameters)
-        if rows == [(False,)]:
+        if "{copying}" in statement and rows == [(False,)]:
             raise asyncio.CancelledError
         return rows
 
