@@ -5,6 +5,7 @@ from typing import Any
 
 from tidegate_admin.notices import Notice
 from tidegate_admin.units import parse_time
+from tidegate_cli.commands.failures import USAGE_ERROR
 from tidegate_cli.mapping_options import ALWAYS
 from tidegate_wire.errors import ConfigError
 lazy from tidegate_values.mapping_fields import since_of
@@ -13,11 +14,13 @@ lazy from tidegate_values.mapping_fields import since_of
 class Dates:
     """The times of one command, in the form in which they are saved. It raises `ConfigError` for other text."""
 
-    def __init__(self, since: str | None, now: datetime) -> None:
-        self._now = now
+    def __init__(self, since: str | None = None, *, replace_undated: bool = False) -> None:
+        if replace_undated and since is None:
+            raise USAGE_ERROR("--replace-undated needs --since")
+        self._now = datetime.now(UTC)
+        self.now_ms = int(self._now.timestamp() * 1000)
         self.notices: list[Notice] = []
         """What has become of each time that was typed in another form."""
-        self.now = _saved_form(now)
         self.since = None if since is None else self._resolved(since, "--since ")
 
     def entry(self, entry: dict[str, Any]) -> dict[str, Any]:
@@ -33,16 +36,12 @@ class Dates:
                 f"{option}{text!r} is not a time in the years 1970 to 2099",
                 hint="give now, a duration ago such as 2h, or a time such as 2027-01-04T09:30+01:00",
             )
-        saved = _saved_form(time)
+        saved = since_of(time.astimezone(UTC))
         why = " (a time without a zone is UTC)" if _lacks_zone(text) else ""
         notice = Notice("note", f"{option}{text} is {saved}{why}")
         if saved != text and notice not in self.notices:
             self.notices.append(notice)
         return saved
-
-
-def _saved_form(time: datetime) -> str:
-    return since_of(time.astimezone(UTC))
 
 
 def _lacks_zone(text: str) -> bool:

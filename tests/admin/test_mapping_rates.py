@@ -52,3 +52,9 @@ def test_a_rate_is_an_entrys_own_or_inherited(broader, own, lacking):
     mappings = TopicMappings([wide, narrow])
     assert len(rateless(narrow, mappings)) == lacking
     assert rateless(narrow, mappings, saved=narrow) == []
+
+
+def test_the_rate_of_a_narrower_mapping_does_not_count_for_a_broader_one():
+    wide = TopicMapping.parse({"topic": "m/#", "fields": [COUNTER]})
+    narrow = TopicMapping.parse({"topic": "m/+", "fields": [COUNTER | RATE]})
+    assert rateless(wide, TopicMappings([wide, narrow])) == list(wide.fields)

@@ -121,7 +121,9 @@ async def test_every_reader_finds_the_true_sensors(dsn, seed):
 
     runs, truth = any_period()
     previews = [one for run in runs for one in preview(run, site.mappings)]
-    assert labelled((one.event.topic, one.labels[-1], one.values[-1].number) for one in previews) == truth
+    assert (
+        labelled((one.event.topic, one.rows[-1].sensor.label, one.rows[-1].value.number) for one in previews) == truth
+    )
 
     (runs, truth), index = any_period(), SensorIndex()
     index.add(chain(*runs))

@@ -13,7 +13,7 @@ from tests.support.postgres import query
 from tests.values.sensor_events import START_MS
 from tidegate import Event
 from tidegate.frames import to_arrow
-from tidegate_admin.mappings.preview import increases_of, preview
+from tidegate_admin.mappings.preview import preview
 from tidegate_alarms.engine import Engine
 from tidegate_alarms.rules import Rule
 from tidegate_alarms.snapshot import SNAPSHOT_FORMAT, Snapshot
@@ -125,7 +125,7 @@ def in_parquet(runs):
 
 
 def in_preview(events):
-    values = ((one.event.topic, value) for one in preview(events, MAPPINGS) for value in one.values)
+    values = ((one.event.topic, row.value) for one in preview(events, MAPPINGS) for row in one.rows)
     return {(topic, one.time_ms): (one.number, one.quality) for topic, one in values}
 
 
@@ -206,7 +206,8 @@ async def test_every_reader_gets_the_same_increases(dsn, seed):
     events, _ = events_of(chance, {"plug": list(meter(chance, 10**9)), "register": list(meter(chance, 256))})
     events = events[chance.randrange(len(events) // 3) :]
     frame = to_arrow(events, rows="values").to_pylist()
-    for (increase,), row in zip(increases_of(preview(events, MAPPINGS)), frame, strict=True):
+    increases = [row.increase for one in preview(events, MAPPINGS) for row in one.rows]
+    for increase, row in zip(increases, frame, strict=True):
         assert row["increase"] == increase or (increase, row["increase"]) == (None, 0)  # a reading that is left out
     await write(dsn, chance, events)
     await keep_up(dsn, MAPPINGS)

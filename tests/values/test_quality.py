@@ -101,7 +101,9 @@ def test_each_sensor_has_its_own_past_and_values_of_has_none():
 
 def test_a_preview_says_how_to_declare_a_true_reading():
     (one,) = preview([EventFactory().send(c=-127)], mappings_of())
-    assert one.reasons() == ["It is a known error code. If it is a reading, declare the field's min."]
+    assert [row.reason for row in one.rows] == [
+        "It is a known error code. If it is a reading, declare the field's min."
+    ]
 
 
 def test_the_pasts_of_a_reader_have_a_limit(monkeypatch):

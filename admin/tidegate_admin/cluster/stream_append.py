@@ -26,16 +26,17 @@ async def append_records(
     for number, (key, value) in enumerate(records, 1):
         batch.append(now_ms, key.encode(), value)
         if batch.size_bytes > _BATCH_BYTES or number == len(records):
-            produce = partial(_produce, admin, stream, batch.build())
+            produce = partial(append_batch, admin, stream, batch.build())
             await (try_again(produce) if may_repeat else produce())
             batch = RecordBatchBuilder()
 
 
-async def _produce(admin: KafkaAdmin, stream: str, batch: bytes) -> None:
+async def append_batch(admin: KafkaAdmin, stream: str, batch: bytes, hint: str = "") -> None:
+    """Make one attempt to append a batch to partition 0. `CoreUnreachable` says that another one may succeed."""
     await admin.describe_cluster()  # the leader may have changed since the last attempt
     try:
         await admin.produce_batch(StreamPartition(stream, 0), batch, timeout_ms=admin.request_timeout_ms * 4 // 5)
     except RequestRefused as error:
         if error.code.retriable:
-            raise CoreUnreachable(str(error)) from error
+            raise CoreUnreachable(str(error), hint=hint) from error
         raise

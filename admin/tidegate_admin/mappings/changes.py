@@ -2,32 +2,32 @@
 
 import asyncio
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
 from tidegate.kafka_admin import KafkaAdmin, RequestRefused
 from tidegate.kafka_admin.client import try_again
-from tidegate.kafka_admin.errors import CoreUnreachable
 from tidegate.kafka_admin.streams import create_internal
 from tidegate.mapping_records import MAPPINGS_MAX, SIZE_HINT, MappingRecords, encode_mapping
 from tidegate.mapping_store import read_mapping_records
+from tidegate_admin.cluster.stream_append import append_batch
 from tidegate_admin.mappings.plan import Change, Plan
-from tidegate_admin.mappings.preview import latest_events, preview
+from tidegate_admin.mappings.preview import preview
 from tidegate_admin.mappings.rates import NoRateError, rateless
+from tidegate_admin.mappings.search import recent_events
 from tidegate_admin.notices import Notice
 from tidegate_admin.trust.readers.grants import share_mappings
 from tidegate_admin.trust.readers.mapping_copies import update_copies
-from tidegate_runtime.kafka_client.login import Login
-from tidegate_values.event import Event, StreamPartition
-from tidegate_values.mappings import TopicMapping, TopicMappings
-from tidegate_wire.errors import RefusedError, TidegateError
+from tidegate_values.event import Event
+from tidegate_values.mappings import TopicMapping
+from tidegate_wire.errors import RefusedError
 from tidegate_wire.mappings import MAPPINGS_STREAM, NOTICED_S
+from tidegate_wire.mqtt.topics import covers
 from tidegate_wire.records import Compression, RecordBatchBuilder
 
 _EVENTS_MAX: Final = 10_000
-_SEARCH_TIMEOUT_S: Final = 30.0
 _PLAIN_BYTES_MAX: Final = 64 * 1024
 _BATCH_BYTES_MAX: Final = 1024 * 1024
 """What a stream accepts by default."""
@@ -38,8 +38,6 @@ class MappingRegistry:
     """Manages the mappings of one gateway. All methods raise `TidegateError` with a hint."""
 
     admin: KafkaAdmin
-    core: str
-    login: Login
     notices: list[Notice] = field(default_factory=list)
     """What the operator should know, and has not stopped a method."""
 
@@ -53,19 +51,14 @@ class MappingRegistry:
         """Return what `edit` would do to the mappings. It may not declare a counter without a rate."""
         records = await self._read()
         edit(plan := Plan(records.mappings(), records.skipped))
-        mappings = TopicMappings(plan.mappings.values())
+        mappings = plan.after
         for change in plan.changes():
             if change.after and (entries := rateless(change.after, mappings, change.before)):
                 raise NoRateError(change.after, entries, preview(await self._latest_events(change.topic), mappings))
         return plan
 
-    async def _latest_events(self, topic: str) -> list[Event]:
-        with suppress(TidegateError, TimeoutError):
-            async with asyncio.timeout(_SEARCH_TIMEOUT_S):
-                return await latest_events(
-                    self.admin, self.core, self.login, topic_filter=topic, streams=(), count=_EVENTS_MAX
-                )
-        return []
+    async def _latest_events(self, topic: str) -> Sequence[Event]:
+        return (await recent_events(self.admin, lambda event: covers(topic, event.topic), _EVENTS_MAX)).events
 
     async def change(self, edit: Callable[[Plan], None], *, has_readers: bool = True) -> Plan:
         """Save what `edit` does to the mappings, and return that once running readers apply it. Let them read it."""
@@ -76,10 +69,10 @@ class MappingRegistry:
                 hint="set a mapping whose filter has + or #, to cover many topics with one",
             )
         changes = plan.changes()
-        changed = [one for one in changes if one.after is None or one.before != one.after]
+        changed = [one for one in changes if one.is_written]
         # A name that moves is written to its new mapping first, so that an interruption does not lose it.
         changed.sort(key=_loses_names)
-        if len(plan.saved) + sum(one.before is None for one in changed) > MAPPINGS_MAX:
+        if len(plan.before) + sum(one.before is None for one in changed) > MAPPINGS_MAX:
             changed += [one for one in changed if one.before is None]  # readers skip these until others are removed
         batches = [_batch_of(one, plan) for one in (*plan.heirs(), *changed)]
         is_first = False
@@ -89,7 +82,7 @@ class MappingRegistry:
             if is_first := MAPPINGS_STREAM not in (await self.admin.describe_cluster()).topics:
                 self.notices += [Notice("warning", one) for one in await create_internal(self.admin, MAPPINGS_STREAM)]
         for batch in batches:
-            await self._write(batch)
+            await try_again(partial(append_batch, self.admin, MAPPINGS_STREAM, batch, "run the command again"))
         if batches:
             await self._update_copies()
         if is_first and has_readers:
@@ -104,21 +97,7 @@ class MappingRegistry:
             self.notices.append(Notice("note", f"readers of some streams get the change through a bridge: {error}"))
 
     async def _read(self) -> MappingRecords:
-        return await read_mapping_records(self.core, self.login)
-
-    async def _write(self, encoded: bytes) -> None:
-        timeout_ms = self.admin.request_timeout_ms * 4 // 5
-
-        async def write() -> None:
-            await self.admin.describe_cluster()  # the leader may have changed since the last attempt
-            try:
-                await self.admin.produce_batch(StreamPartition(MAPPINGS_STREAM, 0), encoded, timeout_ms=timeout_ms)
-            except RequestRefused as error:
-                if error.code.retriable:
-                    raise CoreUnreachable(str(error), hint="run the command again") from error
-                raise
-
-        await try_again(write)
+        return await read_mapping_records(self.admin.core, self.admin.login)
 
 
 def _loses_names(change: Change) -> bool:

@@ -28,6 +28,11 @@ def field_label(entry: Entry) -> str:
     return " ".join([entry["name"], *(f"{key}={entry[key]}" for key in FIELD_SCOPE[1:] if entry.get(key))])
 
 
+def label_of(entry: FieldMeaning) -> str:
+    """Return the scope of a saved entry in quotes, for a message."""
+    return repr(field_label(entry.model_dump()))
+
+
 def merged_fields(
     saved: Sequence[FieldMeaning],
     given: Sequence[Entry],

@@ -1,17 +1,17 @@
 """Finds out whether a change of the mappings reaches into the past. It does no I/O."""
 
 from collections.abc import Sequence
-from dataclasses import replace
 from typing import Final
 
 from tidegate_admin.mappings.plan import Plan
-from tidegate_admin.mappings.preview import Recent
+from tidegate_admin.mappings.preview import sent_values
+from tidegate_admin.mappings.search import Recent
 from tidegate_admin.units import number_of
 from tidegate_values.event import Event
 from tidegate_values.mappings import TABLES, TopicMapping, TopicMappings
-from tidegate_values.payloads import Value, read_values
+from tidegate_values.payloads import Value
 from tidegate_values.sensors import Sensor
-from tidegate_values.sensors.sender import Sender, path_of
+from tidegate_values.sensors.sender import path_of
 
 _OF_COUNTER: Final = ("wraps_at", "wraps_to", "max_rate_per_s")
 
@@ -20,7 +20,7 @@ _Readings = list[tuple[Sensor, Value]]
 
 def with_dated_entries(plan: Plan) -> TopicMappings:
     """Return the saved mappings with the plan's dated entries, which say on purpose what becomes of the past."""
-    mappings = {one.topic: one for one in plan.saved}
+    mappings = {one.topic: one for one in plan.before}
     for change in plan.changes():
         for table in TABLES:
             if dated := [one for one in getattr(change.after, table, ()) if one.since]:
@@ -30,10 +30,10 @@ def with_dated_entries(plan: Plan) -> TopicMappings:
     return TopicMappings(mappings.values())
 
 
-def change_of_past(recent: Recent | str, before: TopicMappings, after: TopicMappings) -> str | None:
-    """Say how stored readings change, or return None if they surely don't. `recent` is a text if a search failed."""
-    if isinstance(recent, str):
-        return f"This may change the past. The stored events could not be checked: {recent}."
+def change_of_past(recent: Recent, before: TopicMappings, after: TopicMappings) -> str | None:
+    """Say how stored readings change, or return None if they surely don't."""
+    if recent.failure:
+        return f"This may change the past. The stored events could not be checked: {recent.failure}."
     old, new = ([_readings(event, one) for event in recent.events] for one in (before, after))
     if changed := list(filter(None, map(_difference, old, new, strict=True))):
         share = f"{len(changed):,} of {number_of(len(old), 'recent events')}"
@@ -46,8 +46,7 @@ def change_of_past(recent: Recent | str, before: TopicMappings, after: TopicMapp
 
 
 def _readings(event: Event, mappings: TopicMappings) -> _Readings:
-    found = read_values(event := replace(event, mappings=mappings))
-    return [(Sensor.of(Sender.of(event, found, one.device), mappings, one.time_ms), one) for one in found.values]
+    return [(Sensor.of(sender, mappings, value.time_ms), value) for sender, value in sent_values(event, mappings)]
 
 
 def _count_sensors(readings: Sequence[_Readings]) -> int:

@@ -3,17 +3,18 @@
 import difflib
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Final, NamedTuple
 
-from tidegate_admin.mappings.entries import field_label, settings_of
+from tidegate_admin.mappings.entries import label_of, settings_of
+from tidegate_admin.mappings.plan import applying_to
+from tidegate_admin.mappings.preview import sent_values
 from tidegate_values.event import Event
 from tidegate_values.mapping_fields import FieldMeaning, Meanings, Place, start_ms
 from tidegate_values.mapping_paths import name_pattern
 from tidegate_values.mappings import LATEST_MS, NamedSensor, TopicMapping, TopicMappings
-from tidegate_values.payloads import read_values
-from tidegate_values.payloads.model import Source, Value
+from tidegate_values.payloads.model import Value
+from tidegate_values.sensors.sender import Sender
 
 _WARNINGS_MAX: Final = 10
 _FAR_DAYS: Final = 31
@@ -22,34 +23,24 @@ _COMPARED_NAMES_MAX: Final = 200
 _COMPARED_VALUES_MAX: Final = 50
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Evidence:
+class Evidence(NamedTuple):
     """What is known about the gateway."""
 
     events: Sequence[Event]
     sites: Collection[str] | None
     """The sites that have reported, or None if they are unknown."""
+    saved: TopicMappings
+    """The mappings before the command."""
     now_ms: int
     is_trial: bool = False
     """Whether the events are those that `mapping try` shows, so that each entry without an effect needs a reason."""
 
 
-class _Seen(NamedTuple):
-    """A sensor that has sent a field."""
-
-    site: str
-    topic: str
-    device: str
-    source: Source
-
-
-def misfits(
-    mapping: TopicMapping, mappings: TopicMappings, evidence: Evidence, earlier: Collection[FieldMeaning] = ()
-) -> list[str]:
-    """Return a warning for each entry of one of the mappings that misses its aim. `earlier` has its former entries."""
+def misfits(mapping: TopicMapping, mappings: TopicMappings, evidence: Evidence) -> list[str]:
+    """Return a warning for each entry of one of the mappings that misses its aim."""
     if mapping.is_shipped:  # its entries are for all models of a vendor
         return []
-    check = _Check(mapping, mappings, evidence, set(earlier))
+    check = _Check(mapping, mappings, evidence)
     return list(dict.fromkeys(filter(None, [*map(check.field, mapping.fields), *check.names()])))
 
 
@@ -60,19 +51,17 @@ def shortened(warnings: list[str]) -> list[str]:
 
 
 class _Check:
-    def __init__(
-        self, mapping: TopicMapping, mappings: TopicMappings, evidence: Evidence, earlier: set[FieldMeaning]
-    ) -> None:
-        self._mapping, self._mappings, self._evidence, self._earlier = mapping, mappings, evidence, earlier
+    def __init__(self, mapping: TopicMapping, mappings: TopicMappings, evidence: Evidence) -> None:
+        self._mapping, self._mappings, self._evidence = mapping, mappings, evidence
+        earlier = applying_to(mapping.topic, evidence.saved)
+        self._earlier = set(earlier.fields if earlier else ())
         self._sites = evidence.sites and {*evidence.sites, *(one.edge for one in evidence.events)}
-        self._seen: defaultdict[str, dict[_Seen, int]] = defaultdict(dict)
+        self._seen: defaultdict[str, dict[Sender, int]] = defaultdict(dict)
         """By field: its sensors, each with the latest time."""
         self._beyond_wrap: dict[FieldMeaning, str] = {}
         for event in evidence.events if mapping.fields else ():
             if self._applies_to(event.topic):
-                found = read_values(replace(event, mappings=mappings))
-                for value in found.values:
-                    seen = _Seen(event.edge, event.topic, value.device or event.device, found.source_fields)
+                for seen, value in sent_values(event, mappings):
                     self._seen[value.name][seen] = max(value.time_ms, self._seen[value.name].get(seen, 0))
                     self._beyond_wrap.update(_beyond_wrap(value))
 
@@ -93,7 +82,7 @@ class _Check:
             or self._beyond_wrap.get(entry)
             or self._unseen(entry)
         )
-        return problem and f"the declared field {field_label(entry.model_dump())!r} {problem}"
+        return problem and f"the declared field {label_of(entry)} {problem}"
 
     def names(self) -> Iterator[str]:
         """Yield what is wrong with the names of sensors."""
@@ -144,7 +133,7 @@ class _Check:
         is_ignored = all(name_pattern(ignore).match(one) for one in kept) or name_pattern(ignore).match(fields[-1])
         return "never applies, because --ignore leaves that field out" if is_ignored and not self._hits(name) else ""
 
-    def _hits(self, name: str) -> list[tuple[str, _Seen]]:
+    def _hits(self, name: str) -> list[tuple[str, Sender]]:
         """Return the fields that have this name, at any site and time."""
         pattern = Meanings([FieldMeaning(name=name, scale=1)])
         return [
@@ -152,7 +141,7 @@ class _Check:
             for field, sensors in self._seen.items()
             if "/" in name or pattern.find(field, Place((), "", None, 0))
             for one in sensors
-            if pattern.find(field, Place(one.source[:2], "", None, 0))
+            if pattern.find(field, Place((one.source, one.source_id), "", None, 0))
         ]
 
     def _unseen(self, entry: FieldMeaning) -> str:
@@ -173,14 +162,14 @@ class _Check:
             return "starts after these values, so it does not change them"
         return self._overridden(entry, hits[:_COMPARED_VALUES_MAX])
 
-    def _is_for(self, entry: FieldMeaning, seen: _Seen) -> bool:
+    def _is_for(self, entry: FieldMeaning, seen: Sender) -> bool:
         times_ms = (start_ms(entry.since), max(start_ms(entry.since), self._evidence.now_ms), LATEST_MS)
-        names = (self._name(seen, time_ms) for time_ms in times_ms)
-        return entry.site in (None, seen.site) and (entry.sensor is None or entry.sensor in names)
+        names = (self._place(seen, time_ms).sensor for time_ms in times_ms)
+        return entry.site in (None, seen.edge) and (entry.sensor is None or entry.sensor in names)
 
-    def _name(self, seen: _Seen, time_ms: int) -> str | None:
-        mapping = self._mappings.find(seen.topic) or self._mapping
-        return mapping.sensor_name(seen.site, seen.topic, seen.device, seen.source.spellings, time_ms)
+    def _place(self, seen: Sender, time_ms: int) -> Place:
+        named = seen.under(self._mappings, time_ms)
+        return Place((seen.source, seen.source_id), seen.edge, named.device if named.is_named else None, time_ms)
 
     def _not_a_source(self, name: str) -> str:
         """Alarm rules choose a sensor by `NAME/FIELD` or `DEVICE/FIELD`. A mapping takes only a source there."""
@@ -196,25 +185,23 @@ class _Check:
             return f"{start}; name the device with `tidegate mapping name`, and write {f'{field} sensor=NAME'!r}"
         return ""
 
-    def _overridden(self, entry: FieldMeaning, hits: Sequence[tuple[str, _Seen]]) -> str:
+    def _overridden(self, entry: FieldMeaning, hits: Sequence[tuple[str, Sender]]) -> str:
         """A later entry is meant to end an earlier one, so that counts only if the earlier one is the newcomer."""
         start = start_ms(entry.since)
         winners = [self._winner(entry, field, seen, start) for field, seen in hits]
         if winners[0] and all(winners):
-            return f"has no effect on the recent fields, because {_label(winners[0])} overrides it"
+            return f"has no effect on the recent fields, because {label_of(winners[0])} overrides it"
         if entry.since and (winner := next(filter(None, winners), None)) and not winner.since:
-            return f"does not apply where {_label(winner)} does, which is more specific"
+            return f"does not apply where {label_of(winner)} does, which is more specific"
         if entry not in self._earlier:
             winners = [self._winner(entry, field, seen, max(start, self._evidence.now_ms)) for field, seen in hits]
             if winners[0] and self._earlier.issuperset(winners):
-                return f"has no effect on new values, because {_label(winners[0])} overrides it"
+                return f"has no effect on new values, because {label_of(winners[0])} overrides it"
         return ""
 
-    def _winner(self, entry: FieldMeaning, field: str, seen: _Seen, time_ms: int) -> FieldMeaning | None:
+    def _winner(self, entry: FieldMeaning, field: str, seen: Sender, time_ms: int) -> FieldMeaning | None:
         """Return an entry that overrides this one, if nothing of this one is left. Error codes are always left."""
-        meaning = self._mapping.meanings.find(
-            field, Place(seen.source[:2], seen.site, self._name(seen, time_ms), time_ms)
-        )
+        meaning = self._mapping.meanings.find(field, self._place(seen, time_ms))
         if meaning is None or entry not in meaning.entries or entry.error_codes:
             return None
         own = settings_of(entry).keys()
@@ -237,10 +224,6 @@ def _beyond_wrap(value: Value) -> Iterator[tuple[FieldMeaning, str]]:
         return
     entry = next(one for one in reversed(meaning.entries) if one.wraps_at is not None)
     yield entry, f"has {setting}, but a device sent {value.raw}; give {rule}, before any scale"
-
-
-def _label(entry: FieldMeaning) -> str:
-    return repr(field_label(entry.model_dump()))
 
 
 def _hidden(dated: NamedSensor, names: Sequence[NamedSensor]) -> str:

@@ -8,16 +8,19 @@ from typing import Any, Final
 
 from tidegate_admin.mappings.entries import Entry, merged_fields, merged_sensors, still_set
 from tidegate_admin.notices import Notice
+from tidegate_admin.units import listing
 from tidegate_values.mappings import (
     TABLES,
     WHOLE_GATEWAY,
     NamedSensor,
     Selector,
     TopicMapping,
+    TopicMappings,
     precedence,
     shipped_mappings,
 )
 from tidegate_wire.errors import ConfigError, RefusedError
+from tidegate_wire.mqtt.topics import covers
 
 _SHOWN_FILTERS_MAX: Final = 5
 _NEEDED: Final = {"time_step": "records", "value_names": "value", "good": "quality", "separator": "columns"}
@@ -32,12 +35,19 @@ class Change:
     before: TopicMapping | None
     after: TopicMapping | None
 
+    @property
+    def is_written(self) -> bool:
+        """Whether it needs a record. A removal also does if the saved mapping can't be parsed."""
+        return self.after is None or self.before != self.after
+
 
 class Plan:
     """The mappings as they will be. Its methods raise `ConfigError` or `RefusedError`."""
 
     def __init__(self, saved: Iterable[TopicMapping], skipped: Collection[str] = ()) -> None:
-        self._saved = {one.topic: one for one in saved}
+        self.before = TopicMappings(saved)
+        """The mappings as they were before the command."""
+        self._saved = {one.topic: one for one in self.before}
         self._skipped = skipped
         self._asked: list[str] = []
         self.notices: list[Notice] = []
@@ -45,9 +55,9 @@ class Plan:
         self.mappings = dict(self._saved)
 
     @property
-    def saved(self) -> list[TopicMapping]:
-        """The mappings as they were before the command."""
-        return list(self._saved.values())
+    def after(self) -> TopicMappings:
+        """The mappings as readers will have them."""
+        return TopicMappings(self.mappings.values())
 
     def changes(self) -> list[Change]:
         """Return the filters that the command is about, even if unchanged, and then the others that change."""
@@ -74,7 +84,7 @@ class Plan:
             and topic not in self._asked
             and not one.without
             and all(sensor.topic == topic for sensor in one.sensors)
-            and any(_covers(broader, topic) for broader in new)
+            and any(covers(broader, topic) for broader in new)
         )
         for one in (self.mappings[one.topic] for one in given):
             if one != self._saved.get(one.topic):
@@ -112,7 +122,7 @@ class Plan:
         """Add a name to the narrowest mapping for the sensor's topic, or to a new one."""
         assert sensor.topic is not None
         self._check_readable(sensor.topic)
-        mapping = applying_to(sensor.topic, self._saved.values()) or TopicMapping.parse({"topic": sensor.topic})
+        mapping = applying_to(sensor.topic, self.before) or TopicMapping.parse({"topic": sensor.topic})
         kept = [one for one in mapping.sensors if not replace_undated or one.scope != (sensor.selector, None)]
         for other in kept:
             if other.scope == sensor.scope and other != sensor:
@@ -152,7 +162,7 @@ class Plan:
     def inherited(self, topic: str) -> list[TopicMapping]:
         """Return the broader and the shipped mappings that have a setting for some topics of a mapping."""
         mapping = self.mappings[topic]
-        shipped = [one for one in shipped_mappings() if _covers(one.topic, topic)]
+        shipped = [one for one in shipped_mappings() if covers(one.topic, topic)]
         return [*(_givers(mapping, self.mappings) if mapping.inherit else ()), *shipped]
 
     def takes_settings(self, topic: str) -> bool:
@@ -176,7 +186,7 @@ class Plan:
 
     def _check_readable(self, topic: str) -> None:
         for skipped in self._skipped:
-            if _covers(skipped, topic):
+            if covers(skipped, topic):
                 raise RefusedError(
                     f"the mapping for {skipped!r} can't be read, so its settings can't be kept",
                     hint="`tidegate mapping list` shows why",
@@ -214,9 +224,9 @@ class Plan:
             self.notices.append(Notice("warning", text))
 
 
-def applying_to(topic: str, mappings: Collection[TopicMapping]) -> TopicMapping | None:
+def applying_to(topic: str, mappings: Iterable[TopicMapping]) -> TopicMapping | None:
     """Return the mapping with this filter, or else the narrowest one that covers it and has settings to offer."""
-    covering = (one for one in mappings if one.topic == topic or (_offered(one) and _covers(one.topic, topic)))
+    covering = (one for one in mappings if one.topic == topic or (_offered(one) and covers(one.topic, topic)))
     return min(covering, key=precedence, default=None)
 
 
@@ -242,19 +252,7 @@ def _takes_settings(topic: str, mappings: Mapping[str, TopicMapping]) -> bool:
 
 
 def _listed(mappings: Iterable[TopicMapping]) -> str:
-    topics = [one.topic for one in mappings]
-    more = len(topics) - _SHOWN_FILTERS_MAX
-    return ", ".join(topics[:_SHOWN_FILTERS_MAX]) + (f" and {more:,} more" if more > 0 else "")
-
-
-def _covers(broad: str, narrow: str) -> bool:
-    """Whether the first filter matches every topic of the second."""
-    for first, second in zip_longest(broad.split("/"), narrow.split("/")):
-        if first == "#":
-            break
-        if second in (None, "#") or first not in ("+", second):
-            return False
-    return broad.startswith("$") == narrow.startswith("$")
+    return listing([one.topic for one in mappings], _SHOWN_FILTERS_MAX)
 
 
 def _overlap(one: str, other: str) -> bool:

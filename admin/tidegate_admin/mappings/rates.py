@@ -6,11 +6,12 @@ from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from typing import Final
 
-from tidegate_admin.mappings.entries import field_label
-from tidegate_admin.mappings.preview import Preview, counter_readings
+from tidegate_admin.mappings.entries import label_of
+from tidegate_admin.mappings.preview import Preview, counter_rows
 from tidegate_values.mapping_fields import FieldMeaning, Place, start_ms
 from tidegate_values.mappings import TopicMapping, TopicMappings
 from tidegate_wire.errors import RefusedError
+from tidegate_wire.mqtt.topics import covers
 
 _RISES_MIN: Final = 2
 _HEADROOM: Final = 5
@@ -24,15 +25,15 @@ class NoRateError(RefusedError):
 
     def __init__(self, mapping: TopicMapping, entries: Sequence[FieldMeaning], previews: Sequence[Preview]) -> None:
         counters = defaultdict(list)
-        for readings in counter_readings(previews):
-            for entry in {entry for value, *_ in readings if value.meaning for entry in value.meaning.entries}:
-                counters[entry].append([(value.time_ms, value.number or 0) for value, *_ in readings])
+        for rows in counter_rows(previews):
+            for entry in {entry for row in rows if row.value.meaning for entry in row.value.meaning.entries}:
+                counters[entry].append([(row.value.time_ms, row.value.number or 0) for row in rows])
         rates = {one: proposed_rate(counters[one]) for one in entries}
         self.rates: dict[object, str] = {one.scope: rate or "N/h" for one, rate in rates.items()}
         """The proposed rates by the scope of their entries. N stands for a rate that the readings don't suggest."""
         rate = rates[entries[0]]
         super().__init__(
-            f"{mapping.topic}: the counter {field_label(entries[0].model_dump())!r} needs max_rate to get increases",
+            f"{mapping.topic}: the counter {label_of(entries[0])} needs max_rate to get increases",
             hint="max_rate is the most that it can rise, such as 3.7/h for the kWh of a 16 A plug. "
             + (f"Its recent readings suggest {rate}" if rate else "It has too few recent rises to suggest one"),
         )
@@ -41,14 +42,20 @@ class NoRateError(RefusedError):
 def rateless(mapping: TopicMapping, mappings: TopicMappings, saved: TopicMapping | None = None) -> list[FieldMeaning]:
     """Return a mapping's entries for counters that have no rate and inherit none, except for the saved ones."""
 
-    def has_rate(one: FieldMeaning) -> bool:
-        source, _, name = one.name.rpartition("/")
-        place = Place((source,), one.site or "", one.sensor, start_ms(one.since))
-        meaning = (mappings.find(mapping.topic) or mapping).meanings.find(name, place)
-        return bool(one.max_rate or (meaning and meaning.max_rate_per_s))
-
     earlier = set(saved.fields if saved else ())
-    return [one for one in mapping.fields if one.kind == "counter" and one not in earlier and not has_rate(one)]
+    if not (
+        entries := [one for one in mapping.fields if one.kind == "counter" and not one.max_rate and one not in earlier]
+    ):
+        return []
+    # As a topic, the filter `m/#` would also find the mapping for `m/+`, which has only some of its topics.
+    combined = TopicMappings(one for one in mappings if covers(one.topic, mapping.topic)).find(mapping.topic) or mapping
+
+    def inherits_rate(one: FieldMeaning) -> bool:
+        source, _, name = one.name.rpartition("/")
+        meaning = combined.meanings.find(name, Place((source,), one.site or "", one.sensor, start_ms(one.since)))
+        return bool(meaning and meaning.max_rate_per_s)
+
+    return [one for one in entries if not inherits_rate(one)]
 
 
 def proposed_rate(counters: Iterable[Sequence[tuple[int, float]]]) -> str | None:

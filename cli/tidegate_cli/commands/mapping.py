@@ -6,7 +6,8 @@ import re
 import shlex
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from datetime import UTC, datetime
+from dataclasses import dataclass
+from inspect import Parameter
 from itertools import pairwise
 from pathlib import Path
 from typing import Annotated, Any, Final, Literal, get_args, get_origin
@@ -48,14 +49,13 @@ lazy from tidegate_admin.mappings.changes import MappingRegistry
 lazy from tidegate_admin.mappings.entries import FIELD_SCOPE
 lazy from tidegate_admin.mappings.history import with_dated_entries
 lazy from tidegate_admin.mappings.misfits import Evidence, misfits, shortened
-lazy from tidegate_admin.mappings.plan import Change, Plan, applying_to
-lazy from tidegate_admin.mappings.preview import event_of, increases_of, latest_events, preview, warnings_about
+lazy from tidegate_admin.mappings.plan import Change, Plan
+lazy from tidegate_admin.mappings.preview import event_of, preview, warnings_about
 lazy from tidegate_admin.mappings.rates import NoRateError, rateless
 lazy from tidegate_admin.mappings.review import known_sites, review
+lazy from tidegate_admin.mappings.search import latest_events
 lazy from tidegate_admin.mappings.toml_file import read_toml, to_toml
 lazy from tidegate_cli.mapping_report import json_report, text_report
-lazy from tidegate_values.event import Event
-lazy from tidegate_values.mapping_fields import start_ms
 lazy from tidegate_values.mappings import NamedSensor, TopicMapping, TopicMappings, shipped_mappings
 lazy from tidegate_values.payloads import PAYLOAD_BYTES_MAX
 
@@ -155,16 +155,21 @@ def _built_on_use(command: Command) -> type[framework.Command]:
 
 
 def _with_settings(command: Command) -> Command:
-    """Replace a command's keyword parameter `settings` with an option for each setting of a mapping."""
+    """Replace a command's keyword parameter `edit` with the options of `_Edit`, and with one for each setting."""
     fields = {f"setting_{name}": (name, field) for name, field in TopicMapping.model_fields.items() if name != "topic"}
+    options = parameters_of(_Edit)
+    template = options.pop("settings")
 
     def run(**arguments: Any) -> None:
         given = {name: arguments.pop(parameter) for parameter, (name, _) in fields.items()}
         given |= {name: [parse_entry(name, text) for text in given[name] or ()] for name in ENTRY_HELP}
-        command(**arguments, settings={name: value for name, value in given.items() if value not in (None, [])})
+        settings = {name: value for name, value in given.items() if value not in (None, [])}
+        edit = _Edit(settings=settings, **{name: arguments.pop(name) for name in options})
+        command(**arguments, edit=edit)
 
-    parameters = parameters_of(command)
-    template = parameters.pop("settings")
+    parameters: list[Parameter] = []
+    for one in parameters_of(command).values():
+        parameters += options.values() if one.name == "edit" else [one]
     for parameter, (name, field) in fields.items():
         is_repeated = get_origin(field.annotation) is tuple
         kinds = (field.annotation, *get_args(field.annotation))
@@ -178,43 +183,46 @@ def _with_settings(command: Command) -> Command:
             show_default=False,
         )
         annotation: Any = Annotated[(list[str] if is_repeated else bool if is_switch else str) | None, option]
-        parameters[parameter] = template.replace(name=parameter, annotation=annotation, default=None)
-    return declared(run, command, parameters.values())
+        parameters.append(template.replace(name=parameter, annotation=annotation, default=None))
+    return declared(run, command, parameters)
 
 
-def _edit(
-    topic: str,
-    settings: dict[str, Any],
-    toml: Path | None,
-    dates: Dates,
-    *,
-    replaces: bool,
-    unset: Sequence[str],
-    dropped: Sequence[str],
-    replace_undated: bool,
-) -> Callable[[Plan], None]:
-    """Return what the options do. Whatever needs no saved mapping is checked now."""
-    merging = [name for name, one in {"since": dates.since, "unset": unset, "drop_field": dropped}.items() if one]
-    if toml is not None and (flags := [*sorted(settings), *merging]):
-        raise USAGE_ERROR(f"give either --toml or {flag_of(flags[0])}")
-    if replaces and merging:
-        raise USAGE_ERROR(f"give either --replace or {flag_of(merging[0])}")
-    _check_replace_undated(dates, replace_undated=replace_undated)
-    settings = dict(map(_default_of, unset)) | settings
-    if dates.since and (undatable := sorted(settings.keys() - ENTRY_HELP.keys())):
-        raise USAGE_ERROR(
-            f"{flag_of(undatable[0])} can't have a date: --since applies only to --field and --sensor, "
-            "so give the other settings in a command of their own"
-        )
-    if dates.since and not settings and not dropped:
-        raise USAGE_ERROR("--since needs a --field or a --sensor to which it applies")
-    settings = {name: list(map(dates.entry, one)) if name in ENTRY_HELP else one for name, one in settings.items()}
-    if toml or replaces:
-        given = read_toml(toml) if toml else [TopicMapping.parse({"topic": topic, **settings})]
-        return lambda plan: plan.replace(given)
-    TopicMapping.parse({"topic": topic} | {name: settings[name] for name in settings.keys() - ENTRY_HELP.keys()})
-    drops = [dates.entry(parse_entry("drop_field", text, may_be_bare=True)) for text in dropped]
-    return lambda plan: plan.merge(topic, settings, drops, replace_undated=replace_undated)
+@dataclass(kw_only=True)
+class _Edit:
+    """The options with which `set` and `try` change a mapping."""
+
+    settings: dict[str, Any]
+    replaces: Replace = False
+    unset: Unset = None
+    since: Since = None
+    replace_undated: ReplaceUndated = False
+    dropped: Dropped = None
+    toml: TomlFile = None
+
+    def prepare(self, topic: str, dates: Dates) -> Callable[[Plan], None]:
+        """Return what the options do. Whatever needs no saved mapping is checked now."""
+        given = {"since": dates.since, "unset": self.unset, "drop_field": self.dropped}
+        merging = [name for name, one in given.items() if one]
+        if self.toml and (flags := [*sorted(self.settings), *merging]):
+            raise USAGE_ERROR(f"give either --toml or {flag_of(flags[0])}")
+        if self.replaces and merging:
+            raise USAGE_ERROR(f"give either --replace or {flag_of(merging[0])}")
+        settings = dict(map(_default_of, self.unset or ())) | self.settings
+        undatable = {name: one for name, one in settings.items() if name not in ENTRY_HELP}
+        if dates.since and undatable:
+            raise USAGE_ERROR(
+                f"{flag_of(min(undatable))} can't have a date: --since applies only to --field and --sensor, "
+                "so give the other settings in a command of their own"
+            )
+        if dates.since and not (settings or self.dropped):
+            raise USAGE_ERROR("--since needs a --field or a --sensor to which it applies")
+        settings |= {name: list(map(dates.entry, settings[name])) for name in ENTRY_HELP if name in settings}
+        if self.toml or self.replaces:
+            mappings = read_toml(self.toml) if self.toml else [TopicMapping.parse({"topic": topic, **settings})]
+            return lambda plan: plan.replace(mappings)
+        TopicMapping.parse({"topic": topic, **undatable})
+        drops = [dates.entry(parse_entry("drop_field", text, may_be_bare=True)) for text in self.dropped or ()]
+        return lambda plan: plan.merge(topic, settings, drops, replace_undated=self.replace_undated)
 
 
 def _default_of(option: str) -> tuple[str, Any]:
@@ -223,11 +231,6 @@ def _default_of(option: str) -> tuple[str, Any]:
         hint = "give a setting such as time-zone. For a field, use --field 'NAME KEY=' or --drop-field NAME"
         raise ConfigError(f"--unset: {option!r} is not a setting that can be unset", hint=hint)
     return name, known[name].default
-
-
-def _check_replace_undated(dates: Dates, *, replace_undated: bool) -> None:
-    if replace_undated and not dates.since:
-        raise USAGE_ERROR("--replace-undated needs --since")
 
 
 def _list(
@@ -259,37 +262,21 @@ def _set(
         str | None, typer.Argument(metavar="[FILTER]", help="The MQTT topic filter.", show_default=False)
     ] = None,
     *,
-    replaces: Replace = False,
-    unset: Unset = None,
-    since: Since = None,
-    replace_undated: ReplaceUndated = False,
-    dropped: Dropped = None,
-    toml: TomlFile = None,
+    edit: _Edit,
     yes: Yes = False,
     as_json: AsJson = False,
-    settings: dict[str, Any],
     core: Core,
     login: LoginOptions,
 ) -> None:
-    if (topic is None) == (toml is None):
+    if (topic is None) == (edit.toml is None):
         raise USAGE_ERROR("give either a topic filter or --toml FILE")
-    dates = Dates(since, datetime.now(UTC))
-    edit = _edit(
-        topic or "",
-        settings,
-        toml,
-        dates,
-        replaces=replaces,
-        unset=unset or (),
-        dropped=dropped or (),
-        replace_undated=replace_undated,
-    )
+    dates = Dates(edit.since, replace_undated=edit.replace_undated)
     try:
-        _show_changes(_save(core, login, edit, dates, yes=yes), core, as_json=as_json)
+        _show_changes(_save(core, login, edit.prepare(topic or "", dates), dates, yes=yes), core, as_json=as_json)
     except NoRateError as error:
         sudo = "sudo " if "SUDO_USER" in os.environ else ""
         command = f"{sudo}tidegate mapping set {shlex.join(_with_rates(ctx.obj, error.rates, dates))}"
-        error.hint += "" if toml else f". With the right rate, run:\n  {printable(command)}"
+        error.hint += "" if edit.toml else f". With the right rate, run:\n  {printable(command)}"
         raise
 
 
@@ -310,7 +297,7 @@ def _remove(
     core: Core,
     login: LoginOptions,
 ) -> None:
-    changes = _save(core, login, lambda plan: plan.remove(topic), Dates(None, datetime.now(UTC)), yes=yes)
+    changes = _save(core, login, lambda plan: plan.remove(topic), Dates(), yes=yes)
     _show_changes(changes, core, as_json=as_json)
 
 
@@ -328,14 +315,13 @@ def _name(
     core: Core,
     login: LoginOptions,
 ) -> None:
-    dates = Dates(since, datetime.now(UTC))
-    _check_replace_undated(dates, replace_undated=replace_undated)
+    dates = Dates(since, replace_undated=replace_undated)
     entry = dates.entry({"name": name, "site": site, "topic": topic, "device": device, "source": source})
     (sensor,) = TopicMapping.parse({"topic": topic, "sensors": [entry]}).sensors
     changes = _save(
         core, login, lambda plan: plan.name(sensor, replace_undated=replace_undated), dates, sensor, yes=yes
     )
-    mappings = _ask(core, login, lambda registry: registry.mappings())
+    mappings = _ask(core, login, MappingRegistry.mappings)
     named = {one: one.topic or m.topic for m in mappings for one in m.sensors if (one.name, one.site) == (name, site)}
     if sensor not in named:
         raise RefusedError("another command changed the mapping at the same time", hint="run this command again")
@@ -360,7 +346,7 @@ def _unname(
     core: Core,
     login: LoginOptions,
 ) -> None:
-    selector, dates = (site, topic, device, source), Dates(since, datetime.now(UTC))
+    selector, dates = (site, topic, device, source), Dates(since)
     changes = _save(core, login, lambda plan: plan.unname(name, selector, dates.since), dates, yes=yes)
     _show_changes(changes, core, as_json=as_json, site=site)
 
@@ -378,14 +364,14 @@ def _save(
 
     async def try_out(registry: MappingRegistry) -> tuple[bool, str | None]:
         plan = await registry.plan(edit)
-        if (past := with_dated_entries(plan)) == TopicMappings(plan.mappings.values()):
+        if (past := with_dated_entries(plan)) == plan.after:
             return False, None
-        return True, await review(registry, plan, dates.now, named, past)
+        return True, await review(registry, plan, dates.now_ms, named, past)
 
     async def save(registry: MappingRegistry) -> list[Change]:
         plan = await registry.change(edit)
         if not is_reviewed:
-            await review(registry, plan, dates.now, named)
+            await review(registry, plan, dates.now_ms, named)
         return plan.changes()
 
     show_notices(dates.notices)
@@ -410,7 +396,7 @@ def _show_changes(
         ]
         typer.echo(json.dumps({"changes": rows}))
         return
-    changed = [change for change in changes if change.after is None or change.before != change.after]
+    changed = [change for change in changes if change.is_written]
     kept = {sensor for change in changes if change.after for sensor in change.after.sensors}
     for change in changes:
         outcome = "unchanged" if change not in changed else "removed" if change.after is None else "saved"
@@ -446,54 +432,40 @@ def _try(
         str | None,
         typer.Option("--site", metavar="NAME", help="Read only this site's events, or the payload as if from it."),
     ] = None,
-    replaces: Replace = False,
-    unset: Unset = None,
-    since: Since = None,
-    replace_undated: ReplaceUndated = False,
-    dropped: Dropped = None,
-    toml: TomlFile = None,
+    edit: _Edit,
     as_json: AsJson = False,
-    settings: dict[str, Any],
     core: OptionalCore = None,
     login: LoginOptions,
 ) -> None:
-    content, dates = _payload(payload, file, has_topic=topic is not None), Dates(since, datetime.now(UTC))
-    edit = None
-    if settings or toml or since or replaces or unset or dropped or replace_undated:
-        edit = _edit(
-            topic or "#",
-            settings,
-            toml,
-            dates,
-            replaces=replaces,
-            unset=unset or (),
-            dropped=dropped or (),
-            replace_undated=replace_undated,
-        )
+    content = _payload(payload, file, has_topic=topic is not None)
+    dates = Dates(edit.since, replace_undated=edit.replace_undated)
+    change = None if edit == _Edit(settings={}) else edit.prepare(topic or "#", dates)
     show_notices(dates.notices)
-    if content is not None:
-        events = [event_of(content, topic or "", site or "")]
-        if toml and topic is None:
-            raise USAGE_ERROR("--toml needs --topic, which chooses the mapping")
-        saved, sites = ([], None) if topic is None else _saved_if_any(core, login)
-    else:
-        assert topic is not None
-        (saved, sites), events = _latest(core, login, topic, streams or (), count, site=site)
-    plan = Plan(saved)
-    if edit is not None:
-        edit(plan)
-    previews = preview(events, mappings := TopicMappings(plan.mappings.values()))
-    warnings, increases = warnings_about(previews), increases_of(previews)
-    evidence = Evidence(events=events, sites=sites, now_ms=start_ms(dates.now), is_trial=True)
-    for mapping in dict.fromkeys(layer for one in previews if one.mapping for layer in one.mapping.layers):
-        earlier = applying_to(mapping.topic, saved)
-        warnings += shortened(misfits(mapping, mappings, evidence, earlier.fields if earlier else ()))
+    events = [] if content is None else [event_of(content, topic or "", site or "")]
+    evidence = Evidence(events, None, TopicMappings(), dates.now_ms, is_trial=True)
+
+    async def ask_gateway(registry: MappingRegistry) -> Evidence:
+        found = events or await latest_events(registry.admin, topic or "", streams or (), count, site)
+        saved = TopicMappings(await registry.mappings())
+        return evidence._replace(events=found, saved=saved, sites=await known_sites(registry.admin))
+
+    if topic is not None:
+        evidence = _ask_if_possible(core, login, ask_gateway, has_payload=bool(events)) or evidence
+    elif edit.toml:
+        raise USAGE_ERROR("--toml needs --topic, which chooses the mapping")
+    plan = Plan(evidence.saved)
+    if change is not None:
+        change(plan)
+    previews = preview(evidence.events, mappings := plan.after)
+    warnings = warnings_about(previews)
+    for mapping in dict.fromkeys(layer for one in previews if one.event.mapping for layer in one.event.mapping.layers):
+        warnings += shortened(misfits(mapping, mappings, evidence))
         lacking = [NoRateError(mapping, [one], previews) for one in rateless(mapping, mappings)]
         warnings += shortened([f"{one}; {one.hint}" for one in lacking])
-    typer.echo(json_report(previews, increases, warnings) if as_json else text_report(previews, increases))
+    typer.echo(json_report(previews, warnings) if as_json else text_report(previews))
     for warning in () if as_json else warnings:
         say(printable(f"warning: {warning}"))
-    if not as_json and any(problem.needs_attention for one in previews for problem in one.problems):
+    if not as_json and any(problem.needs_attention for one in previews for problem in one.found.problems):
         say("some readings are missing; try the mapping settings that `tidegate mapping try -h` lists")
 
 
@@ -517,44 +489,26 @@ def _payload(argument: str | None, file: Path | None, *, has_topic: bool) -> byt
     return content
 
 
-_Saved = tuple[list["TopicMapping"], list[str] | None]
-"""The gateway's mappings, and its sites if they are known."""
-
-
-async def _saved(registry: MappingRegistry) -> _Saved:
-    return await registry.mappings(), await known_sites(registry)
-
-
-def _saved_if_any(core: str | None, login: LoginOptions) -> _Saved:
+def _ask_if_possible(
+    core: str | None, login: LoginOptions, ask: Callable[[MappingRegistry], Awaitable[Evidence]], *, has_payload: bool
+) -> Evidence | None:
+    """A payload can be tried without a gateway, unless the operator has given its address."""
     try:
         found, login = find_cluster(core, login)
-        return ([], None) if found is None else _ask(found, login, _saved)
+        if found is not None:
+            return _ask(found, login, ask)
     except UnreachableError as error:
-        if core is not None:
+        if core is not None or not has_payload:
             raise
         say(f"warning: the saved mappings are not applied: {printable(str(error))}")
-        return [], None
-
-
-def _latest(
-    core: str | None, login: LoginOptions, topic: str, streams: Sequence[str], count: int, *, site: str | None
-) -> tuple[_Saved, list[Event]]:
-    found, login = find_cluster(core, login)
-    if found is None:
+    if not has_payload:
         raise USAGE_ERROR("the latest events need '--core' or a current context; or give a payload, or - for stdin")
-
-    async def read(registry: MappingRegistry) -> tuple[_Saved, list[Event]]:
-        events = await latest_events(
-            registry.admin, registry.core, registry.login, topic_filter=topic, streams=streams, count=count, site=site
-        )
-        return await _saved(registry), events
-
-    return _ask(found, login, read)
+    return None
 
 
 def _ask[T](core: str, login: LoginOptions, ask: Callable[[MappingRegistry], Awaitable[T]]) -> T:
     async def with_registry(admin: KafkaAdmin) -> T:
-        registry = MappingRegistry(admin, core, login.resolve())
+        registry = MappingRegistry(admin)
         try:
             return await ask(registry)
         finally:

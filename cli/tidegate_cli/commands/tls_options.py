@@ -200,7 +200,7 @@ def with_ca_dir(command: Command) -> Command:
     return declared(run, command, [*parameters.values(), _CONTEXT])
 
 
-def parameters_of(command: Command) -> dict[str, inspect.Parameter]:
+def parameters_of(command: Callable[..., object]) -> dict[str, inspect.Parameter]:
     """Return a command's parameters, from which a decorator builds those for `declared`."""
     return dict(inspect.signature(command, eval_str=True).parameters)
 

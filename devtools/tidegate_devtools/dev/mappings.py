@@ -25,7 +25,7 @@ async def save_mappings(core: CoreAccess, mappings: Sequence[TopicMapping], tell
     deadline_s = time.monotonic() + READY_TIMEOUT_S
     async with KafkaAdmin(core.addresses, login=core.login()) as admin:
         while True:
-            registry = MappingRegistry(admin, core.addresses, core.login())
+            registry = MappingRegistry(admin)
             try:
                 plan = await registry.change(lambda plan: plan.replace(mappings), has_readers=False)
                 break

@@ -126,7 +126,7 @@ def test_the_question_comes_only_if_the_past_changes_or_was_not_checked(office, 
     monkeypatch.setattr("tidegate_admin.mappings.review._EVENTS_MAX", 1)
     assert "older ones were not checked" in office.run(line, answer="n", code=2).stderr
     office.run("mapping set meters/1 --since now --field 't1 min=0'", answer="n")
-    monkeypatch.setattr("tidegate_admin.mappings.review._SEARCH_TIMEOUT_S", 0)
+    monkeypatch.setattr("tidegate_admin.mappings.search._TIMEOUT_S", 0)
     assert "could not be checked" in office.run(line, answer="n", code=2).stderr
 
 

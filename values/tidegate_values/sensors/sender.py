@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from tidegate_values.event import Event
 from tidegate_values.mapping_fields import ALWAYS_MS
-from tidegate_values.mappings import LATEST_MS, TopicMappings, mapping_for
+from tidegate_values.mappings import LATEST_MS, TopicMapping, TopicMappings, mapping_for
 from tidegate_values.payloads import PayloadValues, Value
 from tidegate_values.payloads.model import Source
 
@@ -65,6 +65,10 @@ class Sender(NamedTuple):
             return self
         if name := mapping.sensor_name(self.edge, self.topic, self.device, Source(*self[4:]).spellings, time_ms):
             return Sender(self.edge, ANY_TOPIC, name, is_own=True)
+        return self.declared_by(mapping)
+
+    def declared_by(self, mapping: TopicMapping) -> Sender:
+        """Apply only the mapping's `per_client`."""
         return self._replace(is_own=mapping.per_client) if self.is_own is None else self
 
     @property
@@ -180,7 +184,7 @@ def node_topic(topic: str) -> str:
     return topic
 
 
-def field_prefixes(sensors: Collection[Sensor], mappings: TopicMappings | None) -> list[str]:
+def field_prefixes(sensors: Collection[Sensor], mappings: TopicMappings | None) -> dict[Sensor, str]:
     """Return what stands before the fields of each of these distinct sensors, in a table that has them all.
 
     A program that groups by the field must never mix sources. So, as in SQL, a field is `SOURCE/FIELD` if a mapping
@@ -192,4 +196,4 @@ def field_prefixes(sensors: Collection[Sensor], mappings: TopicMappings | None) 
         mapping = mapping_for(sender.topic, mappings)
         return sources[sender[:3]] > 1 or bool(mapping and mapping.source)
 
-    return [f"{one.source}/" if one.source and is_shared(one.sender) else "" for one in sensors]
+    return {one: f"{one.source}/" if one.source and is_shared(one.sender) else "" for one in sensors}
