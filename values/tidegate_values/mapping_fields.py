@@ -250,6 +250,8 @@ class Meanings:
         self._sites = {one.site for one in declared}
         self._starts_ms = sorted({ALWAYS_MS, *(start_ms(one.since) for one in declared)})
         self.has_sensors = any(one.sensor for one in declared)
+        self.undeclared: set[str] = set()
+        """Fields for which `find` returns None at any place. Asking this first saves building the place."""
         self._found: dict[tuple[object, ...], Meaning | None] = {}
         self._combined: dict[tuple[int, ...], Meaning] = {}
 
@@ -263,11 +265,13 @@ class Meanings:
         except KeyError:
             matching = self._matching(field, place)
         if max(len(self._found), len(self._combined)) >= _REMEMBERED_FIELDS_MAX:
-            self._found, self._combined = {}, {}
+            self._found, self._combined, self.undeclared = {}, {}, set()
         if (meaning := self._combined.get(ids := tuple(map(id, matching)))) is None and matching:
             meaning = self._combined[ids] = Meaning(matching)
         if all(len(source) <= _REMEMBERED_SOURCE_CHARS_MAX for source in sources):
             self._found[key] = meaning
+        if not (self._has_sources or any(pattern.match(field) for _, pattern, _ in self._patterns)):
+            self.undeclared.add(field)
         return meaning
 
     def _matching(self, field: str, place: Place) -> list[FieldMeaning]:

@@ -3,7 +3,7 @@
 import unicodedata
 from decimal import Decimal
 from fractions import Fraction
-from functools import cache
+from functools import cache, lru_cache
 from math import inf
 from typing import Final, NamedTuple
 lazy import pkgutil
@@ -58,6 +58,7 @@ def is_unit(text: str) -> bool:
     return _plain(text) in _units()
 
 
+@lru_cache(maxsize=1_000)
 def _plain(unit: str) -> str:
     return "".join(unicodedata.normalize("NFKC", unit).split())
 

@@ -43,9 +43,9 @@ class ValueColumn:
     def of(self, event: Event) -> list[ValueRow]:
         """Return the values of one event."""
         found = read_values(event)
-        key, problem = (event.edge, event.topic), next((one for one in found.problems if one.needs_attention), None)
+        problem = next((one for one in found.problems if one.needs_attention), None) if found.problems else None
         if problem or found.is_mapped:
-            self._problems.pop(key, None)
+            self._problems.pop(key := (event.edge, event.topic), None)
         if problem:
             notice = SinkNotice(problem.kind, *key, problem.detail).shortened()
             self._problems[key] = time.monotonic(), notice

@@ -202,8 +202,9 @@ class Collector(PayloadValues):
                 value.device = scope.device
 
     def _meaning(self, name: str) -> Meaning | None:
-        place = new(Place, (self.source_fields[:2], self.event.edge, None, self.time_ms))
-        return self.mapping.meanings.find(name, place) if self.mapping else None
+        if self.mapping is None or name in (meanings := self.mapping.meanings).undeclared:
+            return None
+        return meanings.find(name, new(Place, (self.source_fields[:2], self.event.edge, None, self.time_ms)))
 
     def is_default_unit(self, unit: str) -> bool:
         """Whether the mapping gives this unit to all values, so that the payload has not stated it."""

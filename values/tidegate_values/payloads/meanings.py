@@ -34,6 +34,8 @@ def apply_meanings(found: Collector, mapping: TopicMapping) -> None:
     site = event.edge
     loose_units = _loose_units(found) if found.has_loose_unit else {}
     for index, value in enumerate(found.values):
+        if value.name in meanings.undeclared:
+            continue
         sensor = None
         if meanings.has_sensors:
             device = value.device or event.device
