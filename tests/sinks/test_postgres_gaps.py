@@ -7,12 +7,11 @@ from functools import cache
 from itertools import product
 from types import SimpleNamespace
 
-import psycopg
 import pytest
 
 from tests.sdk.forged_batches import batch as record_batch
 from tests.sdk.forged_batches import forged, stream_of
-from tests.sinks.postgres_rig import add_trigger, opened, reading, sequences
+from tests.sinks.postgres_rig import add_trigger, connected, opened, reading, sequences
 from tests.sinks.rig import DEADLINE_S, PARTITION, SOURCES, batch_of, copy_to_end, create_stream, event, tidegate
 from tests.support.postgres import query, row_count
 from tidegate import Event, StreamPartition
@@ -122,7 +121,7 @@ async def test_a_site_that_returns_clears_the_gaps_of_all_restores_and_one_that_
 
     async def gaps(times):
         tracker = SimpleNamespace(unknown_periods=times.unknown_periods, lost_periods=lambda: times.lost_periods)
-        async with await psycopg.AsyncConnection.connect(dsn, cursor_factory=psycopg.AsyncRawCursor) as connection:
+        async with connected(dsn) as connection:
             await store_unknown_periods(connection, tracker, times.in_core(), ["events"])
         return dict(query(dsn, "SELECT edge, count(*) FROM readings_gaps WHERE cause = 'unknown' GROUP BY 1"))
 
