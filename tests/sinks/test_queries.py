@@ -83,7 +83,8 @@ def test_the_means_of_hours_and_of_days_with_silent_hours(dsn):
 def test_a_meter_with_noise_and_a_reset(dsn):
     monday = date(2025, 3, 31)
     assert [(row[0], *row[3:5]) for row in query(dsn, METER)] == [(SATURDAY, 12 + 14, 1), (monday, 6, 0)]
-    assert [(row[0], row[3]) for row in query(dsn, METER_LOCAL_DAYS)] == [(SATURDAY, 12 + 10), (SUNDAY, 4), (monday, 6)]
+    # The hour with only the first total has no number, like one that is withheld or not yet counted.
+    assert [(row[0], row[3]) for row in query(dsn, METER_LOCAL_DAYS)] == [(SATURDAY, None), (SUNDAY, 4), (monday, 6)]
 
 
 @pytest.mark.parametrize(
