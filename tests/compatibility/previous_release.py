@@ -29,7 +29,8 @@ def run_on_new_code(tree, arguments):
         shutil.rmtree(package)
     (tree / "new_code_plugin.py").symlink_to(_FOLDER / "new_code_plugin.py")
     path = checkout_path()
-    command = [sys.executable, "-m", "pytest", "-p", "new_code_plugin", *arguments]
+    unclosed = "-Wignore:Implicitly cleaning up <HTTPError"  # the release's helpers leave such responses open
+    command = [sys.executable, "-m", "pytest", "-p", "new_code_plugin", unclosed, *arguments]
     return subprocess.run(command, cwd=tree, env=os.environ | {"PYTHONPATH": path}, check=False).returncode
 
 
@@ -55,8 +56,8 @@ def main(words):
         unpack(release.commit, tree := Path(folder))
         (CHECKOUT / "build").mkdir(exist_ok=True)
         (tree / "build").symlink_to(CHECKOUT / "build")  # it has other projects' programs
+        tests = list(public_tests(tree))  # by the names that the release had
         _adapt(tree, listed["respelled"])
-        tests = list(public_tests(tree))
         for test, reason in exceptions.items():
             if not any(one.startswith(test.partition("[")[0]) for one in tests):
                 sys.exit(f"exceptions.toml names {test}, which is not a public test of {release.name}")
