@@ -43,6 +43,7 @@ from tidegate_cli.mapping_options import (
     options_of,
     parse_entry,
 )
+from tidegate_runtime.hints import as_root
 from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
 lazy from tidegate.kafka_admin import KafkaAdmin
 lazy from tidegate_admin.mappings.changes import MappingRegistry
@@ -274,8 +275,8 @@ def _set(
     try:
         _show_changes(_save(core, login, edit.prepare(topic or "", dates), dates, yes=yes), core, as_json=as_json)
     except NoRateError as error:
-        sudo = "sudo " if "SUDO_USER" in os.environ else ""
-        command = f"{sudo}tidegate mapping set {shlex.join(_with_rates(ctx.obj, error.rates, dates))}"
+        command = f"tidegate mapping set {shlex.join(_with_rates(ctx.obj, error.rates, dates))}"
+        command = as_root(command) if "SUDO_USER" in os.environ else command
         error.hint += "" if edit.toml else f". With the right rate, run:\n  {printable(command)}"
         raise
 
