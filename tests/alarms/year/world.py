@@ -242,7 +242,9 @@ class World:
     def _troubled(self, freezer, trouble, previous, messages):
         """Return what a freezer sends instead of these messages, or None if the trouble can't happen now."""
         if trouble.kind == "device clock":
-            return [one._replace(clock_error=trouble.error) for one in messages]
+            # One message with a past time, between two that are on time, is an old reading to every reader.
+            error = trouble.error if len(messages) > 1 else abs(trouble.error)
+            return [one._replace(clock_error=error) for one in messages]
         if trouble.kind == "buffer":
             # No reader can know that a warm freezer has cooled, or that a silent one is measuring, until it sends.
             held = [one for one in messages if one.measured < previous.measured + 200 * MINUTE]
