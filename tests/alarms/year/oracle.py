@@ -137,6 +137,8 @@ class Oracle:
                     first, last = self.known(life.sensor, raised), self.known(life.sensor, ended)
                     if spans is must and method is Life.too_warm and (doubt := during(life.doubts, raised)):
                         first = self.known(life.sensor, min(doubt.end, raised - doubt.error))
+                    if spans is may and method is Life.too_warm and (doubt := during(life.doubts, ended)):
+                        last = self.known(life.sensor, doubt.end)  # until then, it may be an old reading
                     # A tie may go either way. So may an alarm that becomes known after its sensor was retired.
                     if raised <= min(ended, life.retired) if spans is may else raised < ended and first < closed:
                         if last >= closed:

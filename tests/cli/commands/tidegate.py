@@ -13,8 +13,9 @@ from tidegate_cli.commands import make_app
 
 
 def tidegate(
-    *arguments: str, env: dict[str, str] | None = None, cwd: Path | None = None, timeout_s: float = 30, typed: str = ""
+    *arguments: str, env: dict[str, str] | None = None, cwd: Path | None = None, timeout_s: float = 90, typed: str = ""
 ) -> subprocess.CompletedProcess[str]:
+    """A worker's first command also waits for the fork server's imports, while all other servers do theirs."""
     environment = clean_environment()
     return subprocess.run(
         [*COMMAND, *arguments],
