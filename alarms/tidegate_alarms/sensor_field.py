@@ -1,14 +1,16 @@
 """Names one field of one sensor, in the records and the ids of its alarms. It does no I/O."""
 
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Annotated, Any, Final
 
 from pydantic import Field
 
-from tidegate.alarms import Alarm
-from tidegate_alarms.episodes import Episode, alarm_id
+from tidegate.alarms import STATUS_RULE, Alarm
+from tidegate_alarms.episodes import Change, Episode, alarm_id
 from tidegate_alarms.plan import TEXT_CHARS_MAX
 from tidegate_values.mapping_fields import ALWAYS_MS
+from tidegate_values.payloads import WHOLE_PAYLOAD
 from tidegate_values.sensors.sender import Sender, Sensor, path_of
 
 CLIENT_SEPARATOR: Final = "\0"
@@ -47,6 +49,18 @@ class SensorField:
     def subject(self) -> Alarm:
         """Return a record that only names the sensor."""
         return self._alarm(Episode("", 0), is_clear=False, rule="", text="", field=self.name)
+
+    def not_judged(self, rules: Sequence[str], from_ms: int, to_ms: int, why: str) -> Iterator[Change]:
+        """Report a past period in which these rules may have missed alarms, as an alarm that is over at once.
+
+        `why` completes "because". The id depends on the rules and `from_ms`, so report each period only once.
+        """
+        episode = Episode(self.alarm_id(STATUS_RULE, *rules, from_ms), from_ms, raised_ms=to_ms, ended_ms=to_ms)
+        problem = f"{'the sensor' if self.name in ('', WHOLE_PAYLOAD) else self.name} was not judged"
+        text = f"{problem}, because {why}. Alarms of {', '.join(map(repr, rules))} may be missing."
+        fields = {"rule": STATUS_RULE, "field": problem, "text": text, "unapplied_rules": rules}
+        yield Change(self._alarm(episode, is_clear=False, **fields), to_ms)
+        yield Change(self._alarm(episode, is_clear=True, reason=why, **fields), to_ms)
 
     def _alarm(self, episode: Episode, *, is_clear: bool, **fields: Any) -> Alarm:
         return Alarm(
