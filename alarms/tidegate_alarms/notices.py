@@ -138,13 +138,14 @@ def _not_applied(key: str, site: str, rows: Sequence[Row]) -> Problem:
 
 def _why_unused(table: Table, rule: Rule) -> str:
     index, sites = table.engine.index, table.engine.sites().values()
+    topic, field = " or ".join(rule.topics), " or ".join(rule.field_patterns)
     if sites and rule not in index.chosen(reduce(or_, (site.rules for site in sites))):
         return "no site fits its sites and labels"
     if not (sets := [one for one in index.sets.values() if rule in one.rules]):
-        hint = "; a topic filter's wildcards are + and #" if "*" in rule.topic else ""
-        return f"no event has had a topic that matches {rule.topic}{hint}"
+        hint = "; a topic filter's wildcards are + and #" if "*" in topic else ""
+        return f"no event has had a topic that matches {topic}{hint}"
     if any(rule in plan.rules and rule.has_field(name) for one in sets for name, plan in one.items()):
-        return f"no sensor on {rule.topic} has sent a good value for {rule.field_pattern} within forget_after"
+        return f"no sensor on {topic} has sent a good value for {field} within forget_after"
     names = ", ".join(map(quoted, heapq.nsmallest(_EXAMPLES_MAX, {name for one in sets for name in one if name})))
     found = f"they have {names}" if names else "`tidegate mapping try` shows how they are read"
-    return f"no event on {rule.topic} has a good value named {rule.field_pattern}; {found}"
+    return f"no event on {topic} has a good value named {field}; {found}"

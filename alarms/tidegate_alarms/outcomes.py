@@ -64,7 +64,7 @@ class Row(NamedTuple):
     def latest(self) -> tuple[Raw, int | None]:
         """The value that the rule sees, and its time. A rule about silence has only the time."""
         series = self.series
-        if series.raw is None or (self.rule.field_pattern and not series.name):
+        if series.raw is None or (self.rule.field_patterns[0] and not series.name):
             return None, None
         return series.reading(self.rule), min(series.time_ms, series.heard_ms)
 
@@ -146,7 +146,7 @@ class Table:
                 row.rule.name,
                 subject.topic,
                 subject.device,
-                subject.field or row.rule.field_pattern,
+                subject.field or " or ".join(row.rule.field_patterns),
                 value,
                 unit,
                 time_ms,
@@ -179,7 +179,9 @@ class Table:
         for rule in site.rules_of(series.topic).expecting if series.memory and not series.name else ():
             if memory := series.memory_of(rule):
                 sent = listing([quoted(name) for name in memory.sent], 0) if memory.sent else ""
-                why = f"it has never sent {f'a value for {rule.field}' if rule.field else 'a bare value'}"
+                why = (
+                    f"it has never sent {f'a value for {" or ".join(rule.fields)}' if rule.fields else 'a bare value'}"
+                )
                 why += sent and f", but sends {sent}"
                 yield Row(rule, series, why, None if memory.sent is None or series.is_passing else Mismatch.FIELD)
 
@@ -198,7 +200,7 @@ def _row(site: SiteWatch, rule: Rule, series: Series) -> Row:
         )
     if series.step(rule, 0).raises is None:
         # A wide rule such as `temp*` may also match a unit or a name.
-        is_beside = "*" in rule.field_pattern and any(
+        is_beside = any("*" in one for one in rule.field_patterns) and any(
             rule in one.plan.rules and one.raw is not None and one.step(rule, 0).raises is not None for one in fields
         )
         why, mismatch = _misfit(rule, series)

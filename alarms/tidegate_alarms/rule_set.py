@@ -1,5 +1,6 @@
 """Finds the rules of a site's topic, and among them those of a field. It does no I/O."""
 
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from functools import reduce
 from operator import or_
@@ -7,7 +8,7 @@ from typing import Final
 
 from tidegate_admin.fleet.sites.labels import Labels
 from tidegate_alarms.plan import Plan
-from tidegate_alarms.rules import GuardRule, Rule
+from tidegate_alarms.rules import GuardRule, Rule, is_like
 from tidegate_values.payloads import Value
 from tidegate_values.sensors import Sensor
 from tidegate_values.sensors.sender import prefixes_in
@@ -20,7 +21,7 @@ class RuleSet(dict[str, Plan]):
     """The rules and guards of some topics, and the plan for each name that their payloads have had."""
 
     __slots__ = (
-        *("_status_after_ms", "expecting", "per_client", "prefixes", "required"),
+        *("_exact", "_plans", "_status_after_ms", "_wide", "expecting", "per_client", "prefixes", "required"),
         *("rules", "series_min", "unwatched", "watches_messages"),
     )
 
@@ -28,17 +29,25 @@ class RuleSet(dict[str, Plan]):
         self.rules, self._status_after_ms = rules, status_after_ms
         self.per_client = max((rule.per_client for rule in rules if rule.per_client is not None), default=None)
         self.watches_messages = any(rule.has_field("") for rule in rules)
-        self.prefixes = prefixes_in(rule.field_pattern for rule in rules)
+        self.prefixes = prefixes_in(pattern for rule in rules for pattern in rule.field_patterns)
+        self._exact: defaultdict[str, list[int]] = defaultdict(list)
+        self._wide: defaultdict[str, list[tuple[str, int]]] = defaultdict(list)
+        """The rules' numbers by their fields. Patterns with `*` are under each prefix that they have."""
+        for number, pattern in ((at, one) for at, rule in enumerate(rules) for one in rule.field_patterns):
+            self._exact[pattern].append(number)
+            for prefix in ("", *prefixes_in([pattern])) if "*" in pattern else ():
+                self._wide[prefix].append((pattern.removeprefix(prefix), number))
+        self._plans: dict[tuple[str, frozenset[str]], Plan] = {}
+        """Those of the sensors that some rules choose, by the field's name and the sensor's prefixes."""
         self.unwatched: set[str] = set()
         """The names so far that no rule applies to."""
-        required = {rule.field_pattern for rule in rules if rule.field_required}
-        self.required = sorted(name for name in required if "*" not in name and "/" not in name)
+        required = {rule.field_patterns for rule in rules if rule.field_required}
+        required = {own for own in required if len(own) == 1 and "*" not in own[0] and "/" not in own[0]}
+        self.required = sorted(name for (name,) in required)
         """The fields that a sensor must have from its first message on."""
-        self.expecting = tuple(
-            rule for rule in rules if _expects_field(rule) and rule.field_pattern not in self.required
-        )
+        self.expecting = tuple(rule for rule in rules if _expects_field(rule) and rule.field_patterns not in required)
         """The rules for which a sensor that has never sent the field is not judged."""
-        self.series_min = len({rule.field_pattern for rule in self.expecting}) + self.watches_messages
+        self.series_min = len({rule.field_patterns for rule in self.expecting}) + self.watches_messages
         """A sensor with fewer series lacks the field of one of them."""
 
     def __missing__(self, name: str) -> Plan:
@@ -61,18 +70,24 @@ class RuleSet(dict[str, Plan]):
         """Return the plan of one sensor's field."""
         if not (self.prefixes and name and sensor):
             return self[name]
-        own = sensor.chosen_by(self.prefixes)
-        return self._plan_of(name, ["", *own]) if own else self[name]
+        if not (own := frozenset(sensor.chosen_by(self.prefixes))):
+            return self[name]
+        if (name, own) not in self._plans:
+            self._plans = self._plans if len(self._plans) < _CACHED_MAX else {}
+            self._plans[name, own] = self._plan_of(name, ["", *own])
+        return self._plans[name, own]
 
     def _plan_of(self, name: str, prefixes: Sequence[str]) -> Plan:
-        rules = tuple(rule for rule in self.rules if any(rule.has_field(name, one) for one in prefixes))
+        numbers = {number for prefix in prefixes for number in self._exact.get(prefix + name, ())}
+        numbers |= {number for one in prefixes for pattern, number in self._wide.get(one, ()) if is_like(name, pattern)}
+        rules = tuple(self.rules[number] for number in sorted(numbers))
         return Plan.of(rules, self._status_after_ms, watches_messages=self.watches_messages)
 
 
 def _expects_field(rule: Rule) -> bool:
     """A field with a slash may be that of one source, and then the rule covers no other."""
-    is_for_all = rule.field_pattern and "/" not in rule.field_pattern
-    return bool(is_for_all) and rule.field_required is not False and not isinstance(rule, GuardRule)
+    is_for_all = any(pattern and "/" not in pattern for pattern in rule.field_patterns)
+    return is_for_all and rule.field_required is not False and not isinstance(rule, GuardRule)
 
 
 class _Filters(TopicTree[int]):
@@ -95,7 +110,8 @@ class RuleIndex:
         """Those that some topic has had."""
         self._included, self._excluded = _Filters(), _Filters()
         for index, rule in enumerate(rules):
-            self._included.add(rule.topic, index)
+            for topic_filter in rule.topics:
+                self._included.add(topic_filter, index)
             for topic_filter in rule.exclude:
                 self._excluded.add(topic_filter, index)
 

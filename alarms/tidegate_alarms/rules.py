@@ -8,7 +8,7 @@ from typing import Any, Self
 
 from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
 
-from tidegate.alarms import STATUS_RULE
+from tidegate.alarms import STATUS_RULE, Severity
 from tidegate_admin.fleet.sites.labels import Labels
 from tidegate_admin.settings.reader_settings import checked_topic_filter
 from tidegate_alarms.setting_types import Duration, LabelTable, Texts, duration_ms, sites_with
@@ -17,6 +17,7 @@ from tidegate_runtime.desired.scope import Match
 from tidegate_values.payloads import WHOLE_PAYLOAD
 from tidegate_values.payloads.scalars import is_word, number_of
 from tidegate_values.quality import is_about_link, is_placeholder
+from tidegate_wire.mqtt.topics import filter_matches
 
 
 class Guard(BaseModel):
@@ -35,6 +36,7 @@ class Guard(BaseModel):
     )
     above: float | None = Field(default=None, strict=True, examples=[5], description="The rule applies above this.")
     below: float | None = Field(default=None, strict=True, examples=[1], description="The rule applies below this.")
+    unit: str | None = Field(default=None, min_length=1, examples=["°C"], description="The unit of above and below.")
     state: Any = Field(default=None, examples=[True], description="The rule applies in this state, or any of a list.")
     off: Any = Field(
         default=None,
@@ -46,6 +48,8 @@ class Guard(BaseModel):
     def _check(self) -> Self:
         if (self.above is not None or self.below is not None) == (self.state is not None):
             raise ValueError("while needs exactly one condition: a limit (above, below or both), or state")
+        if self.unit and self.state is not None:
+            raise ValueError("while has a unit, which belongs to above or below")
         if "*" in (self.field or ""):
             raise ValueError("while needs the whole name of one field, without *")
         if self.topic is not None and "#" in checked_topic_filter(self.topic):
@@ -61,13 +65,16 @@ class Rule(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True, allow_inf_nan=False)
 
     name: str = Field(min_length=1, max_length=100, examples=["freezer too warm"], description="The rule's own name.")
-    topic: str = Field(examples=["freezers/+"], description="The MQTT topic filter of its sensors.")
+    topics: Texts = Field(
+        alias="topic", min_length=1, examples=["freezers/+"], description="Its sensors' MQTT topic filter, or a list."
+    )
     exclude: Texts = Field(default=(), examples=[["freezers/spare"]], description="Topic filters to leave out.")
-    field: str | None = Field(
+    fields: Texts | None = Field(
         default=None,
+        alias="field",
         min_length=1,
         examples=["celsius"],
-        description="The value's name, or SOURCE/NAME for one sensor's. * matches any text. "
+        description="The value's name, or SOURCE/NAME for one sensor's, or a list. * matches any text. "
         "Unset: a bare payload, or for silent_for any message.",
     )
     field_required: bool | None = Field(
@@ -78,6 +85,13 @@ class Rule(BaseModel):
     )
     above: float | None = Field(default=None, strict=True, examples=[-15], description="A greater value is alarming.")
     below: float | None = Field(default=None, strict=True, examples=[-30], description="A smaller value is alarming.")
+    unit: str | None = Field(
+        default=None,
+        min_length=1,
+        max_length=100,
+        examples=["°C"],
+        description="The unit of above, below, rises_by and hysteresis. Values in another unit are converted to it.",
+    )
     state: Any = Field(
         default=None, examples=["open"], description="The alarming text, number or boolean, or a list of them."
     )
@@ -111,6 +125,14 @@ class Rule(BaseModel):
         examples=[{"field": "running", "state": True}],
         description="The rule applies only while another field meets this condition.",
     )
+    message: str | None = Field(
+        default=None,
+        min_length=1,
+        max_length=1000,
+        examples=["Move the goods to another freezer."],
+        description="What the recipient of its alarms should do.",
+    )
+    severity: Severity = Field(default="critical", description="Destinations can select alarms by it.")
     sites: Texts = Field(default=("*",), description="The sites' names, in which * matches any text.")
     labels: LabelTable = Field(
         default={}, examples=[{"region": "north"}], description="The labels that a site must have."
@@ -141,10 +163,11 @@ class Rule(BaseModel):
         """The setting `while`, in the form in which the engine finds and judges its field."""
         if (guard := self.guard) is None:
             return None
-        own = self.model_dump(include={"name", "sites", "labels", *(() if guard.topic else ("topic", "exclude"))})
+        own = self.model_dump(include={"name", "sites", "labels", "topics", "exclude"})
+        own |= {"topics": (guard.topic,), "exclude": ()} if guard.topic else {}
         own |= {"field_required": False} if self.field_required is False else {}
-        own |= guard.model_dump(exclude={"off"}, exclude_none=True)
-        return GuardRule.model_construct(**own, normal=guard.off)
+        own |= guard.model_dump(include={"above", "below", "unit", "state"})
+        return GuardRule.model_construct(**own, fields=(guard.field,) if guard.field else None, normal=guard.off)
 
     @cached_property
     def clear_after_ms(self) -> int:
@@ -157,9 +180,14 @@ class Rule(BaseModel):
         return duration_ms(self.silent_for)
 
     @cached_property
-    def field_pattern(self) -> str:
+    def field_patterns(self) -> tuple[str, ...]:
         """The setting `field` or its default. The empty name stands for the message as a whole."""
-        return self.field or ("" if self.silent_for else WHOLE_PAYLOAD)
+        return self.fields or ("" if self.silent_for else WHOLE_PAYLOAD,)
+
+    @cached_property
+    def has_limit(self) -> bool:
+        """Whether it compares numbers with `above`, `below` or `rises_by`."""
+        return self.state is None and not (self.silent_for or self.unchanged_for)
 
     @cached_property
     def has_numeric_states(self) -> bool:
@@ -190,19 +218,16 @@ class Rule(BaseModel):
         """Whether the rule applies at this site."""
         return self._sites.has(site, labels)
 
-    def has_field(self, name: str, prefix: str = "") -> bool:
-        """Whether the rule applies to the value with this name. A prefix such as `SOURCE/` must be spelled out."""
-        if not name or not self.field_pattern:
-            return name == self.field_pattern
-        pattern = self.field_pattern.removeprefix(prefix)
-        return fnmatchcase(name, pattern.replace("[", "[[]").replace("?", "[?]"))
+    def has_field(self, name: str) -> bool:
+        """Whether the rule applies to the value with this name, whichever sensor sends it."""
+        return any(is_like(name, pattern) for pattern in self.field_patterns)
 
     def guard_topic(self, topic: str) -> str:
         """Return the topic that has the guard of a sensor on this topic."""
         assert self.guard is not None
-        levels = (
-            level for level, wanted in zip(topic.split("/"), self.topic.split("/"), strict=False) if wanted == "+"
-        )
+        filters, own = [one.split("/") for one in self.topics], topic.split("/")
+        matched = next((one for one in filters if filter_matches(one, own)), filters[0])
+        levels = (level for level, wanted in zip(own, matched, strict=False) if wanted == "+")
         return "/".join(next(levels, "") if one == "+" else one for one in (self.guard.topic or topic).split("/"))
 
     def guard_name(self, topic: str) -> str:
@@ -214,7 +239,7 @@ class Rule(BaseModel):
         """Whether a value that is no measurement counts: it is a state that the rule lists, or a code that raises."""
         verdict = self.is_alarming(raw, number, is_raised=False)
         if self.state is not None and is_about_link(raw):  # a bare `offline` may be a last will, which may raise
-            is_will = self.field_pattern == WHOLE_PAYLOAD and number == 0
+            is_will = WHOLE_PAYLOAD in self.field_patterns and number == 0
             return bool(is_will and verdict) or any(map(is_about_link, self._states + listed(self.normal)))
         if self.state is not None:
             return bool(verdict or (verdict is False and self.normal is not None and isinstance(raw, str)))
@@ -246,12 +271,13 @@ class Rule(BaseModel):
         guard = f" while {self.guard_rule.describe(self.guard_name(topic))}" if self.guard_rule else ""
         if self.unchanged_for:
             return f"{field} has not changed for {self.unchanged_for}{guard}"
+        unit = f" {self.unit}" if self.unit else ""
         if self.rises_by is not None:
-            return f"the rise of {field} within {self.within} is above {self.rises_by:.15g}{guard}"
+            return f"the rise of {field} within {self.within} is above {self.rises_by:.15g}{unit}{guard}"
         if self.state is not None:
             return f"{field} is {self.describe_states()}{guard}"
         limits = (("above", self.above), ("below", self.below))
-        conditions = [f"{side} {limit:.15g}" for side, limit in limits if limit is not None]
+        conditions = [f"{side} {limit:.15g}{unit}" for side, limit in limits if limit is not None]
         return f"{field} is {' or '.join(conditions)}{guard}"
 
     def describe_states(self) -> str:
@@ -265,11 +291,18 @@ class Rule(BaseModel):
             raise ValueError(f"the gateway's own alarms are named {name!r}: choose another name")
         return name
 
-    @field_validator("topic", "exclude")
+    @field_validator("topics", "exclude")
     @classmethod
-    def _check_filters(cls, given: str | tuple[str, ...]) -> object:
-        for text in [given] if isinstance(given, str) else given:
+    def _check_filters(cls, given: tuple[str, ...]) -> object:
+        for text in given:
             checked_topic_filter(text)
+        return given
+
+    @field_validator("fields")
+    @classmethod
+    def _check_fields(cls, given: tuple[str, ...] | None) -> object:
+        if "" in (given or ()):
+            raise ValueError(f"a name is empty: a bare payload needs no field, and in a list it is {WHOLE_PAYLOAD!r}")
         return given
 
     @model_validator(mode="after")
@@ -286,6 +319,8 @@ class Rule(BaseModel):
                 "needs exactly one condition: a limit (above, below or both), state, silent_for, unchanged_for, "
                 "or rises_by"
             )
+        if self.unit and not self.has_limit:
+            yield "has a unit, which belongs to above, below or rises_by"
         if problem := problem_of_states(self.state, self.normal, "normal"):
             yield problem
         for name, time in (("a silent_for", self.silent_for), ("an unchanged_for", self.unchanged_for)):
@@ -307,7 +342,7 @@ class Rule(BaseModel):
     def _problems_of_guard(self, guard: Guard) -> Iterator[str]:
         if self.silent_for:
             yield "has while, which belongs to a rule about values: use unchanged_for, which a silent sensor meets too"
-        if (guard.topic or "").split("/").count("+") > self.topic.split("/").count("+"):
+        if (guard.topic or "").split("/").count("+") > min(one.split("/").count("+") for one in self.topics):
             yield "has more + in the topic of while than in its own: each must repeat a level of the sensor's topic"
         if not (guard.topic or guard.field):
             yield "needs a field or a topic in while"
@@ -317,3 +352,8 @@ class Rule(BaseModel):
 
 class GuardRule(Rule):
     """The `while` of the rule with the same name. Its alarming values are those under which that rule applies."""
+
+
+def is_like(name: str, pattern: str) -> bool:
+    """Whether a field's name fits a pattern, in which only `*` is special. The empty name fits only itself."""
+    return name == pattern or (bool(name) and fnmatchcase(name, pattern.replace("[", "[[]").replace("?", "[?]")))

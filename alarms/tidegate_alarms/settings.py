@@ -82,7 +82,7 @@ class AlarmSettings(ReaderSettings):
     def may_match_sparkplug(self) -> bool:
         """Whether the service must follow Sparkplug B births, which costs time for every event."""
         rules = (one for rule in self.alarm for one in (rule, rule.guard_rule) if one)
-        return any(rule.topic.startswith(("spBv1.0/", "+", "#")) for rule in rules)
+        return any(topic.startswith(("spBv1.0/", "+", "#")) for rule in rules for topic in rule.topics)
 
     @field_validator("time_zone")
     @classmethod

@@ -20,6 +20,9 @@ STATUS_RULE: Final = "status"
 NOT_WATCHED_NOTICE: Final = "anybody about some sensors"
 """The kind of the service's notices about rules and recipients."""
 
+Severity = Literal["info", "warning", "critical"]
+"""From the lowest to the highest."""
+
 
 class Alarm(BaseModel):
     """The raise or the clear of an alarm. Times are in ms since the Unix epoch. Its texts may come from a device."""
