@@ -20,6 +20,7 @@ from tidegate_alarms.gaps import FORGOTTEN, HABIT_MAX, MISSING, REGULAR, SILENT,
 from tidegate_alarms.memory import RuleMemory, key_of
 from tidegate_alarms.mixing import Mixing
 from tidegate_alarms.plan import NULL, Plan, Sample, storable
+from tidegate_alarms.repeats import Contents, Sent, compare
 from tidegate_alarms.rises import Rise
 from tidegate_alarms.rules import GuardRule, Rule
 from tidegate_alarms.sensor_field import SensorField
@@ -57,6 +58,9 @@ class Series(SensorField):
     pause_ms: int = 0
     """The longest time between two messages."""
     clock: DeviceClock | None = None
+    sent: Sent | None = None
+    contents: Contents | None = None
+    """What repeats.py compares a field's samples with, and whole messages. The usual case in `take` leaves `sent`."""
     habit: int = 0
     skips: int = 0
     gap: Gap | None = None
@@ -133,8 +137,33 @@ class Series(SensorField):
                     self.habit = habit_after(self.habit, is_repeat=is_repeat)
                     return [] if self.habit == HABIT_MAX else None
                 return None
-        interval_ms = self._arrive(arrival)
-        return None if interval_ms is None else list(self._take(values, arrival, interval_ms))
+        is_repeat, sent = self.is_repeat(values, arrival), Sent.of(values, arrival.position[0])
+        if is_repeat or (interval_ms := self._arrive(arrival)) is None:
+            self.sent = self.sent or (sent if is_repeat else None)
+            return None
+        self.sent = sent
+        return list(self._take(values, arrival, interval_ms))
+
+    def is_repeat(self, values: Sequence[Value], arrival: Arrival) -> bool:
+        """Whether it has had these samples of its field before. They then change nothing."""
+        if (sent := Sent.of(values, arrival.position[0])) is None:
+            return False
+        if self.clock and self.clock.skipped and self.plan.is_alarming(*self.clock.skipped[0][1:3]):
+            return False  # it has not been judged, and may be from a clock that restarts for each message
+        if self.sent and self.sent.last_ms == sent.last_ms:
+            return sent.repeats(self.sent)
+        if self.retired_ms:  # it has dropped its value, or has been forgotten since
+            return not self.sent and sent.last_ms <= self.retired_ms
+        time_ms = self.clock.time_ms if self.clock else self.time_ms
+        return sent.repeats(Sent(time_ms, time_ms, self.raw))
+
+    def note_contents(self, values: Sequence[Value], arrival: Arrival) -> bool:
+        """Take the values of a whole message that has times of its own, and return whether the message is a repeat."""
+        if arrival.after(self.position, self.arrived_ms) is None:
+            return True
+        heard_ms = self.retired_ms or self.heard_ms
+        is_new, self.contents = compare(self.contents or {}, values, arrival.position[0], heard_ms)
+        return not (is_new or self.is_passing or not heard_ms)
 
     def miss(self, others: Sequence[Value], arrival: Arrival) -> Iterator[Change]:
         """Take a message of the sensor that lacks this field."""
@@ -208,6 +237,7 @@ class Series(SensorField):
         if self.heard_ms <= time_ms or self.raw is None:
             self.retired_ms, self.episodes, self.silences = max(self.retired_ms, time_ms), {}, ()
             self.raw = self.gap = self.clock = None
+            self.sent = self.sent if self.sent and self.sent.last_ms >= self.time_ms else None
             self.memory = None if self.name else self.memory
 
     @property

@@ -15,6 +15,7 @@ from tidegate_alarms.gaps import has_only_changes
 from tidegate_alarms.memory import RuleMemory
 from tidegate_alarms.mixing import Mixing
 from tidegate_alarms.mutes import Retirement
+from tidegate_alarms.repeats import has_own_time
 from tidegate_alarms.rule_set import RuleIndex, RuleSet
 from tidegate_alarms.sensor_field import CLIENT_SEPARATOR
 from tidegate_alarms.series import Series
@@ -126,8 +127,12 @@ class SiteWatch:
                 fields = held.by_sensor.get(sensor[1:3], {})
             if series is not None:
                 grouped.setdefault(series, []).append(value)
+        if is_repeat := has_message and _is_repeated_message(fields.get(""), values, arrival):
+            grouped.pop(fields[""], None)
+            has_message = False
         if len(grouped) < (count := len(fields)) or count < rules.series_min or rules.required:
-            self._note_missing(rules, message, sensor, values, arrival)
+            is_repeat = all(one.is_repeat(own, arrival) for one, own in grouped.items()) if grouped else is_repeat
+            self._note_missing(rules, message, sensor, values, is_repeat=is_repeat)
         elif not known:  # its series may be those of other rules
             self._note_never_sent(rules, message, sensor, values)
         # A message that names no sensor, such as a hub's greeting, stands for the whole topic.
@@ -268,10 +273,10 @@ class SiteWatch:
             self._shared.changes += series.farewell(series.needed_ms + self._shared.forget_ms, _FORGOTTEN)
 
     def _note_missing(
-        self, rules: RuleSet, message: _Message, sensor: Sensor, values: Sequence[Value], arrival: Arrival
+        self, rules: RuleSet, message: _Message, sensor: Sensor, values: Sequence[Value], *, is_repeat: bool
     ) -> None:
         self._note_never_sent(rules, message, sensor, values)
-        if arrival.is_will or has_only_changes(sensor.sender.topic, values):
+        if is_repeat or (arrival := self.arrival).is_will or has_only_changes(sensor.sender.topic, values):
             return
         names = {value.name for value in values}
         for name in rules.required:
@@ -463,6 +468,11 @@ def _fits(series: Series, rules: RuleSet) -> bool:
     if rules.rules and not series.device:
         series.sender = series.sender._replace(is_own=rules.per_client)
     return True
+
+
+def _is_repeated_message(whole: Series | None, values: Sequence[Value], arrival: Arrival) -> bool:
+    """The last of the values stands for the message."""
+    return bool(whole and has_own_time(values, arrival.position[0]) and whole.note_contents(values[:-1], arrival))
 
 
 def _is_covered(series: Series) -> bool:
