@@ -77,6 +77,16 @@ class Alarm(BaseModel):
     """Why the rule does not judge the sensor now, so that the alarm can't clear."""
     recipients: tuple[str, ...] | None = None
     """The names of the destinations that get it. These four fields are set only for an alarm that is already open."""
+    sensor_name: str = ""
+    """The name that the operator or a mapping gives the sensor, if any. It may change while the alarm is open."""
+    severity: Severity = "critical"
+    message: str = ""
+    """What the rule tells the recipient to do."""
+
+    @property
+    def display_name(self) -> str:
+        """What people call the sensor: `sensor_name`, or else `sensor`."""
+        return self.sensor_name or self.sensor
 
     @property
     def sensor(self) -> str:

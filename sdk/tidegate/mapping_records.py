@@ -24,7 +24,7 @@ RECORD_BYTES_MAX: Final = 4_000_000
 SIZE_HINT: Final = "use * to match many fields, or divide the topics among mappings with narrower filters"
 _SHOWN_CHARS_MAX: Final = 200
 _UNPARSED_MAX: Final = 16
-_NEW_IN_VERSION_4: Final = {"without", "not_source", "time_field", "holds_for", "unit_like"}
+_NEW_IN_VERSION_4: Final = {"without", "not_source", "time_field", "display_name", "holds_for", "unit_like"}
 
 
 def encode_mapping(mapping: TopicMapping, *, takes_settings: bool = False) -> bytes:

@@ -125,7 +125,7 @@ def test_a_record_has_version_4_only_if_it_uses_something_new():
     assert (version(), version(inherit=False), version(guess=True), version(takes_settings=True)) == (3, 3, 3, 4)
     assert {version(without="time"), version(time_field="at"), version(not_source="id")} == {4}
     assert {version(fields=[{"name": "c", **one}]) for one in ({"holds_for": "26h"}, {"without": "min"})} == {4}
-    assert (len(FIELDS), len(FieldMeaning.model_fields)) == (30, 18), "a further setting needs a new version"
+    assert (len(FIELDS), len(FieldMeaning.model_fields)) == (31, 18), "a further setting needs a new version"
 
 
 CHOICES = {

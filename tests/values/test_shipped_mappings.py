@@ -47,6 +47,7 @@ def test_they_have_only_settings_that_start_no_series():
         "per_client",
         "time_field",
         "not_source",
+        "display_name",
         "fields",
     }
     entries = [entry.model_dump(exclude_defaults=True) for one in shipped_mappings() for entry in one.fields]

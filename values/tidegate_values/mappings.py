@@ -13,6 +13,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, ValidationInfo, field_validator, model_validator
 
+from tidegate_values.display_names import NamePlace, name_place
 from tidegate_values.mapping_fields import ALWAYS_MS, FieldMeaning, Meanings, Since, check_without, period_of, start_ms
 from tidegate_values.mapping_paths import reference
 from tidegate_wire.errors import ConfigError
@@ -29,7 +30,7 @@ WITH_ADDRESS: Final = "\0"
 WHOLE_GATEWAY: Final = "#"
 LATEST_MS: Final = 2**63
 
-_KEEPING_THE_RULES: Final = frozenset({"per_client", "sensors", "not_source", "time_field"})
+_KEEPING_THE_RULES: Final = frozenset({"per_client", "sensors", "not_source", "time_field", "display_name"})
 _APPLIED_AFTER_READING: Final = _KEEPING_THE_RULES | {"source", "fields"}
 _SCOPE: Final = frozenset({"topic", "inherit", "without"})
 """The settings that say where a mapping stands among the others. They are never inherited."""
@@ -130,6 +131,12 @@ class TopicMapping(BaseModel):
         default=None,
         description="Whether each MQTT client id on a topic is a sensor. Unset: yes, except for random ids.",
     )
+    display_name: _Texts = Field(
+        default=(),
+        examples=[["info.name"]],
+        description="Where the name is that alarms show for a sensor: a field or $topic[N]. "
+        "Several are joined with '/'.",
+    )
     name: _Texts = Field(
         default=(),
         examples=[["tag"]],
@@ -210,7 +217,17 @@ class TopicMapping(BaseModel):
     @cached_property
     def only_names(self) -> bool:
         """Whether it only says which sensor a value belongs to, or which field is a time. The shortcuts then apply."""
-        return self.settings_used <= _KEEPING_THE_RULES
+        return self.settings_used <= _KEEPING_THE_RULES and not self.has_name_in_payload
+
+    @cached_property
+    def name_places(self) -> tuple[NamePlace, ...]:
+        """The setting `display_name`."""
+        return tuple(map(name_place, self.display_name))
+
+    @cached_property
+    def has_name_in_payload(self) -> bool:
+        """Whether `display_name` needs more than the topic."""
+        return any(isinstance(one, tuple) for one in self.name_places)
 
     @cached_property
     def settings_used(self) -> frozenset[str]:
@@ -311,7 +328,9 @@ class TopicMapping(BaseModel):
             for name, one in settings.items()
         }
 
-    @field_validator("without", "columns", "device", "source", "not_source", "name", "keep", "ignore", mode="before")
+    @field_validator(
+        "without", "columns", "device", "source", "not_source", "display_name", "name", "keep", "ignore", mode="before"
+    )
     @classmethod
     def _allow_one(cls, given: object) -> object:
         return (given,) if isinstance(given, str) else given
@@ -349,6 +368,13 @@ class TopicMapping(BaseModel):
             elif info.field_name != "time":
                 raise ValueError(f"only the setting time can be {EVENT_TIME}")
         return given
+
+    @field_validator("display_name")
+    @classmethod
+    def _check_display_name(cls, texts: tuple[str, ...]) -> tuple[str, ...]:
+        for text in texts:
+            name_place(text)
+        return texts
 
     @field_validator("source")
     @classmethod

@@ -7,6 +7,7 @@ from difflib import get_close_matches
 from itertools import islice
 from typing import Any, Final
 
+from tidegate_values.display_names import display_name
 from tidegate_values.mapping_paths import Reference, reference
 from tidegate_values.mappings import EVENT_TIME, NO_PLACE, TopicMapping
 from tidegate_values.payloads.collector import Scope, quoted
@@ -55,6 +56,8 @@ def finish(found: Reader, mapping: TopicMapping, document: Any) -> None:
         found.report("mapping", f"The mapping for {mapping.topic} finds no device. Sparkplug B has it at $topic[3:].")
     if mapping.fields:
         apply_meanings(found, mapping)
+    if mapping.has_name_in_payload:
+        found.display_name = display_name(mapping.name_places, found.event.topic, document)
 
 
 def _declared_source(found: Reader, mapping: TopicMapping, document: Any, *, has_id: bool) -> str:

@@ -121,6 +121,8 @@ class PayloadValues:
     source_fields: Source = NO_SOURCE
     doubt: str = ""
     """Fields that may either name a sensor or count messages, as `id=41`. Only a sensor's name keeps returning."""
+    display_name: str = ""
+    """The name to show for the sensor, if the mapping's `display_name` finds one in the payload."""
     is_mapped: bool = False
     has_objects: bool = False
     """Whether the payload has objects inside it."""

@@ -4,6 +4,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from tidegate_values.display_names import display_name
 from tidegate_values.event import Event, origin_and_position
 from tidegate_values.mappings import LATEST_MS, TopicMappings, mapping_for
 from tidegate_values.payloads import PayloadValues, Value
@@ -145,6 +146,13 @@ class Sensors:
             aliases = tuple(filter(None, (*firsts, path_of(firsts[0] or sensor.device, firsts[1] or sensor.source))))
             return sensor._replace(label=path_of(device, source), parts=(device, source), aliases=aliases)
         return sensor
+
+    def display_name_of(self, sensor: Sensor) -> str | None:
+        """Return the operator's name for a sensor, or else the mapping's, if any. None: its payloads have the name."""
+        mapping = mapping_for(topic := sensor.sender.topic, self._mappings)
+        if sensor.is_named or mapping is None:
+            return sensor.device if sensor.is_named else ""
+        return None if mapping.has_name_in_payload else display_name(mapping.name_places, topic)
 
     def doubts(self, now_ms: int | None = None) -> list[tuple[str, str, Doubt]]:
         """Return the edge and topic of each doubt that needs attention. With a time, only those of the day before."""
