@@ -25,6 +25,7 @@ from tidegate_wire.uplink.event import EDGES_STREAM
 
 NOT_RUNNING: Final = "the alarm service is not running; it applies the mutes and retirements when it starts"
 _TEXT_CHARS_MAX: Final = 600
+_NAMED_MAX: Final = 100
 
 
 class Control:
@@ -41,28 +42,28 @@ class Control:
     async def mute(self, site: str, sensor: str | None, until: str, reason: str = "", *, force: bool = False) -> str:
         """Mute a sensor or a whole site, and return what was done. `force` accepts one that is not known yet."""
         target, now_ms = _target(site, sensor, reason), wall_ms()
-        mute = Mute(**dict(target), from_ms=now_ms, until_ms=parse_end_ms(until, now_ms, self.zone))
-        name = target.name if force else await self._checked_name(target)
-        await self.store(self.table.mute(mute))
+        until_ms = parse_end_ms(until, now_ms, self.zone)
+        target, name = await self._resolved(target, force=force)
+        await self.store(self.table.mute(mute := Mute(**dict(target), from_ms=now_ms, until_ms=until_ms)))
         return f"Muted {name} until {local_time(mute.until_ms, self.zone)}. What is still wrong then is sent."
 
     async def unmute(self, site: str, sensor: str | None) -> tuple[list[str], str]:
         """End a sensor's mute, or all at a site. Return a sentence for each, and one on the site's others, if any."""
+        target, _ = await self._resolved(_target(site, sensor), force=True)
         lasting = self.table.lasting(now_ms := wall_ms())
-        await self.store(changes := self.table.unmute(_target(site, sensor), now_ms))
+        await self.store(changes := self.table.unmute(target, now_ms))
         ended = [f"Ended the mute of {lasting.pop(key).name}." for key in changes]
         others = [one.sensor or "the whole site" for one in lasting.values() if one.site == site]
         return ended, f"Still muted at {site}: {', '.join(others)}." if others else ""
 
     async def retire(self, site: str, sensor: str, reason: str = "", *, force: bool = False) -> str:
         """Retire a sensor, and return what was done."""
-        target = _target(site, sensor, reason)
-        name = target.name if force else await self._checked_name(target)
+        target, name = await self._resolved(_target(site, sensor, reason), force=force)
         await self.store(self.table.retire(Retirement(**dict(target), time_ms=wall_ms())))
         return f"Retired {name}. The service closes its alarms, and watches it again if it sends a usable value."
 
-    async def sensors_of(self, target: Target) -> list[str]:
-        """Return the watched sensors that a target covers. Raises `RefusedError` if its site or sensor is unknown."""
+    async def _covered(self, target: Target) -> list[Alarm]:
+        """Return records that name the sensors of a target. Raises `RefusedError` if its site or sensor is unknown."""
         snapshot = decode_snapshot(whole_in(self._stored.values, SNAPSHOT_KEY))
         saved, alarms = snapshot.sites if snapshot else {}, list((await read_open(self._cluster)).values())
         sites = {*saved, *(one.site for one in alarms)}
@@ -73,9 +74,9 @@ class Control:
                 f"there is no site {target.site!r}{nearest(target.site, sites)}",
                 hint="`tidegate status --all` lists the sites; for one that has not connected yet, add --force",
             )
-        covered = sorted({one.sensor for one in alarms if one.sensor and target.covers(one)})
+        covered = [one for one in alarms if one.sensor and target.covers(one)]
         if target.sensor and not covered:
-            names = sorted({printable(one.sensor) for one in alarms if one.sensor and one.site == target.site})
+            names = sorted({printable(one.display_name) for one in alarms if one.sensor and one.site == target.site})
             raise RefusedError(
                 f"the alarm service knows no sensor {target.sensor!r} at {target.site}{nearest(target.sensor, names)}",
                 hint=f"it knows {listing(names[:10], len(names)) or 'none there'}; for a new sensor, add --force",
@@ -92,11 +93,19 @@ class Control:
         await create_streams(self._cluster.admin)
         await append_records(self._cluster.admin, ALARMS_STATE_STREAM, changes.items())
 
-    async def _checked_name(self, target: Target) -> str:
-        """A topic or a device may stand for more sensors than the operator thinks."""
-        sensors = await self.sensors_of(target)
-        is_plain = not target.sensor or sensors == [target.sensor]
-        return printable(target.name if is_plain else f"{target.name} ({listing(sensors[:10], len(sensors))})")
+    async def _resolved(self, target: Target, *, force: bool) -> tuple[Target, str]:
+        """Find the sensors that have a target's name, and say what it covers, which may be more than expected."""
+        try:
+            covered = await self._covered(target) if target.sensor or not force else []
+        except RefusedError:
+            if not force:
+                raise
+            covered = []
+        sensors = sorted({one.sensor for one in covered})
+        named = sorted({one.sensor for one in covered if one.sensor_name == target.sensor != one.device})
+        is_plain = not target.sensor or sensors in ([], [target.sensor])
+        name = target.name if is_plain else f"{target.name} ({listing(sensors[:10], len(sensors))})"
+        return target.model_copy(update={"named": tuple(named[:_NAMED_MAX] if target.sensor else ())}), printable(name)
 
     async def _reporting_sites(self) -> set[str]:
         reports = StreamTail(self._cluster.admin, EDGES_STREAM).read_on()
@@ -105,6 +114,7 @@ class Control:
 
 
 def _target(site: str, sensor: str | None, reason: str = "") -> Target:
+    sensor = sensor and sensor.replace("\u200b", "")  # a name that is copied from a chat has these
     if "" in (site, sensor):  # an unset variable in a script must not silence a whole site
         raise ConfigError("the name of the site or sensor is empty", hint="give it as `tidegate alarms list` shows it")
     for name, text in (("SITE", site), ("SENSOR", sensor or ""), ("--reason", reason)):

@@ -1,7 +1,8 @@
 """Composes a notification that can be read on a phone. It does no I/O.
 
 A message has a paragraph for each alarm, or for each storm of alarms of one kind. While the message is too long, its
-longest paragraph is replaced by a shorter version. So a storm gives way, and the other alarms stay.
+longest paragraph is replaced by a shorter version. So a storm gives way, and the other alarms stay. What the
+rules tell the recipient to do follows once for each rule, and is shortened only when the paragraphs can't be.
 """
 
 import re
@@ -12,12 +13,16 @@ from typing import Final, NamedTuple
 
 from tidegate.alarms import STATUS_RULE, Alarm
 from tidegate_admin.units import number_of
+from tidegate_alarms.severities import LEVELS
 from tidegate_alarms.storms import kind_of, summaries
-from tidegate_alarms.wording import Wording, printable
+from tidegate_alarms.wording import Wording, one_line, printable
 
 BODY_BYTES_MAX: Final = 1800
 """Nobody reads more on a phone, whatever the destination takes."""
+ADVICE: Final = "What to do"
+"""A line that begins so has only the operator's own text."""
 _TITLE_BYTES_MAX: Final = 250
+_COUNT_BYTES: Final = len(", and 99,999 more\n")
 _STORM_MIN: Final = 5
 _PARAGRAPHS_MAX: Final = 40
 _ACTIVE: Final = re.compile(r"@(?=\S)|<(?=\S)|:(?=//)|\](?=\()")
@@ -49,7 +54,12 @@ def compose(records: Sequence[Alarm], bytes_max: int, *, zone: tzinfo = UTC, rem
         for alarm in {alarm.id: alarm for alarm in records}.values()
     ]
     groups, bytes_max = _grouped(alarms), min(bytes_max, BODY_BYTES_MAX)
-    body = _body(groups, bytes_max)
+    if advice := _advice(groups):
+        shortest = sum(_size(_inert(group[0].subject())) + _COUNT_BYTES for group in groups[:_PARAGRAPHS_MAX])
+        body = _body(groups, max(bytes_max - _size(advice) - 1, min(shortest, bytes_max // 2)))
+        body += "\n" + _truncated(advice, bytes_max - _size(body) - 1)
+    else:
+        body = _body(groups, bytes_max)
     # A bridge's trouble comes first, because it explains why sites are offline.
     firsts = sorted((group[0].alarm for group in groups), key=lambda alarm: not alarm.field.startswith("bridge:"))
     hints = (alarm.hint for alarm in firsts if alarm.state == "raised")
@@ -57,6 +67,21 @@ def compose(records: Sequence[Alarm], bytes_max: int, *, zone: tzinfo = UTC, rem
         with_hint = f"{body}\nFor the operator: {_inert(hint)}"
         body = with_hint if _size(with_hint) <= bytes_max else body
     return Message(_truncated(_inert(_title(groups[0], alarms)), _TITLE_BYTES_MAX), body, bool(raised))
+
+
+def _advice(groups: Sequence[Sequence[Wording]]) -> str:
+    """Return the messages of the rules whose alarms are new or open. The operator's links and addresses stay usable."""
+    alarms = [one for group in groups for one in group]
+    has_others = len({one.alarm.rule for one in alarms}) > 1
+    by_rule = {
+        one.alarm.rule: one_line(one.alarm.message)
+        for one in alarms
+        if one.alarm.message and (one.is_new or one.alarm.state == "raised")
+    }
+    return "\n".join(
+        f"{ADVICE} about {printable(rule)}: {text}" if has_others else f"{ADVICE}: {text}"
+        for rule, text in by_rule.items()
+    )
 
 
 def _without_hint(alarm: Alarm) -> Alarm:
@@ -78,7 +103,7 @@ def _without_hint(alarm: Alarm) -> Alarm:
 
 
 def _grouped(alarms: Sequence[Wording]) -> list[list[Wording]]:
-    """Return each paragraph's alarms, newest first. The rarest kind of news leads, and the newest alarm follows it."""
+    """Return each paragraph's alarms, newest first. The gravest and rarest news leads, and the newest alarm follows."""
     newest_first = sorted(alarms, key=lambda one: (one.alarm.written_ms, one.alarm.raised_ms))[::-1]
     kinds: defaultdict[str, list[Wording]] = defaultdict(list)
     for one in newest_first:
@@ -98,8 +123,8 @@ def _mildness(one: Wording) -> float:
     return min(((float(limit) - peak) * (1 if side == "above" else -1) for side, limit in limits), default=0)
 
 
-def _rank(one: Wording) -> tuple[bool, bool]:
-    return not one.is_new, one.alarm.state != "raised"
+def _rank(one: Wording) -> tuple[bool, bool, int]:
+    return not one.is_new, one.alarm.state != "raised", -LEVELS[one.alarm.severity]
 
 
 def _title(first: Sequence[Wording], alarms: Sequence[Wording]) -> str:

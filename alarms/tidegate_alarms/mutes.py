@@ -34,6 +34,8 @@ class Target(BaseModel):
     """The sensor as its alarms name it, or its topic or its device alone. Empty: the whole site."""
     reason: str = ""
     """The operator's note."""
+    named: tuple[str, ...] = ()
+    """The sensors that had `sensor` as their display name. It still covers them after a hub has renamed them."""
 
     @property
     def name(self) -> str:
@@ -42,7 +44,10 @@ class Target(BaseModel):
 
     def covers(self, alarm: Alarm) -> bool:
         """Whether an alarm is about this site or sensor."""
-        return alarm.site == self.site and self.sensor in ("", alarm.sensor, alarm.topic, alarm.device)
+        return alarm.site == self.site and (
+            self.sensor in ("", alarm.sensor_name, alarm.topic, alarm.device)
+            or alarm.sensor in (self.sensor, *self.named)
+        )
 
 
 class Mute(Target):
@@ -50,6 +55,10 @@ class Mute(Target):
 
     from_ms: int
     until_ms: int
+
+    def is_ended_by(self, target: Target) -> bool:
+        """Whether a target at its site means it, under this name of the sensor or another."""
+        return target.sensor in ("", self.sensor) or {*(self.named or [self.sensor])} <= {target.sensor, *target.named}
 
 
 class Retirement(Target):
@@ -93,7 +102,8 @@ class MuteTable:
         lasting = self.lasting(mute.from_ms)
         for key, one in lasting.items():
             if (one.site, one.sensor) == (mute.site, mute.sensor):
-                return {key: _encoded(one, until_ms=mute.until_ms, reason=mute.reason or one.reason)}
+                reason, named = mute.reason or one.reason, mute.named or one.named
+                return {key: _encoded(one, until_ms=mute.until_ms, reason=reason, named=named)}
         if len(lasting) >= MUTES_MAX:
             raise RefusedError(f"there are {MUTES_MAX:,} mutes already", hint="unmute some, and mute whole sites")
         surplus = sorted(self.mutes, key=lambda key: -self.mutes[key].until_ms)[MUTES_MAX - 1 :]
@@ -103,7 +113,7 @@ class MuteTable:
         """End a sensor's mute, or all mutes at a site. Raises `RefusedError` if there is none."""
         lasting = self.lasting(now_ms)
         at_site = {key: one for key, one in lasting.items() if one.site == target.site}
-        if ended := [key for key, one in at_site.items() if target.sensor in ("", one.sensor)]:
+        if ended := [key for key, one in at_site.items() if one.is_ended_by(target)]:
             return {key: _encoded(lasting[key], until_ms=now_ms) for key in ended}
         sensors, sites = {one.sensor for one in at_site.values()}, {one.site for one in lasting.values()}
         if "" in sensors:

@@ -10,7 +10,7 @@ INTERVAL_S_MAX: Final = 30.0
 _TEXT_CHARS_MAX: Final = 1000
 _SENSORS_MAX: Final = 20
 _SENSOR_CHARS_MAX: Final = 200
-_NAMES_MAX: Final = 100
+NAMES_MAX: Final = 100
 RECONNECT_MS_MAX: Final = 300_000
 """The most time that sites get to reconnect after the bridges have started."""
 _CONFIRM_MS_MAX: Final = 60_000
@@ -49,7 +49,7 @@ class Problem(NamedTuple):
         ending = hint and f" {hint}"
         text = self.text[: _TEXT_CHARS_MAX - len(ending)] + ending
         sensors = unwatched(self.sensors, self.sensor_count, self.rules)
-        return {"text": text, "hint": hint, "sites": self.sites[:_NAMES_MAX], **sensors}
+        return {"text": text, "hint": hint, "sites": self.sites[:NAMES_MAX], **sensors}
 
 
 class Problems:
@@ -102,7 +102,7 @@ def unwatched(sensors: Sequence[str], count: int, rules: Sequence[str]) -> dict[
     return {
         "unwatched_sensors": tuple(name[:_SENSOR_CHARS_MAX] for name in sensors[:_SENSORS_MAX]),
         "unwatched_count": count,
-        "unapplied_rules": tuple(rules[:_NAMES_MAX]),
+        "unapplied_rules": tuple(rules[:NAMES_MAX]),
     }
 
 

@@ -1,7 +1,8 @@
 """Names one field of one sensor, in the records and the ids of its alarms. It does no I/O."""
 
+import re
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Annotated, Any, Final
 
 from pydantic import Field
@@ -33,6 +34,8 @@ class SensorField:
     since_ms: int = ALWAYS_MS
     """The period of the sensor's name in which that value lies."""
     sensor: Annotated[Sensor | None, Field(exclude=True)] = None
+    display_name: str = field(default="", kw_only=True)
+    """What the operator or a mapping calls the sensor. It is in no id."""
 
     def belong_to(self, sensor: Sensor, *, per_client: bool | None, has_other_clients: bool) -> None:
         """Take the names of the sensor. `per_client` is the rules' setting.
@@ -45,6 +48,14 @@ class SensorField:
         is_telling = bool(per_client or has_other_clients or self.client)
         self.client, self.device = (sensor.parts[0] if is_telling else "", "") if is_client else ("", name)
         self.source, self.since_ms = sensor.source, sensor.since_ms
+
+    def call(self, name: str, *, with_source: bool) -> None:
+        """Take the sensor's display name. Its source can tell it from the others on its topic."""
+        self.display_name = self._followed_by(name, self.source) if with_source else name
+
+    def _followed_by(self, name: str, detail: str) -> str:
+        is_needed = name and detail != name and not set(re.split("[,/]", detail)) <= {"", *self.topic.split("/")}
+        return f"{name} {detail}"[:TEXT_CHARS_MAX] if is_needed else name
 
     def subject(self) -> Alarm:
         """Return a record that only names the sensor."""
@@ -69,6 +80,7 @@ class SensorField:
             site=self.site,
             topic=self.topic[:TEXT_CHARS_MAX],
             device=path_of(self.device or self.client, self.source)[:TEXT_CHARS_MAX],
+            sensor_name=self._followed_by(self.display_name, self.device or self.client),
             peak=episode.peak,
             began_ms=episode.began_ms,
             raised_ms=episode.raised_ms or 0,

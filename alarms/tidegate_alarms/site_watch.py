@@ -42,7 +42,8 @@ _MERGED: Final = "its sensor has turned out to be one that has its own alarm, or
 _FORGOTTEN: Final = "its sensor has been silent for longer than forget_after"
 _RETIRED: Final = "its sensor was retired"
 
-_Key = tuple[object, str, str | None, int]
+_Key = tuple[object, str, str | None, int, str]
+"""It has the name in the payload, so that the series meet a renamed sensor anew."""
 _Message = tuple[Event, PayloadValues, str | None, int]
 """An event and its values, with the device and the period of names that a mapping gives some of them."""
 
@@ -106,7 +107,7 @@ class SiteWatch:
     def route(self, rules: RuleSet, message: _Message, origin: object, values: Sequence[Value]) -> None:
         """Give one device's values to their series, and tell its other series that they have got none."""
         held, arrival, (event, found, device, since_ms) = self.series, self.arrival, message
-        key = origin, found.source_fields[0], device, since_ms
+        key = origin, found.source_fields[0], device, since_ms, found.display_name
         known = held.sensors.cached(event, key)
         if (sensor := known or self._identify(rules, message, key, values)) is None:
             return
@@ -187,8 +188,10 @@ class SiteWatch:
         """Take the gateway's mappings."""
         self.series.sensors.use(mappings)
         self._follow(self.series.moved())
-        for series in (one for one in self.series if one.mixing):
-            self._note_mixes(series)
+        for series in self.series:
+            self._call(series)
+            if series.mixing:
+                self._note_mixes(series)
 
     def use_rules(self, rules: int) -> None:
         """Take the rules that its new labels give it."""
@@ -355,6 +358,8 @@ class SiteWatch:
         if series := held.get(key):
             self._name(series, sensor)
             series.is_declared, series.doubt, self.topics[series.topic] = is_declared, found.doubt, rules
+            for one in held.by_sensor[key[:2]].values() if found.display_name and not sensor.is_named else ():
+                one.call(found.display_name, with_source=held.has_neighbours(sender))
         return series
 
     def _follow(self, moved: Sequence[Series], *, is_edit: bool = False) -> None:
@@ -404,7 +409,14 @@ class SiteWatch:
 
     def _name(self, series: Series, sensor: Sensor) -> None:
         per_client = self.rules_of(sensor.sender.topic).per_client
+        if series.sensor and series.sensor.is_named:  # the operator may have removed that name
+            series.display_name = ""
         series.belong_to(sensor, per_client=per_client, has_other_clients=bool(self.series.other_clients(sensor)))
+        self._call(series)
+
+    def _call(self, series: Series) -> None:
+        if series.sensor and (name := self.series.sensors.display_name_of(series.sensor)) is not None:
+            series.call(name, with_source=True)
 
     def _retire(self, series: Series) -> None:
         if retirements := self._shared.retirements.get(self.name):

@@ -1,6 +1,7 @@
 """Words one alarm record, for a notification, a listing or the log. It does no I/O."""
 
 import re
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, tzinfo
@@ -8,8 +9,8 @@ from typing import Final
 
 from tidegate.alarms import ALARMS_GROUP, STATUS_RULE, Alarm
 from tidegate_admin.units import number_of, span
+from tidegate_values.display_names import DISPLAY_NAME_CHARS_MAX
 
-_NAME_CHARS_MAX: Final = 80
 _UNWATCHED_MAX: Final = 24
 _UTC_TIME: Final = re.compile(
     r"(?:(?P<date>\d{4}-\d\d-\d\d) |(?P<weekday>[A-Z][a-z]+day) )?(?P<clock>\d\d:\d\d(?::\d\d)?)"
@@ -27,6 +28,8 @@ class Wording:
     is_new: bool = False
     """Whether the reader has not seen the raise."""
     is_reminder: bool = False
+    is_listed: bool = False
+    """Whether it is for a listing, which states every severity after the line."""
 
     @property
     def is_about_sensor(self) -> bool:
@@ -56,6 +59,11 @@ class Wording:
         return name.replace("rule:", "the rule ", 1) if alarm.rule == STATUS_RULE else name
 
     @property
+    def mark(self) -> str:
+        """What follows the problem in a heading. An alarm without it is critical."""
+        return "" if self.is_listed or self.alarm.severity == "critical" else f" ({self.alarm.severity})"
+
+    @property
     def reading(self) -> str:
         """The one value that matters most, with its unit."""
         alarm = self.alarm
@@ -73,7 +81,7 @@ class Wording:
 
     def subject(self, unwatched_max: int = 0) -> str:
         """Name the problem, the site, and the sensor with its value, or the sensors that an outage hides."""
-        sensor = ": ".join(filter(None, [shortened(self.alarm.sensor), self.reading]))
+        sensor = ": ".join(filter(None, [shortened(self.alarm.display_name), self.reading]))
         what = sensor or self.unwatched(unwatched_max)
         return ", ".join(filter(None, [self._heading(shortened(self.problem)), what]))
 
@@ -104,14 +112,14 @@ class Wording:
         return f"{text}: {listing(names, count)}" if names else text
 
     def _heading(self, problem: str) -> str:
-        return f"{self.state}: {problem}" + (f" at {self.alarm.site}" if self.alarm.site else "")
+        return f"{self.state}: {problem}{self.mark}" + (f" at {self.alarm.site}" if self.alarm.site else "")
 
     def _what(self) -> str:
         alarm, text = self.alarm, self.alarm.text
         if not self.is_about_sensor:
             text = _UTC_TIME.sub(self._in_zone, text)
         elif alarm.sensor:
-            text = f"{alarm.sensor}: {text}"
+            text = f"{with_topic(alarm)}: {text}"
         if alarm.rule == STATUS_RULE:
             first = text if self.is_about_sensor else text.partition(". ")[0]
             return text if alarm.state == "raised" else first if alarm.ended_ms is None else f"No longer true: {first}"
@@ -155,7 +163,22 @@ def describe(alarm: Alarm, zone: tzinfo = UTC) -> str:
     muted = f" It is muted until {local_time(alarm.muted_until_ms, zone)}." if alarm.muted_until_ms else ""
     is_known = alarm.recipients is not None and alarm.state == "raised"
     told = f" It goes to {', '.join(alarm.recipients or ['nobody'])}." if is_known else ""
-    return printable(Wording(alarm, zone).line() + muted + told)
+    advice = f" What to do: {one_line(alarm.message)}" if alarm.message and alarm.state == "raised" else ""
+    line = Wording(alarm, zone, is_listed=True).line()
+    return printable(f"{line}{muted}{told} Its severity is {alarm.severity}.{advice}")
+
+
+def with_topic(alarm: Alarm) -> str:
+    """Name an alarm's sensor so that its topic can be found too."""
+    return f"{alarm.sensor_name} ({alarm.topic})" if alarm.sensor_name else alarm.sensor
+
+
+def distinct_names(alarms: Sequence[Alarm]) -> list[str]:
+    """Name each alarm's sensor. A name that several topics of a site share is followed by the topic."""
+    topics: defaultdict[tuple[str, str], set[str]] = defaultdict(set)
+    for one in alarms:
+        topics[one.site, one.sensor_name].add(one.topic)
+    return [with_topic(one) if len(topics[one.site, one.sensor_name]) > 1 else one.display_name for one in alarms]
 
 
 def with_unit(value: float | str, unit: str) -> str:
@@ -179,9 +202,14 @@ def listing(names: Sequence[str], count: int) -> str:
     return ", ".join(names) + (f" and {count - len(names):,} more" if count > len(names) else "")
 
 
-def shortened(name: str, chars_max: int = _NAME_CHARS_MAX) -> str:
+def shortened(name: str, chars_max: int = DISPLAY_NAME_CHARS_MAX) -> str:
     """Leave out the middle of a long name, because its end often tells it from its neighbours."""
     return name if len(name) <= chars_max else f"{name[: chars_max // 2 - 1]}…{name[-(chars_max // 2) :]}"
+
+
+def one_line(text: str) -> str:
+    """Join the lines of an operator's text."""
+    return printable(" ".join(text.split()))
 
 
 def printable(text: str) -> str:

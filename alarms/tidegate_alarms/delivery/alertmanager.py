@@ -57,7 +57,8 @@ class NotifyAlertmanager(NotifyJSON):  # type: ignore[no-untyped-call]
 
 
 def _alert(entry: Entry, batch: Batch, zone: tzinfo, now_ms: int) -> dict[str, Any]:
-    raised, last = entry.raised, entry.cleared or entry.raised
+    raised = batch.current.get(entry.id, entry.raised)
+    last = entry.cleared or raised
     is_resolved = entry.cleared is not None and entry.id not in batch.held
     message = compose([last] if is_resolved or last is raised else [raised, last], batch.bytes_max, zone=zone)
     began_ms = min(raised.began_ms, now_ms)
@@ -65,6 +66,8 @@ def _alert(entry: Entry, batch: Batch, zone: tzinfo, now_ms: int) -> dict[str, A
     annotations = {
         "summary": message.title,
         "description": message.body,
+        "sensor": last.display_name or None,
+        "message": last.message or None,
         "value": last.value,
         "peak": last.peak,
         "ended_at": _time(ended_ms) if entry.cleared else None,

@@ -11,7 +11,7 @@ from apprise.plugins.slack import NotifySlack
 
 from tidegate_alarms.delivery.outbox import Batch
 from tidegate_alarms.delivery.pacing import BYTES_MIN
-from tidegate_alarms.messages import Message, compose
+from tidegate_alarms.messages import ADVICE, Message, compose
 
 _NTFY_BYTES_MAX: Final = 3900
 """A server takes 4,096 bytes of text by default, and Apprise makes an attachment of over 8,000 bytes of JSON."""
@@ -21,6 +21,7 @@ _MARKDOWN: Final = re.compile(r"[\\*_~`|\[\]#$]|^[>+]", re.MULTILINE)
 _SLACK_MARKUP: Final = re.compile(r"[*~`]|(?<![^\W_])_|_(?![^\W_])")
 _ACTIVE: Final = re.compile(r"[@<&#~](?=[^\s\u200b])|:(?=//|[a-z_+-])|(?<=\w)\.(?=[^\W\d]{2})|www(?=\d*\.)")
 """These start a mention, an entity, a channel, an emoji or a bare link, unless a zero-width space follows."""
+_LINK: Final = re.compile(r"(https?://\S+)")
 
 
 def bytes_max_of(service: NotifyBase) -> int:
@@ -61,7 +62,13 @@ def _escaped(message: Message, service: NotifyBase) -> Message:
         return text if is_left_to_apprise else _MARKDOWN.sub(r"\\\g<0>", text)
 
     is_converted = service.resolve_format(NotifyFormat.TEXT) == NotifyFormat.MARKDOWN
+
+    def escape_line(line: str) -> str:
+        """Only the operator's own links stay links."""
+        parts = _LINK.split(line) if line.startswith(ADVICE) else [line]
+        return "".join(one if at % 2 else escape(one, is_left_to_apprise=is_converted) for at, one in enumerate(parts))
+
     return message._replace(
         title=escape(message.title, is_left_to_apprise=is_converted and service.title_maxlen <= 0),
-        body=escape(message.body, is_left_to_apprise=is_converted),
+        body="\n".join(map(escape_line, message.body.split("\n"))),
     )
