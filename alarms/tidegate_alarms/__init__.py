@@ -9,6 +9,7 @@ These modules do no I/O:
     settings.py rules.py    what the operator writes, with notify.py, mutes.py, states.py and setting_types.py
     engine.py               leads each event to its site, and site_watch.py each value to its series
     rule_set.py plan.py     the rules of a topic and of a field, and which values they can use
+    limit_units.py          brings a value into the unit of a limit
     series.py episodes.py   when one sensor's field raises and clears alarms, with memory.py and rises.py
     deferred.py             the rules with `while` or `unchanged_for`, which wait for the site's progress
     gaps.py never_sent.py   when a field has lacked a usable value for too long, or has never come

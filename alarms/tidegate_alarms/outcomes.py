@@ -4,16 +4,20 @@ The engine's series hold the facts, so the table is a view of them and takes no 
 sensor is watched reads it: the notices, the list of open alarms, reminders, `tidegate status` and the commands.
 """
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
+from functools import cached_property
 from typing import Any, Final, Literal, NamedTuple
 
 from tidegate.alarms import Alarm
 from tidegate_alarms.delivery.routing import Routing
 from tidegate_alarms.engine import Engine
+from tidegate_alarms.limit_units import are_mixed, conversion_to, unit_in_name
+from tidegate_alarms.memory import key_of
 from tidegate_alarms.mutes import Mute
-from tidegate_alarms.plan import quoted, storable
+from tidegate_alarms.plan import quoted
 from tidegate_alarms.rules import Rule
 from tidegate_alarms.series import Series
 from tidegate_alarms.site_watch import SiteWatch
@@ -32,6 +36,8 @@ class Mismatch(Enum):
     NUMBER = "leave the topic out with exclude, and give the sensor a rule with a state."
     WORD = "add the value to state or to normal, unless it means a fault."
     RATE = "the counter's steps are left out. If they are real, raise max_rate in its mapping."
+    UNITS = 'give the unit of the limit, such as unit = "°C". Values are then converted to it.'
+    UNIT = "correct unit, or declare the unit of the sensor's field in a mapping."
     GUARD = "check while."
     GUARDS = (
         "write the guard's field as SOURCE/FIELD to choose one sensor. "
@@ -93,7 +99,7 @@ class Outcome(NamedTuple):
         return Alarm(id=key, state="raised", rule=self.rule, text="", began_ms=0, raised_ms=0, **names)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Table:
     """The table at this moment."""
 
@@ -103,6 +109,21 @@ class Table:
     """Why the events of some sites don't arrive."""
     mutes: Sequence[Mute] = ()
     """Those that have not ended."""
+
+    @cached_property
+    def mixed(self) -> set[str]:
+        """The keys of the rules and guards that lack a `unit`, and compare their limits with values in several."""
+        fields: defaultdict[str, set[tuple[str | None, str]]] = defaultdict(set)
+        sent = {
+            (one.plan, one.unit, one.name)
+            for one in self.engine.series()
+            if one.number is not None and not one.retired_ms
+        }
+        for plan, unit, name in sent:
+            for rule in plan.limits:
+                if rule.unit is None:
+                    fields[key_of(rule)].add((unit, name))
+        return {key for key, own in fields.items() if are_mixed(own)}
 
     def is_muted(self, series: Series) -> bool:
         """Whether nothing may be sent about a sensor now."""
@@ -118,7 +139,7 @@ class Table:
         """Yield the rows that have or had a mismatch, without the cost of all others."""
         for site in self.engine.sites().values():
             for series in site.series:
-                if series.memory or series.number is None or series.plan.states:
+                if series.memory or series.number is None or series.plan.states or self._has_unit_trouble(series):
                     yield from self._rows_of(site, series)
 
     def rules_in_use(self) -> dict[str, set[str]]:
@@ -139,7 +160,7 @@ class Table:
         """Yield the rows of a site in full."""
         for row in self.rows(name):
             subject, audience = row.series.subject(), self.routing.of_rule(row.rule.name, name)
-            (value, time_ms), unit = row.latest, str(storable(row.series.unit or ""))
+            (value, time_ms), unit = row.latest, row.series.unit_for(row.rule)
             yield Outcome(
                 name,
                 subject.sensor,
@@ -170,11 +191,14 @@ class Table:
                 found.get(alarm.id, {}).update(text=alarm.text, hint=alarm.hint)
         return found
 
+    def _has_unit_trouble(self, series: Series) -> bool:
+        return any(_unit_trouble(rule, series, self.mixed) for rule in series.plan.limits)
+
     def _rows_of(self, site: SiteWatch, series: Series) -> Iterator[Row]:
         if series.retired_ms:
             return
         for rule in series.plan.rules:
-            row = _row(site, rule, series)
+            row = _row(site, rule, series, self.mixed)
             yield row if row.why or site.name not in self.unheard else row._replace(why=self.unheard[site.name])
         for rule in site.rules_of(series.topic).expecting if series.memory and not series.name else ():
             if memory := series.memory_of(rule):
@@ -186,7 +210,7 @@ class Table:
                 yield Row(rule, series, why, None if memory.sent is None or series.is_passing else Mismatch.FIELD)
 
 
-def _row(site: SiteWatch, rule: Rule, series: Series) -> Row:
+def _row(site: SiteWatch, rule: Rule, series: Series, mixed: Container[str]) -> Row:
     if rule.silent_ms:
         return Row(rule, series, "it has been heard only in passing" if series.is_passing else "")
     if series.gap and series.gap.has_failed:
@@ -198,14 +222,37 @@ def _row(site: SiteWatch, rule: Rule, series: Series) -> Row:
         return Row(
             rule, series, "it has had no usable value yet", None if rule.field_required is False else Mismatch.FIELD
         )
-    if series.step(rule, 0).raises is None:
+    trouble = _unit_trouble(rule, series, mixed)
+    if trouble or series.step(rule, 0).raises is None:
         # A wide rule such as `temp*` may also match a unit or a name.
-        is_beside = any("*" in one for one in rule.field_patterns) and any(
-            rule in one.plan.rules and one.raw is not None and one.step(rule, 0).raises is not None for one in fields
+        is_beside = (
+            not trouble
+            and any("*" in one for one in rule.field_patterns)
+            and any(
+                rule in one.plan.rules and one.raw is not None and one.step(rule, 0).raises is not None
+                for one in fields
+            )
         )
-        why, mismatch = _misfit(rule, series)
+        why, mismatch = trouble or _misfit(rule, series)
         return Row(rule, series, why, None if is_beside else mismatch)
-    return _guarded(site, rule, series) if rule.guard_rule else Row(rule, series)
+    return _guarded(site, rule, series, mixed) if rule.guard_rule else Row(rule, series)
+
+
+def _unit_trouble(rule: Rule, series: Series, mixed: Container[str]) -> tuple[str, Mismatch] | None:
+    """Say why the limits of a rule or a guard may not fit the unit of a series."""
+    unit = series.unit or unit_in_name(series.name)
+    if unit is None or series.number is None or not rule.has_limit:
+        return None
+    sent = f"its unit is {quoted(unit)}" if series.unit else f"its name suggests the unit {quoted(unit)}"
+    if conversion_to(rule.unit, series.unit, series.name) is None:
+        return f"{sent}, which {"can't be" if series.unit else 'is not'} converted to {rule.unit}", Mismatch.UNIT
+    if rule.unit is None and series.has_switched_unit:
+        return f"{sent} and was {quoted(series.first_unit)}, and the limit has no unit", Mismatch.UNITS
+    return (
+        (f"{sent}, which other sensors don't share, and the limit has no unit", Mismatch.UNITS)
+        if key_of(rule) in mixed
+        else None
+    )
 
 
 def _misfit(rule: Rule, series: Series) -> tuple[str, Mismatch | None]:
@@ -221,12 +268,14 @@ def _misfit(rule: Rule, series: Series) -> tuple[str, Mismatch | None]:
     return f"{sent}, which can't be compared with {rule.describe_states()}", Mismatch.KIND
 
 
-def _guarded(site: SiteWatch, rule: Rule, series: Series) -> Row:
+def _guarded(site: SiteWatch, rule: Rule, series: Series, mixed: Container[str]) -> Row:
     assert rule.guard_rule is not None
     steps, guards = site.deferred.guard_steps(series, rule), site.deferred.guards_of(series, rule)
+    name = f"its guard {shortened(rule.guard_name(series.topic))}"
+    if len(guards) == 1 and (trouble := _unit_trouble(rule.guard_rule, guards[0], mixed)):
+        return Row(rule, series, f"{name} is in doubt: {trouble[0]}", trouble[1])
     if steps and steps[-1].raises is not None:
         return Row(rule, series, is_off=not steps[-1].raises)
-    name = f"its guard {shortened(rule.guard_name(series.topic))}"
     if len(guards) > 1:
         senders = listing([quoted(one.key[1]) for one in guards[:_SENDERS_MAX]], len(guards))
         return Row(rule, series, f"{name} comes from several sensors: {senders}", Mismatch.GUARDS)

@@ -1,19 +1,22 @@
 """Sums up the rules of one field, and says which judged values they can use. It does no I/O."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from math import inf
 from typing import Final, NamedTuple
 
+from tidegate_alarms.limit_units import converted
 from tidegate_alarms.rules import GuardRule, Rule
 from tidegate_alarms.states import Raw
 from tidegate_values.payloads import Value
 from tidegate_values.quality import Past, Suspect, has_numbers, is_about_link, is_placeholder, is_stray_link_word, judge
+from tidegate_values.units import conversion
 
 TEXT_CHARS_MAX: Final = 256
 NULL: Final = "it is null"
 SUSPECT: Final = "it is probably no measurement"
 """The flaw of a sample that counts only for the rules that heed it."""
 _QUOTED_CHARS_MAX: Final = 40
+_UNITS_MAX: Final = 32
 
 
 class Sample(NamedTuple):
@@ -24,6 +27,7 @@ class Sample(NamedTuple):
     number: float | None
     flaw: str = ""
     """Why the rules can't use it."""
+    unit: str | None = None
 
     @property
     def is_usable(self) -> bool:
@@ -44,9 +48,9 @@ class Plan:
     """The rules and guards that are about values."""
     usual_ms: float = inf
     """After a shorter pause, a value that no rule minds changes nothing. It is 0 if a rule follows every value."""
-    low: float = -inf
-    high: float = inf
-    """No rule minds a number between these two."""
+    minds_changes: bool = False
+    calm: dict[str | None, tuple[float, float]] = field(default_factory=dict)
+    """The results of `calm_in` so far."""
     silent_ms: float = inf
     """The shortest `silent_for`."""
     needs_number: bool = False
@@ -63,7 +67,7 @@ class Plan:
         judging = tuple(rule for rule in rules if not rule.silent_ms)
         guards = tuple(rule for rule in rules if isinstance(rule, GuardRule))
         states = tuple(rule for rule in judging if rule.state is not None)
-        limits = tuple(rule for rule in judging if rule.state is None and not rule.unchanged_for)
+        limits = tuple(rule for rule in judging if rule.has_limit)
         silent_ms = min((rule.silent_ms for rule in rules if rule.silent_ms), default=inf)
         is_required = max((rule.field_required for rule in rules if rule.field_required is not None), default=None)
         minds_changes = states or guards or any(rule.is_deferred for rule in rules)
@@ -75,8 +79,7 @@ class Plan:
             guards,
             judging,
             usual_ms=0 if any(rule.within_ms for rule in rules) else silent_ms,
-            low=inf if minds_changes else max((rule.below for rule in limits if rule.below is not None), default=-inf),
-            high=min((rule.above for rule in limits if rule.above is not None), default=inf),
+            minds_changes=bool(minds_changes),
             silent_ms=silent_ms,
             needs_number=bool(limits) or any(rule.has_numeric_states for rule in states),
             is_required=is_required,
@@ -89,6 +92,15 @@ class Plan:
         """Whether any rule or guard needs the field."""
         return bool(self.rules or self.guards)
 
+    def calm_in(self, unit: str | None) -> tuple[float, float]:
+        """Return the two numbers between which no rule minds a value in this unit."""
+        low, high = inf if self.minds_changes else -inf, inf
+        for rule in self.limits:
+            back = conversion(rule.unit, unit) if rule.unit and unit else None
+            below, above = (one if one is None or back is None else back.of(one) for one in (rule.below, rule.above))
+            low, high = max(low, -inf if below is None else below), min(high, inf if above is None else above)
+        return self.calm.setdefault(unit, (low, high)) if len(self.calm) < _UNITS_MAX else (low, high)
+
     def sample_of(self, given: Value, past: Past) -> tuple[Sample, Past]:
         """Return what the rules can make of a value, and the field's next past."""
         value, past = judge(given, past)
@@ -100,17 +112,19 @@ class Plan:
             flaw = f"it is {quoted(raw)}"
         elif is_stray_link_word(raw, past) or (is_suspect and (has_numbers(past) or number is not None)):
             rules = self.limits + self.states or self.judging
-            flaw = SUSPECT if any(rule.heeds(raw, number) for rule in rules) else f"it is {quoted(raw)}"
+            heeded = (rule.heeds(raw, converted(number, given.unit, given.name, rule.unit)) for rule in rules)
+            flaw = SUSPECT if any(heeded) else f"it is {quoted(raw)}"
         else:  # a rule may know the other words of a switch
             is_blank = raw == "" if self.needs_number else self.states and number == 0 and is_about_link(raw)
             is_missing = is_placeholder(raw) or is_blank
             flaw = f"it is {quoted(raw)}" if is_missing and not any(r.heeds(raw, number) for r in self.states) else ""
-        return Sample(value.time_ms, raw, number, flaw), past
+        return Sample(value.time_ms, raw, number, flaw, given.unit), past
 
-    def is_alarming(self, raw: Raw, number: float | None) -> bool:
-        """Whether a value meets the condition of any rule."""
+    def is_alarming(self, sample: Sample, name: str) -> bool:
+        """Whether a value of the field with this name meets the condition of any rule."""
+        _, raw, number, _, unit = sample
         rules = (rule for rule in self.limits + self.states if not (rule.within_ms or isinstance(rule, GuardRule)))
-        return any(rule.is_alarming(raw, number, is_raised=False) for rule in rules)
+        return any(rule.is_alarming(raw, converted(number, unit, name, rule.unit), is_raised=False) for rule in rules)
 
 
 def storable(raw: Raw) -> Raw:

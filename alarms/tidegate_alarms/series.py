@@ -17,6 +17,7 @@ from tidegate.alarms import STATUS_RULE, Alarm
 from tidegate_alarms.clocks import BACKFILL_MS, TOLERANCE_MS, Arrival, DeviceClock, Placed, Position
 from tidegate_alarms.episodes import Change, Episode, Step, alarm_id, follow
 from tidegate_alarms.gaps import FORGOTTEN, HABIT_MAX, MISSING, REGULAR, SILENT, SILENT_MS_MIN, Gap, habit_after
+from tidegate_alarms.limit_units import conversion_to, converted, differ
 from tidegate_alarms.memory import RuleMemory, key_of
 from tidegate_alarms.mixing import Mixing
 from tidegate_alarms.plan import NULL, Plan, Sample, storable
@@ -47,6 +48,8 @@ class Series(SensorField):
     """Whether that value is probably no measurement, so that only some rules heed it."""
     past: Past = None
     unit: str | None = None
+    first_unit: str | None = None
+    """It is set once the unit has changed. In another unit, a value clears no alarm of a rule without `unit`."""
     time_ms: int = -1
     lag_ms: int = 0
     """How long after its time the last sample has arrived."""
@@ -96,6 +99,11 @@ class Series(SensorField):
         return any(not one.is_silence and one.ended_ms is None for one in self.episodes.values())
 
     @property
+    def has_switched_unit(self) -> bool:
+        """Whether its last value has another unit than it had at first."""
+        return self.first_unit is not None and differ(self.first_unit, self.unit)
+
+    @property
     def needed_ms(self) -> int:
         """The time from which `forget_after` counts. A failed probe stays known while its device sends."""
         has_trouble = self.episodes or self.retired_ms or (self.gap and self.gap.episode.raised_ms)
@@ -115,9 +123,10 @@ class Series(SensorField):
         """Take the values of one event. Return None if no timer can have become earlier."""
         if len(values) == 1 and not (self.episodes or self.gap or self.clock or self.skips or self.retired_ms):
             position, (value, past) = arrival.position, judge(values[0], self.past)
-            _, number, time_ms, quality, raw, _, _ = value
+            _, number, time_ms, quality, raw, unit, _ = value
             heard_ms = position[0]
             plan, pause_ms, is_repeat = self.plan, heard_ms - self.arrived_ms, raw == self.raw
+            low, high = plan.calm.get(unit) or plan.calm_in(unit)
             if (  # the usual case: a normal value that is on time
                 0 < pause_ms < plan.usual_ms
                 and arrival.complete_ms <= heard_ms <= arrival.now_ms
@@ -125,9 +134,10 @@ class Series(SensorField):
                 and time_ms > self.time_ms >= 0
                 and -TOLERANCE_MS <= heard_ms - time_ms <= TOLERANCE_MS
                 and quality == "good"
+                and unit == self.unit
                 and self.heard_ms == self.arrived_ms
                 and not (arrival.is_will or self.is_passing or self.is_suspect or self.mixing)
-                and ((number and plan.low <= number <= plan.high) or (is_repeat and number == self.number))
+                and ((number and low <= number <= high) or (is_repeat and number == self.number))
             ):
                 self.raw, self.number, self.time_ms, self.lag_ms = raw, number, time_ms, heard_ms - time_ms
                 self.position, self.heard_ms, self.arrived_ms, self.past = position, heard_ms, heard_ms, past
@@ -148,7 +158,7 @@ class Series(SensorField):
         """Whether it has had these samples of its field before. They then change nothing."""
         if (sent := Sent.of(values, arrival.position[0])) is None:
             return False
-        if self.clock and self.clock.skipped and self.plan.is_alarming(*self.clock.skipped[0][1:3]):
+        if self.clock and self.clock.skipped and self.plan.is_alarming(self.clock.skipped[0], self.name):
             return False  # it has not been judged, and may be from a clock that restarts for each message
         if self.sent and self.sent.last_ms == sent.last_ms:
             return sent.repeats(self.sent)
@@ -217,7 +227,8 @@ class Series(SensorField):
                 self.remember(rule).edited_ms = max(now_ms, self.arrived_ms)
         for rule in self.plan.rules:
             is_undecided = rule.is_deferred or self.is_suspect or (self.gap and self.gap.has_cancelled_clear)
-            last = (None, None) if is_undecided or self.mixing else (self.raw, self._number_for(rule))
+            is_undecided = is_undecided or self.mixing or self._lacks_unit(rule)
+            last = (None, None) if is_undecided else (self.raw, self._number_for(rule))
             reached_ms = now_ms if rule.silent_ms else max(self.time_ms, now_ms - self.lag_ms)
             open_until_ms = edited_ms if rule.silent_ms else edited_ms - self.lag_ms
             if rule.name in before and (episode := before[rule.name].under(rule, *last, reached_ms, open_until_ms)):
@@ -269,7 +280,7 @@ class Series(SensorField):
             self.is_passing, self.heard_ms = heard_ms - self.heard_ms > plan.silent_ms, 0
         if (is_alive or not self.heard_ms) and (all_ms := self._all_heard_ms()):
             yield from self._hear(all_ms)
-        self.unit, metric = values[-1].unit or self.unit, values[-1].metric
+        metric = values[-1].metric
         if metric is None or not metric.is_historical or samples[-1].time_ms > self.time_ms:
             yield from self._apply(self._place(samples, arrival), heard_ms, interval_ms, values[-1].meaning)
 
@@ -305,12 +316,14 @@ class Series(SensorField):
         self.time_ms = placed.samples[-1].time_ms
         self.lag_ms = heard_ms - self.time_ms
         for sample in placed.samples:
-            time_ms, raw, number, flaw = sample
+            time_ms, raw, number, flaw, unit = sample
             yield from self._reach(time_ms)
             if sample.is_usable:
                 self._note_habit(raw)
                 yield from self._end_gap(heard_ms)
                 self.raw, self.number, self.is_suspect = raw, number, bool(flaw)
+                if unit != self.unit:
+                    self._change_unit(unit, meaning)
                 for rule in self.plan.limits:
                     if rule.within_ms and number is not None and not flaw:
                         memory = self.remember(rule)
@@ -319,6 +332,12 @@ class Series(SensorField):
                 yield from self._judge(time_ms)
         if not sample.is_usable:
             yield from self._lack(MISSING if flaw == NULL and self._may_be_unset else flaw, interval_ms)
+
+    def _change_unit(self, unit: str | None, meaning: Meaning | None) -> None:
+        """A unit that a mapping declares is the operator's choice. Totals in two units have no difference."""
+        for memory in self.memory.values() if self.memory and differ(self.unit, unit) else ():
+            memory.rise = None
+        self.first_unit, self.unit = None if meaning and meaning.unit else self.first_unit or self.unit, unit
 
     @property
     def _may_be_unset(self) -> bool:
@@ -407,7 +426,7 @@ class Series(SensorField):
 
     def step(self, rule: Rule, time_ms: int) -> Step:
         """Return what a rule about values makes of the last usable one."""
-        if self.is_suspect and not rule.heeds(self.raw, self.number):
+        if self.is_suspect and not rule.heeds(self.raw, self._number_for(rule)):
             return Step(time_ms, None, None, self.reading(rule))
         if rule.unchanged_for:
             verdict = None if self._is_held(rule) else True
@@ -415,21 +434,32 @@ class Series(SensorField):
         raises = holds = rule.is_alarming(self.raw, number := self._number_for(rule), is_raised=False)
         if not raises and self._is_held(rule):
             raises = holds = None
+        elif not raises and self._lacks_unit(rule):
+            holds = None
         elif rule.hysteresis and not raises:
             holds = rule.is_alarming(self.raw, number, is_raised=True)
         return Step(time_ms, raises, holds, self.reading(rule), number)
 
+    def _lacks_unit(self, rule: Rule) -> bool:
+        return self.has_switched_unit and rule.has_limit and rule.unit is None
+
     def reading(self, rule: Rule) -> Raw:
         """Return what a rule's alarm shows: the last usable value, or the rise of a counter."""
-        return (
-            None if rule.silent_ms else self._number_for(rule) if rule.within_ms else reading_of(self.raw, self.number)
-        )
+        if rule.within_ms or (rule.unit and self._number_for(rule) not in (None, self.number)):
+            return self._number_for(rule)
+        return None if rule.silent_ms else reading_of(self.raw, self.number)
+
+    def unit_for(self, rule: Rule) -> str:
+        """Return the unit of that reading."""
+        is_converted = rule.unit and conversion_to(rule.unit, self.unit, self.name)
+        return str(storable((rule.unit if is_converted else self.unit) or ""))
 
     def _number_for(self, rule: Rule) -> float | None:
         if not rule.within_ms or self.number is None:
-            return self.number
+            return converted(self.number, self.unit, self.name, rule.unit)
         memory = self.memory_of(rule)
-        return memory.rise.within(rule.within_ms) if memory and memory.rise else 0
+        rise = memory.rise.within(rule.within_ms) if memory and memory.rise else 0
+        return converted(rise, self.unit, self.name, rule.unit, is_rise=True)
 
     def _note_unknown(self, time_ms: int) -> None:
         for rule in self.plan.judging:
@@ -485,9 +515,10 @@ class Series(SensorField):
         """A lone sample that seemed to be an old one counts after all, if it is alarming and nothing follows it."""
         if not (self.clock and self.clock.skipped) or self.clock.is_backfilling:
             return inf
-        (_, raw, number, flaw), heard_ms = self.clock.skipped
+        sample, heard_ms = self.clock.skipped
         wait_ms = 2 * self.pause_ms if self.habit >= REGULAR else min(2 * self.pause_ms, BACKFILL_MS)
-        return heard_ms + max(wait_ms, TOLERANCE_MS) if flaw or self.plan.is_alarming(raw, number) else inf
+        is_wrong = sample.flaw or self.plan.is_alarming(sample, self.name)
+        return heard_ms + max(wait_ms, TOLERANCE_MS) if is_wrong else inf
 
     def _dead_at_ms(self, uptime: Uptime) -> float:
         """When a sensor that used to send regularly is reported, although no rule has `silent_for`."""
@@ -522,7 +553,7 @@ class Series(SensorField):
 
     def record(self, rule: Rule, episode: Episode, value: Raw, *, is_clear: bool) -> Alarm:
         """Return the raise or the clear of an episode."""
-        unit = storable(self.unit) if self.unit and value is not None else ""
+        unit = "" if value is None else rule.unit or self.unit_for(rule)
         text = rule.describe(self.name, self.topic)
         return self._advised(
             self._alarm(episode, is_clear=is_clear, rule=rule.name, text=text, field=self.name, value=value, unit=unit)

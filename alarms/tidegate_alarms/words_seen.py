@@ -27,7 +27,7 @@ class WordsSeen:
         for series, values in grouped.items():
             for rule, value in product(series.plan.states, values):
                 sample, _ = series.plan.sample_of(value, series.past)
-                _, raw, number, flaw = sample
+                _, raw, number, flaw, _ = sample
                 is_judged = not flaw or (sample.is_usable and rule.heeds(raw, number))
                 counts = self._counts[
                     key_of(rule), rule.is_alarming(raw, number, is_raised=False) if is_judged else None
