@@ -17,6 +17,7 @@ These modules do no I/O:
     reconciliation.py       makes the open alarms in ledger.py those of the engine
     outcomes.py             the table with a row for each rule and sensor, and notices.py its summaries by rule
     problems.py             when such a notice, or a problem of the gateway, becomes an alarm
+    severities.py           gives an alarm the severity and the message of its rules
     health.py               whether this instance or another one applies the rules
     messages.py             composes a notification, from wording.py and storms.py
 

@@ -30,7 +30,7 @@ class Engine(Shared):
     ) -> None:
         longest_ms = max((max(one.silent_ms, one.lasts_ms, one.within_ms) for one in rules), default=0)
         super().__init__(RuleIndex(rules, status_after_ms), forget_after_ms + longest_ms, series_max)
-        self.rules = rules
+        self.rules, self.by_name = rules, {rule.name: rule for rule in rules}
         self.needs_replay = False
         """Whether new labels have given a site rules that have not seen its earlier events."""
         self._pause_ms_min = min((one.silent_ms / 4 for one in rules if one.silent_ms), default=inf)

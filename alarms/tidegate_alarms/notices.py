@@ -19,14 +19,15 @@ from tidegate_alarms.outcomes import Mismatch, Row, Table
 from tidegate_alarms.plan import quoted
 from tidegate_alarms.problems import Problem
 from tidegate_alarms.rules import Rule
-from tidegate_alarms.wording import Wording, listing, shortened
+from tidegate_alarms.wording import Wording, listing, shortened, with_topic
 lazy from tidegate_alarms.settings import Offline
 
 _EXAMPLES_MAX: Final = 8
 _NAMES_MAX: Final = 3
 _SENSORS_MAX: Final = 20
+_SENSOR_CHARS_MAX: Final = 130
 _UNREACHED: Final = "alarms: sites without a destination"
-_ROUTING_HINT: Final = "Check rules, sites and labels in the [[notify]] tables."
+_ROUTING_HINT: Final = "Check rules, severity, sites and labels in the [[notify]] tables."
 
 
 def about_rules(table: Table, open_keys: Container[str] = ()) -> Iterator[Problem]:
@@ -49,7 +50,7 @@ def about_rules(table: Table, open_keys: Container[str] = ()) -> Iterator[Proble
             continue
         if not memory.notice:
             # A site's own people get a notice that names no other site.
-            is_local = table.routing.of_rule(rule.name, series.site, is_notice=True).is_local
+            is_local = table.routing.of_rule(rule, series.site, is_notice=True).is_local
             first = f"{f'alarms:{series.site} ' if is_local else ''}rule:{rule.name} is not applied"
             keys = (f"{first} ({number})" if number > 1 else first for number in count(1))
             memory.notice = next(key for key in keys if key not in open_keys)
@@ -68,8 +69,11 @@ def about_destinations(table: Table, known_sites: Collection[str]) -> Iterator[P
         elif not any(one.has_site(site, routing.labels.get(site, {})) for site in known_sites):
             yield Problem(key, f"Destination {which} gets the alarms of no site.", rules=rules, hint=_ROUTING_HINT)
     for rule, used in table.rules_in_use().items() if routing.tables else ():
-        if sites := sorted(site for site in used if not routing.of_rule(rule, site).is_chosen):
-            instead = [routing.of_rule(rule, site).names for site in sites]
+        if rule not in table.engine.by_name:  # a series may remember a rule that was removed
+            continue
+        audiences = {site: routing.of_rule(table.engine.by_name[rule], site) for site in used}
+        if sites := sorted(site for site, one in audiences.items() if not one.is_chosen):
+            instead = [audiences[site].names for site in sites]
             unreached |= {site for site, names in zip(sites, instead, strict=True) if not names}
             text = f"No destination asks for the alarms of {rule!r} at {listing(sites[:10], len(sites))}."
             key = f"rule:{rule} has no destination"
@@ -105,7 +109,7 @@ def for_status(table: Table, alarms: Collection[Alarm]) -> dict[str, str]:
 
 
 def _examples(alarms: Sequence[Alarm]) -> str:
-    names = [f"{shortened(one.sensor)} at {one.site} ({Wording(one).problem})" for one in alarms[:_NAMES_MAX]]
+    names = [f"{shortened(one.display_name)} at {one.site} ({Wording(one).problem})" for one in alarms[:_NAMES_MAX]]
     return f"That concerns {listing(names, len(alarms))}."
 
 
@@ -115,9 +119,13 @@ def _instead(recipients: Collection[tuple[str, ...]]) -> str:
     return f"They go to {listing(names[:_NAMES_MAX], len(names))} instead{'' if all(recipients) else ', or to nobody'}."
 
 
+def _name(subject: Alarm) -> str:
+    return shortened(with_topic(subject), _SENSOR_CHARS_MAX)
+
+
 def _not_applied(key: str, site: str, rows: Sequence[Row]) -> Problem:
     def names(own: Sequence[Row]) -> list[str]:
-        return [shortened(row.series.subject().sensor) + ("" if site else f" at {row.series.site}") for row in own]
+        return [_name(row.series.subject()) + ("" if site else f" at {row.series.site}") for row in own]
 
     name, by_reason = rows[0].rule.name, defaultdict[str, list[Row]](list)
     for row in rows:

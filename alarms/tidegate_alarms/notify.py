@@ -6,9 +6,11 @@ from typing import Self
 
 from pydantic import BaseModel, ConfigDict, Field, SecretStr, field_validator, model_validator
 
+from tidegate.alarms import Severity
 from tidegate_alarms.delivery.alertmanager import is_alertmanager
 from tidegate_alarms.delivery.recipients import recipients_of
 from tidegate_alarms.setting_types import Duration, LabelTable, Texts, sites_with
+from tidegate_alarms.severities import LEVELS
 from tidegate_runtime.desired.scope import Labels, Match
 
 
@@ -37,6 +39,9 @@ class Notify(BaseModel):
     labels: LabelTable = Field(
         default={}, examples=[{"region": "north"}], description="The labels that those sites must have."
     )
+    severity: Severity | tuple[Severity, ...] = Field(
+        default="info", description="The lowest severity that it gets, or a list of exactly those that it gets."
+    )
     remind_every: Duration | None = Field(
         default=None, examples=["4h"], description="How often an open alarm is sent again. Unset: never."
     )
@@ -51,6 +56,12 @@ class Notify(BaseModel):
     @cached_property
     def _sites(self) -> Match:
         return sites_with(self.sites, self.labels)
+
+    @cached_property
+    def severities(self) -> list[Severity]:
+        """Those that it asks for, the lowest first."""
+        given = self.severity
+        return [one for one in LEVELS if (LEVELS[one] >= LEVELS[given] if isinstance(given, str) else one in given)]
 
     @property
     def has_all_sites(self) -> bool:
@@ -70,6 +81,14 @@ class Notify(BaseModel):
     def _check_url(cls, url: SecretStr) -> SecretStr:
         recipients_of(url.get_secret_value())
         return url
+
+    @field_validator("severity", mode="before")
+    @classmethod
+    def _check_severity(cls, given: object) -> object:
+        listed = given if isinstance(given, list | tuple) else [given]
+        if not listed or any(one not in [*LEVELS] for one in listed):
+            raise ValueError('give "info", "warning" or "critical", or a list of some of them')
+        return given
 
     @model_validator(mode="after")
     def _check_reminders(self) -> Self:

@@ -11,7 +11,7 @@ from enum import Enum
 from functools import cached_property
 from typing import Any, Final, Literal, NamedTuple
 
-from tidegate.alarms import Alarm
+from tidegate.alarms import Alarm, Severity
 from tidegate_alarms.delivery.routing import Routing
 from tidegate_alarms.engine import Engine
 from tidegate_alarms.limit_units import are_mixed, conversion_to, unit_in_name
@@ -22,7 +22,7 @@ from tidegate_alarms.rules import Rule
 from tidegate_alarms.series import Series
 from tidegate_alarms.site_watch import SiteWatch
 from tidegate_alarms.states import Raw
-from tidegate_alarms.wording import listing, shortened
+from tidegate_alarms.wording import distinct_names, listing, shortened
 
 State = Literal["normal", "pending", "alarm", "off", "not judged"]
 _SENDERS_MAX: Final = 3
@@ -92,10 +92,13 @@ class Outcome(NamedTuple):
     recipients: tuple[str, ...]
     is_fallback: bool
     """Whether no destination asks for these alarms."""
+    sensor_name: str = ""
+    severity: Severity = "critical"
 
     def subject(self, key: str) -> Alarm:
         """Return a record with this id that only names the sensor."""
         names: dict[str, Any] = {"site": self.site, "topic": self.topic, "device": self.device}
+        names["sensor_name"] = self.sensor_name
         return Alarm(id=key, state="raised", rule=self.rule, text="", began_ms=0, raised_ms=0, **names)
 
 
@@ -154,12 +157,13 @@ class Table:
     def watched(self, name: str) -> tuple[list[str], list[str]]:
         """Return the names of the sensors that a site's outage hides, and those of their rules."""
         rows = [row for row in self.rows(name) if row.series.plan.rules and not row.series.is_passing]
-        return sorted({row.series.subject().sensor for row in rows}), sorted({row.rule.name for row in rows})
+        sensors = {one.sensor: one for one in (row.series.subject() for row in rows)}
+        return sorted(distinct_names([*sensors.values()])), sorted({row.rule.name for row in rows})
 
     def outcomes(self, name: str) -> Iterator[Outcome]:
         """Yield the rows of a site in full."""
         for row in self.rows(name):
-            subject, audience = row.series.subject(), self.routing.of_rule(row.rule.name, name)
+            subject, audience = row.series.subject(), self.routing.of_rule(row.rule, name)
             (value, time_ms), unit = row.latest, row.series.unit_for(row.rule)
             yield Outcome(
                 name,
@@ -175,14 +179,18 @@ class Table:
                 row.why,
                 audience.names,
                 not audience.is_chosen,
+                subject.sensor_name,
+                row.rule.severity,
             )
 
     def news(self, alarms: Collection[Alarm]) -> dict[str, dict[str, Any]]:
         """Return the fields that keep these open alarms current, by id."""
         found: dict[str, dict[str, Any]] = {one.id: {"recipients": self.routing.of_alarm(one).names} for one in alarms}
         for series in self.engine.troubled():
-            if not any(one.id in found for one in series.all_episodes()):
+            if not (ids := [one.id for one in series.all_episodes() if one.id in found]):
                 continue
+            for key in ids:
+                found[key]["sensor_name"] = series.sensor_name
             for row in self._rows_of(self.engine.sites()[series.site], series):
                 if (episode := series.episodes.get(row.rule.name)) and episode.id in found:
                     found[episode.id] |= dict(zip(("latest_value", "latest_ms"), row.latest, strict=True))

@@ -53,6 +53,11 @@ class SensorField:
         """Take the sensor's display name. Its source can tell it from the others on its topic."""
         self.display_name = self._followed_by(name, self.source) if with_source else name
 
+    @property
+    def sensor_name(self) -> str:
+        """The display name, followed by the device or the client if the topic has several."""
+        return self._followed_by(self.display_name, self.device or self.client)
+
     def _followed_by(self, name: str, detail: str) -> str:
         is_needed = name and detail != name and not set(re.split("[,/]", detail)) <= {"", *self.topic.split("/")}
         return f"{name} {detail}"[:TEXT_CHARS_MAX] if is_needed else name
@@ -80,7 +85,7 @@ class SensorField:
             site=self.site,
             topic=self.topic[:TEXT_CHARS_MAX],
             device=path_of(self.device or self.client, self.source)[:TEXT_CHARS_MAX],
-            sensor_name=self._followed_by(self.display_name, self.device or self.client),
+            sensor_name=self.sensor_name,
             peak=episode.peak,
             began_ms=episode.began_ms,
             raised_ms=episode.raised_ms or 0,

@@ -4,6 +4,8 @@ from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 from tidegate.alarms import STATUS_RULE, Alarm
+from tidegate_alarms.rules import Rule
+from tidegate_alarms.severities import LEVELS
 from tidegate_runtime.desired.scope import Labels
 lazy from tidegate_alarms.notify import Notify
 
@@ -38,7 +40,9 @@ class Route(NamedTuple):
 
     def wants_directly(self, alarm: Alarm, labels: Labels) -> bool:
         """Like `wants`, for the notice that the service can't work. If nobody asks for it, everybody gets it."""
-        is_unclaimed = alarm.rule == STATUS_RULE and not any(one.wants(STATUS_RULE) for one in self.tables)
+        is_unclaimed = alarm.rule == STATUS_RULE and not any(
+            one.wants(STATUS_RULE) and alarm.severity in one.severities for one in self.tables
+        )
         return is_unclaimed or self.wants(alarm, labels)
 
 
@@ -52,7 +56,8 @@ class Routing:
 
     def of_alarm(self, alarm: Alarm) -> Audience:
         """Return who gets an alarm."""
-        key = alarm.rule, self._group(alarm.site), bool(alarm.topic), bool(alarm.sites), alarm.unapplied_rules
+        kind = alarm.rule, alarm.severity, alarm.unapplied_rules
+        key = kind, self._group(alarm.site), bool(alarm.topic), bool(alarm.sites)
         if key not in self._known:
             ranks = [_rank(one, alarm, self.labels.get(alarm.site, {})) for one in self.tables]
             best = min((rank for rank in ranks if rank is not None), default=_FALLBACK)
@@ -61,11 +66,20 @@ class Routing:
             self._known[key] = Audience(names, best < _FALLBACK, not all(one.has_all_sites for _, one in chosen))
         return self._known[key]
 
-    def of_rule(self, rule: str, site: str, *, is_notice: bool = False) -> Audience:
+    def of_rule(self, rule: Rule, site: str, *, is_notice: bool = False) -> Audience:
         """Return who gets a rule's alarms at a site, or the notice that the rule is not applied there."""
-        if (key := (rule, self._group(site), is_notice)) not in self._known:
-            alarm = Alarm(id="", state="raised", rule=rule, text="", site=site, began_ms=0, raised_ms=0)
-            notice = alarm.model_copy(update={"rule": STATUS_RULE, "unapplied_rules": (rule,)})
+        if (key := (rule.name, self._group(site), is_notice)) not in self._known:
+            alarm = Alarm(
+                id="",
+                state="raised",
+                rule=rule.name,
+                severity=rule.severity,
+                text="",
+                site=site,
+                began_ms=0,
+                raised_ms=0,
+            )
+            notice = alarm.model_copy(update={"rule": STATUS_RULE, "unapplied_rules": (rule.name,)})
             self._known[key] = self.of_alarm(notice if is_notice else alarm)
         return self._known[key]
 
@@ -78,14 +92,20 @@ class Routing:
 
 
 def _rank(table: Notify, alarm: Alarm, labels: Labels) -> int | None:
-    """An alarm goes to the destinations with the lowest rank, and never to one without a rank."""
+    """An alarm goes to the destinations with the lowest rank, and never to one without a rank.
+
+    Among the fallbacks, those come first whose severities are nearest to the alarm's, so that a pager is the last to
+    get a mere notice.
+    """
     if not (table.has_all_sites or (table.has_site(alarm.site, labels) if alarm.site else not alarm.sites)):
         return None
     is_detour = not (alarm.site or table.has_all_sites)  # the alarm belongs to no site, and the table to some
-    if table.wants(alarm.rule):
+    distance = min(abs(LEVELS[one] - LEVELS[alarm.severity]) for one in table.severities)
+    wants_rule, wants_unapplied = table.wants(alarm.rule), any(map(table.wants, alarm.unapplied_rules))
+    if wants_rule and not distance:
         return int(is_detour)
-    if any(map(table.wants, alarm.unapplied_rules)):
+    if wants_unapplied and not distance:
         return 0 if alarm.topic else 2 + is_detour
     if table.wants(STATUS_RULE):
-        return _FALLBACK
-    return _FALLBACK + 1 if table.has_all_sites else None
+        return _FALLBACK + 2 * distance
+    return _FALLBACK + 2 * distance + 1 if table.has_all_sites or wants_rule or wants_unapplied else None

@@ -29,6 +29,7 @@ lazy from tidegate_alarms.journal import list_alarms
 lazy from tidegate_alarms.notices import about_destinations, about_outages, about_rules
 lazy from tidegate_alarms.notifier import notifiers_of
 lazy from tidegate_alarms.settings import AlarmSettings
+lazy from tidegate_alarms.severities import rated
 lazy from tidegate_alarms.wording import describe, local_time, printable
 lazy from tidegate_cli.commands.component_command import keyword, make_function
 
@@ -93,17 +94,21 @@ def _try(call: ComponentCall, *, since: str, as_json: bool) -> None:
         raise ConfigError("there is no rule to try", hint="give --config a file with [[alarm]] tables")
     table, events, unjudged, sites = asyncio.run(try_rules(settings, _time(since)))
     engine, zone = table.engine, settings.zone
-    alarms = {change.alarm.id: change.alarm for change in engine.changes}.values()
+    alarms = [rated(one, engine.by_name) for one in {one.alarm.id: one.alarm for one in engine.changes}.values()]
     _print(alarms, zone, as_json=as_json)
     raised = Counter(alarm.rule for alarm in alarms)
     failed = Counter(rule for alarm in alarms for rule in alarm.unapplied_rules)
     rows = [row for site in engine.sites() for row in table.rows(site) if row.rule in row.series.plan.rules]
     watched, fitting = Counter(row.rule.name for row in rows), {row.rule.name for row in rows if not row.mismatch}
+    used = table.rules_in_use()
     say(f"Read {number_of(events, 'events')}.")
     for rule in settings.alarm:
         counts = f"{number_of(raised[rule.name], 'alarms')} from {number_of(watched[rule.name], 'sensors')}"
         gaps = f", and {number_of(failed[rule.name], 'periods')} without a usable value" if failed[rule.name] else ""
         say(f"{rule.name}: {counts}{gaps}")
+        audiences = (table.routing.of_rule(rule, site) for site in used.get(rule.name, ()))
+        if told := sorted({name for one in audiences for name in one.names}):
+            say(f"  Its {rule.severity} alarms go to {', '.join(told)}.")
         for line in engine.words.describe(rule) if engine.words else ():
             say(f"  {printable(line)}")
     for site, from_ms, to_ms, is_online in unjudged:

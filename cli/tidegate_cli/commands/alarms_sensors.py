@@ -17,7 +17,7 @@ lazy from tidegate_admin.fleet.sites.labels import nearest
 lazy from tidegate_alarms.cluster import wall_ms
 lazy from tidegate_alarms.control import Control
 lazy from tidegate_alarms.outcomes import Outcome
-lazy from tidegate_alarms.wording import local_time, printable, shortened, with_unit
+lazy from tidegate_alarms.wording import distinct_names, local_time, printable, shortened, with_unit
 
 HELP: Final = """\b
 Examples:
@@ -56,7 +56,8 @@ async def _sensors(control: Control, *, site: Site = None, problems: Problems = 
     if as_json:
         lines = [json.dumps(one._asdict() | {"muted_until_ms": muted_ms.get(str(at))}) for at, one in enumerate(shown)]
     else:
-        cells = [_cells(one, muted_ms.get(str(at)), control.zone) for at, one in enumerate(shown)]
+        names = distinct_names([one.subject("") for one in shown])
+        cells = [_cells(one, names[at], muted_ms.get(str(at)), control.zone) for at, one in enumerate(shown)]
         widths = [max(map(len, column)) for column in zip(_HEADINGS, *cells, strict=True)]
         lines = ["  ".join(map(str.ljust, line, widths, strict=True)).rstrip() for line in (_HEADINGS, *cells)]
     if shown:
@@ -68,13 +69,13 @@ async def _sensors(control: Control, *, site: Site = None, problems: Problems = 
     )
 
 
-def _cells(row: Outcome, muted_ms: int | None, zone: tzinfo) -> list[str]:
+def _cells(row: Outcome, sensor: str, muted_ms: int | None, zone: tzinfo) -> list[str]:
     value = "" if row.value is None else shortened(with_unit(row.value, row.unit), 30)
     told = ", ".join(row.recipients) + (" (fallback)" if row.is_fallback else "") if row.recipients else "nobody"
     told += f" (muted until {local_time(muted_ms, zone)})" if muted_ms else ""
     state = ", ".join(dict.fromkeys([row.state, "not judged"])) + f": {row.not_judged}" if row.not_judged else row.state
     time = "" if row.time_ms is None else local_time(row.time_ms, zone)
-    names = row.site, shortened(row.sensor), shortened(row.field), row.rule
+    names = row.site, shortened(sensor), shortened(row.field), row.rule
     return [printable(one) or "-" for one in (*names, value, time, told, state)]
 
 

@@ -1,14 +1,14 @@
 """Shows the Alarms screen: the alarms that the alarm service has raised and not cleared."""
 
 from collections.abc import Callable
-from typing import ClassVar, Final
+from typing import ClassVar, Final, get_args
 
 from textual.app import ComposeResult
 from textual.binding import Binding, BindingType
 from textual.content import Content
 from textual.widgets import Static
 
-from tidegate.alarms import ALARMS_STREAM, Alarm
+from tidegate.alarms import ALARMS_STREAM, Alarm, Severity
 from tidegate_admin import units
 from tidegate_admin.observe.state.feed import TailFrom
 from tidegate_admin.observe.state.model import Snapshot, Source
@@ -29,6 +29,7 @@ _COLUMNS: Final = (
     Column(name="sensor", title="Sensor", width=23, grows=4),
     Column(name="value", title="Value", width=8, right=True, descending=True),
     Column(name="text", title="Condition", width=20, grows=3, rank=1, is_elastic=True),
+    Column(name="severity", title="Severity", width=10, rank=1, descending=True),
     Column(name="late", title="Late", width=6, rank=2, descending=True),
 )
 _TIME: Final = "%Y-%m-%d %H:%M:%S UTC"
@@ -105,7 +106,10 @@ class AlarmsScreen(TableScreen):
         if (alarm := self._selected()) is None:
             return
         facts = {
+            "what to do": alarm.message,
+            "severity": alarm.severity,
             "site": alarm.site,
+            "sensor": alarm.sensor_name,
             "topic": alarm.topic,
             "device": alarm.device,
             "field": alarm.field,
@@ -145,13 +149,14 @@ class AlarmsScreen(TableScreen):
     def _show_selected(self) -> None:
         text = ""
         if (alarm := self._selected()) is not None:
-            where = f"{alarm.site} {safe_text(alarm.sensor, 80)}: " if alarm.topic else ""
+            where = f"{alarm.site} {safe_text(alarm.display_name, 80)}: " if alarm.topic else ""
             muted = f"Muted {_muted(alarm)}. " if alarm.muted_until_ms else ""
             began = f"It began {units.age(alarm.began_ms, self.shown.now_ms)} ago"
             late = ", and was reported late" if alarm.late else ""
             doubt = f" It is not judged now: {alarm.not_judged}." if alarm.not_judged else ""
             doubt += " Nobody is told." if alarm.recipients == () else ""
-            text = safe_text(f"{muted}{where}{alarm.text.removesuffix('.')}. {began}{late}.{doubt}")
+            advice = alarm.message and f" What to do: {alarm.message}"
+            text = safe_text(f"{muted}{where}{alarm.text.removesuffix('.')}. {began}{late}.{doubt}{advice}")
         line = self.query_one("#alarm-text", Static)
         if text != str(line.content):
             line.update(Content(text), layout=False)
@@ -159,7 +164,8 @@ class AlarmsScreen(TableScreen):
 
 def _row(alarm: Alarm) -> Row:
     words = (_rule(alarm), alarm.site, alarm.topic, alarm.device, alarm.field, alarm.text, _value(alarm))
-    return Row(alarm.id, LazyCells(alarm, _CELLS), "\n".join((*words, "late" if alarm.late else "")))
+    marks = alarm.sensor_name, alarm.severity, "late" if alarm.late else ""
+    return Row(alarm.id, LazyCells(alarm, _CELLS), "\n".join((*words, *marks)))
 
 
 def _rule(alarm: Alarm) -> str:
@@ -199,9 +205,10 @@ _CELLS: Final[tuple[Callable[[Alarm], Cell], ...]] = (
     lambda alarm: Cell(units.utc(alarm.began_ms, "%m-%d %H:%M"), alarm.began_ms),
     lambda alarm: _text(_rule(alarm), Tone.WARNING if alarm.topic and not alarm.muted_until_ms else Tone.MUTED),
     lambda alarm: _text(alarm.site, Tone.STRONG),
-    lambda alarm: _text(alarm.sensor or alarm.field),
+    lambda alarm: _text(alarm.display_name or alarm.field),
     _value_cell,
     lambda alarm: _text(alarm.text),
+    lambda alarm: Cell(alarm.severity, get_args(Severity).index(alarm.severity), Tone.MUTED),
     lambda alarm: Cell("late" if alarm.late else "", alarm.late, Tone.MUTED),
 )
 """One for each of `_COLUMNS`."""

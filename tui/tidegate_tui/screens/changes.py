@@ -162,7 +162,7 @@ async def _move_leader(screen: MonitorScreen, partition: PartitionView, others: 
 
 
 async def _mute(screen: MonitorScreen, operations: Operations, alarm: Alarm) -> None:
-    name, until, reason, mistake, end = _target_name(alarm.site, alarm.sensor), "", "", "", ""
+    name, until, reason, mistake, end = _target_name(alarm.site, alarm.display_name), "", "", "", ""
     while not end:
         if (answer := await screen.app.push_screen_wait(MuteDialog(name, reason, mistake))) is None:
             return

@@ -23,7 +23,7 @@ ALERT_OR_ALARM: Final = (
 
 def _brief(alarm: Alarm) -> str:
     problem = alarm.field if alarm.rule == STATUS_RULE else alarm.rule
-    where = f" at {alarm.site} {alarm.sensor}" if alarm.topic else ""
+    where = f" at {alarm.site} {alarm.display_name}" if alarm.topic else ""
     return f"{problem}{where}{' (muted)' if alarm.muted_until_ms else ''}"
 
 

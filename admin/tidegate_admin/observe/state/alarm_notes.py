@@ -37,7 +37,7 @@ async def _read(admin: KafkaAdmin) -> tuple[int, Iterable[Alarm]]:
 
 
 def _failed_probes(alarms: Iterable[Alarm]) -> list[str]:
-    sensors = sorted({(one.site, one.sensor) for one in alarms if one.rule == STATUS_RULE and one.topic})
+    sensors = sorted({(one.site, one.display_name) for one in alarms if one.rule == STATUS_RULE and one.topic})
     names = ", ".join(f"{sensor!r} at {site}" for site, sensor in sensors[:_NAMED_MAX])
     which = f"{number_of(len(sensors), 'sensors')}{', such as' if len(sensors) > _NAMED_MAX else ':'} {names}"
     return [f"Alarm rules can't be applied to {which}. `tidegate alarms list` shows why."] if sensors else []
