@@ -42,11 +42,11 @@ class Engine(Shared):
         """Apply events. Records that no edge has written have no site, and are left out."""
         site, header = None, None
         for given in events:
-            event, is_will = given, False
+            event, is_will, is_resent = given, False, False
             if has_optional_headers(event):
                 if event.retained and not event.payload:
                     continue  # somebody has deleted a retained message
-                event, is_will = by_bridge_clock(event), event.is_will
+                event, is_will, is_resent = by_bridge_clock(event), event.is_will, event.is_resent
             origin, position = origin_and_position(event)
             if origin[0] != header:  # a batch has one site's events
                 header, site = origin[0], self._site(event.edge) if event.edge else None
@@ -55,6 +55,7 @@ class Engine(Shared):
             arrival, uptime = site.arrival, site.uptime
             arrival.position = position = position or (event.receive_time_ms or 0, 0)
             arrival.is_will, arrival.now_ms, arrival.alive_ms = is_will, now_ms, uptime.alive_ms
+            site.is_resent = is_resent
             if uptime.alive_ms < position[0] <= now_ms:
                 uptime.note_alive(position[0], self._pause_ms_min)
             if event.mappings is not self._mappings:

@@ -99,6 +99,8 @@ class SiteWatch:
     deferred: Deferred = field(default_factory=Deferred)
     timers: list[tuple[float, int, Series]] = field(default_factory=list)
     """A heap. A timer may be too early, and is then set again, so that most events need not touch it."""
+    is_resent: bool = False
+    """Whether the event at hand is a retained message that a bridged broker has sent again."""
 
     def rules_of(self, topic: str) -> RuleSet:
         """Return the rules for one of its topics."""
@@ -128,8 +130,7 @@ class SiteWatch:
                 fields = held.by_sensor.get(sensor[1:3], {})
             if series is not None:
                 grouped.setdefault(series, []).append(value)
-        if is_repeat := has_message and _is_repeated_message(fields.get(""), values, arrival):
-            grouped.pop(fields[""], None)
+        if is_repeat := (self.is_resent or has_message) and self._drop_repeated(grouped, fields.get(""), values):
             has_message = False
         if len(grouped) < (count := len(fields)) or count < rules.series_min or rules.required:
             is_repeat = all(one.is_repeat(own, arrival) for one, own in grouped.items()) if grouped else is_repeat
@@ -140,6 +141,21 @@ class SiteWatch:
         if has_message and sensor.parts[1] and (whole := held.get((sensor.topic, sensor.parts[0], ""))):
             grouped[whole] = [values[-1]]
         self._hand_out(grouped, fields, reports)
+
+    def _drop_repeated(self, grouped: dict[Series, list[Value]], whole: Series | None, values: Sequence[Value]) -> bool:
+        """Return whether a whole message is a repeat, and remove the series that must not get it.
+
+        A resent message counts only for a series that knows nothing better. Otherwise, the last of the values stands
+        for the message, and each field's series decides for itself.
+        """
+        if self.is_resent:
+            for series in [one for one in grouped if one.arrived_ms or one.retired_ms]:
+                del grouped[series]
+            return True
+        if whole and has_own_time(values, self.arrival.position[0]) and whole.note_contents(values[:-1], self.arrival):
+            grouped.pop(whole, None)
+            return True
+        return False
 
     def _hand_out(
         self, grouped: dict[Series, list[Value]], fields: dict[str, Series], reports: Sequence[Report] = ()
@@ -480,11 +496,6 @@ def _fits(series: Series, rules: RuleSet) -> bool:
     if rules.rules and not series.device:
         series.sender = series.sender._replace(is_own=rules.per_client)
     return True
-
-
-def _is_repeated_message(whole: Series | None, values: Sequence[Value], arrival: Arrival) -> bool:
-    """The last of the values stands for the message."""
-    return bool(whole and has_own_time(values, arrival.position[0]) and whole.note_contents(values[:-1], arrival))
 
 
 def _is_covered(series: Series) -> bool:

@@ -150,3 +150,37 @@ def test_a_repeat_does_not_bring_a_retired_sensor_back(rule, is_forgotten):
     rig.send(100, sample(99.99))
     rig.advance(200)
     assert rig.alarms() == [(100, 130, None)]
+
+
+RETAINED = {"mqtt-retain": "1"}
+RESENT = RETAINED | {"mqtt-resent": "1"}
+
+
+@either_rule
+def test_a_resent_retained_message_neither_ends_nor_delays_a_silence(rule):
+    rig = Rig(rule)
+    for minute, headers in [(0, RETAINED), (20, RESENT), (40, RESENT), (60, RETAINED)]:
+        rig.advance(minute)
+        rig.restart()
+        rig.send(minute, -20, headers=headers)
+    assert rig.alarms() == [(0, 30, 60)]
+
+
+@either_rule
+def test_a_sensor_that_is_only_known_from_a_resent_message_goes_silent(rule):
+    rig = Rig(rule)
+    for minute in (0, 20, 40):
+        rig.advance(minute)
+        rig.send(minute, -20, headers=RESENT)
+    assert rig.alarms() == [(0, 30, None)]
+
+
+@pytest.mark.parametrize(("retained", "live", "alarms"), [(-20, -5, [(1, 11, None)]), (-5, -20, [])])
+def test_a_resent_old_value_neither_clears_nor_raises(retained, live, alarms):
+    rig = Rig(WARM)
+    rig.send(0, retained, headers=RETAINED)
+    rig.send(1, live)
+    for minute in (5, 30, 60):
+        rig.send(minute, retained, headers=RESENT)
+        rig.advance(minute + 20)
+    assert rig.alarms() == alarms

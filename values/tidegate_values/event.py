@@ -24,6 +24,7 @@ from tidegate_wire.uplink.event import (
     HEADER_EDGE,
     HEADER_EXPIRY,
     HEADER_RECEIVED,
+    HEADER_RESENT,
     HEADER_RETAIN,
     HEADER_SEQUENCE,
     HEADER_TOPIC,
@@ -42,7 +43,7 @@ Header = tuple[str, bytes | None]
 
 _OWN_HEADERS: Final = frozenset(
     {HEADER_EDGE, HEADER_TOPIC, HEADER_SEQUENCE, HEADER_RECEIVED, HEADER_CONTENT_TYPE, HEADER_CLOCK, HEADER_CLIENT}
-    | {HEADER_CORRECTED, *MQTT_HEADERS}
+    | {HEADER_CORRECTED, HEADER_RESENT, *MQTT_HEADERS}
 )
 _DIGITS_MAX: Final = len(str(2**63))
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -272,6 +273,11 @@ class Event(_LazyHeaders):
     def retained(self) -> bool:
         """Whether it was published with the retain flag."""
         return self._own_header(HEADER_RETAIN) == b"1"
+
+    @property
+    def is_resent(self) -> bool:
+        """Whether it is a retained message that a bridged broker has sent again. It is then no new reading."""
+        return self._own_header(HEADER_RESENT) == b"1"
 
     @property
     def is_will(self) -> bool:

@@ -18,6 +18,7 @@ from tidegate_broker.connections.ingress import Ingress
 from tidegate_broker.connections.negotiation import agree, check_will, choose_client_id, session_expiry_s
 from tidegate_broker.connections.output import Link, Output, Outputs
 from tidegate_broker.connections.publisher import Publisher
+from tidegate_broker.connections.resends import is_bridge
 from tidegate_broker.context import Context
 from tidegate_broker.sessions.session import Session
 from tidegate_broker.sessions.wills import will_message
@@ -453,7 +454,7 @@ class ServerConnection:
             case Subscribe():
                 self._on_subscribe(packet, now_s)
             case Unsubscribe():
-                self._on_unsubscribe(packet)
+                self._on_unsubscribe(packet, now_s)
             case Connect():
                 self._on_connect(packet, now_s)
             case Disconnect():
@@ -500,6 +501,8 @@ class ServerConnection:
         self._broker.wills.deposit(session, packet.will, self._keep_alive_timeout_s)
         self._session = session
         self._publisher = Publisher(self._context, self._ingress, self, session, self._decoder, now_s=now_s)
+        if is_bridge(packet):
+            self._publisher.expect_resends(["#"], now_s)
         self._machine.enter(State.CONNECTED)
         self._clients.connections[client_id] = self
         self._stats.clients_admitted += 1
@@ -515,6 +518,8 @@ class ServerConnection:
 
     def _on_subscribe(self, packet: Subscribe, now_s: float) -> None:
         broker = self._broker
+        bridged = [one.topic_filter for one in packet.subscriptions if one.no_local and one.retain_as_published]
+        self._publisher.expect_resends(bridged, now_s)
         if self._connect.is_bridge:  # its own messages must not loop back to it
             wanted = (replace(one, no_local=True, retain_as_published=True) for one in packet.subscriptions)
             packet = replace(packet, subscriptions=tuple(wanted))
@@ -527,7 +532,9 @@ class ServerConnection:
         if self._clients.on_subscribe is not None:
             self._clients.on_subscribe(self.client_id)
 
-    def _on_unsubscribe(self, packet: Unsubscribe) -> None:
+    def _on_unsubscribe(self, packet: Unsubscribe, now_s: float) -> None:
+        bridged = [one for one in packet.topic_filters if one not in self._session.subscriptions]
+        self._publisher.expect_resends(bridged, now_s)
         answers = self._broker.unsubscribe(self._session, packet.topic_filters)
         self._confirm(Unsuback(packet_id=packet.packet_id, reason_codes=tuple(answers) if self.version is _V5 else ()))
 

@@ -21,6 +21,7 @@ from tidegate_broker.connections.ingress import Ingress
 from tidegate_broker.connections.intake import Acks
 from tidegate_broker.connections.output import Output
 from tidegate_broker.connections.pace import WINDOW_MIN
+from tidegate_broker.connections.resends import Resends
 from tidegate_broker.connections.retransmissions import WITNESSES, Verdict
 from tidegate_broker.context import Context
 from tidegate_broker.sessions.session import Qos2, Session
@@ -104,6 +105,8 @@ class Publisher:
         self._window = ingress.repeats.open(self.client_id) if self._journal.is_durable else None
         self._unjudged: deque[ReceivedMessage] = deque()
         """Possible duplicates that the window holds back, and later messages, which must not overtake them."""
+        self._resends: Resends | None = None
+        """It is set only while a client that may be a bridge catches up."""
         self._topics = ingress.open_topics
         if session.access is not None:
             self._topics = ingress.topics_of(session)
@@ -181,6 +184,12 @@ class Publisher:
             self._hold_acks(now_s)
         # An unknown id was released before a connection broke: an error code would say that the message failed.
         output.acknowledge(encode(Pubcomp(packet_id=packet_id), self._connection.output.version))
+
+    def expect_resends(self, topic_filters: Sequence[str], now_s: float) -> None:
+        """Note that the client acts like a broker that bridges these topics."""
+        if topic_filters:
+            self._resends = self._resends or Resends(self._broker.retained, now_s)
+            self._resends.expect(topic_filters)
 
     def on_pingreq(self) -> None:
         """Note a PINGREQ, which shows that the client has received its acknowledgements."""
@@ -389,8 +398,8 @@ class Publisher:
         if state is not None:  # the session knows for certain
             is_duplicate = state is not Qos2.DELIVERED
         elif not is_duplicate:
-            if message.retain:
-                self._broker.retained.update(message, self._session.identity, now_s)
+            if message.retain or self._resends is not None:
+                self._retain(message, now_s)
             if stats.subscriptions_now:
                 self._undelivered.append(message)
         acks = None
@@ -411,6 +420,13 @@ class Publisher:
             self._begin_qos2(message, state, acks)
         if qos:
             self._answer(_ack_of(message), acks, writes, now_s, qos & 1)
+
+    def _retain(self, message: ReceivedMessage, now_s: float) -> None:
+        """While a bridge catches up, its other messages come here too, because they show its pace."""
+        if self._resends is not None and not self._resends.mark(message, now_s):
+            self._resends = None
+        if message.retain:
+            self._broker.retained.update(message, self._session.identity, now_s)
 
     def _store(self, message: ReceivedMessage, content_bytes: int, now_s: float) -> Acks:
         if message.qos and self._window is not None:

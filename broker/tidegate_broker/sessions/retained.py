@@ -54,7 +54,8 @@ class RetainedMessages:
         self.work_left = WORK_PER_TURN
         self._entries: dict[str, Retained] = {}
         self._topics = SortedTopics()
-        self._serial = 0
+        self.serial = 0
+        """That of the newest message."""
         self._expiring: dict[str, float] = {}
         self._next_expiry_s = math.inf
 
@@ -70,6 +71,10 @@ class RetainedMessages:
                 continue
             self._topics.add(message.topic)
             self._put(Retained(message, message.content_bytes, expires_at_s, message.client_id, 0), None)
+
+    def of(self, topic: str) -> Retained | None:
+        """Return the retained message of a topic."""
+        return self._entries.get(topic)
 
     def update(self, message: ReceivedMessage, identity: str, now_s: float) -> None:
         """Replace the retained message of a topic. An empty payload only removes it."""
@@ -90,8 +95,8 @@ class RetainedMessages:
         if message.client_id:
             row = self._journal.message_row(message, expires_at_s)
             self._journal.put(("retained", topic), row[1:], is_new=not is_own)
-        self._serial += 1
-        self._put(Retained(message, size, expires_at_s, identity, self._serial), old if is_own else None)
+        self.serial += 1
+        self._put(Retained(message, size, expires_at_s, identity, self.serial), old if is_own else None)
 
     def expire(self, now_s: float) -> None:
         """Remove the messages that have expired."""
@@ -104,7 +109,7 @@ class RetainedMessages:
     def begin_scan(self, session: Session, topic_filter: str) -> None:
         """Note that a new subscription is owed the retained messages that it matches."""
         if topic_filter in self._entries or (self._entries and ("+" in topic_filter or "#" in topic_filter)):
-            session.set_scan(topic_filter, Scan("", self._serial))
+            session.set_scan(topic_filter, Scan("", self.serial))
 
     def feed(self, session: Session, now_s: float) -> bool:
         """Send a session what it is owed and can take now. Returns True if this turn's work ran out first."""

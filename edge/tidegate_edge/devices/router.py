@@ -75,6 +75,7 @@ class Router:
                     or one.content_type is not None
                     or one.message_expiry_interval_s is not None
                     or one.is_will
+                    or one.is_resent
                 ):
                     time_ms, headers = time_of_properties(one.user_properties, received_ms), device_headers(one)
                 elif one.retain:

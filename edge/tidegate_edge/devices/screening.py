@@ -20,7 +20,7 @@ from tidegate_edge.devices.policy_check import PolicyCheck, Use
 from tidegate_edge.devices.rate_limit import RateLimiter, RateRule
 from tidegate_edge.devices.withheld import Withheld
 from tidegate_edge.event_log.event import Event, Incoming
-from tidegate_wire.uplink.event import HEADER_CLIENT, HEADER_WILL, MQTT_HEADERS
+from tidegate_wire.uplink.event import HEADER_CLIENT, HEADER_RESENT, HEADER_WILL, MQTT_HEADERS
 
 MEMORY_BYTES_MAX: Final = 16 * 1024 * 1024
 """The memory for report by exception in all streams. It holds about 26,000 pairs of device and topic."""
@@ -271,12 +271,12 @@ class Screening:
             self.check.note_matches(stream, matched, group.now_s)
         event, is_identified = _with_device(policy, received, document)
         event = self._with_time(policy, event, document, group)
-        is_will = any(name == HEADER_WILL for name, _ in event.headers or ())
+        is_from_broker = any(name in (HEADER_WILL, HEADER_RESENT) for name, _ in event.headers or ())
         if not policy.mqtt_headers:
             event = event._replace(headers=tuple([one for one in event.headers or () if one[0] not in MQTT_HEADERS]))
         if policy.exception is not None:
-            # A will or a cleared topic makes the last value obsolete.
-            is_reading = event.payload and not is_will and not event.topic.startswith(_SPARKPLUG_PREFIXES)
+            # A will or a cleared topic makes the last value obsolete. A resent one must not stand in for a live one.
+            is_reading = event.payload and not is_from_broker and not event.topic.startswith(_SPARKPLUG_PREFIXES)
             sample = policy.exception.sample_of(event.payload, document) if is_reading and is_identified else None
             self._filters[stream].offer(event, sample, group)
             while sum([one.size_bytes for one in self._filters.values()]) > MEMORY_BYTES_MAX:

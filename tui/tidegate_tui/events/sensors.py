@@ -210,6 +210,8 @@ class SensorIndex:
             return
         if before and measured_ms is not None and measured_ms < (before.measured_ms or before.time_ms - FUTURE_MS_MAX):
             return  # a logger uploads its buffer after a newer reading
+        if before and (event.is_resent or (measured_ms, value) == (before.measured_ms or before.time_ms, before.value)):
+            return  # a repeat is no sign of life
         self._sensors.pop(key, None)
         history = () if before is None else before.history
         if number is not None:

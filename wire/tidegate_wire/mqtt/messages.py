@@ -39,6 +39,8 @@ class ReceivedMessage:
     """The alias that the client sent with the topic, or in its place."""
     received_s: float = field(default=0.0, compare=False)
     """When the broker accepted the message for storing, by its monotonic clock."""
+    is_resent: bool = field(default=False, compare=False)
+    """It is a retained message that a bridged broker has sent again on connecting."""
 
     @property
     def has_properties(self) -> bool:

@@ -34,6 +34,8 @@ HEADER_WILL: Final = "mqtt-will"
 HEADER_EXPIRY: Final = "mqtt-expiry-s"
 MQTT_HEADERS: Final = frozenset({HEADER_RETAIN, HEADER_WILL, HEADER_EXPIRY})
 """They describe the PUBLISH packet. A stream can turn them off."""
+HEADER_RESENT: Final = "mqtt-resent"
+"""Marks a retained message that a bridged broker has sent again. It stays in every stream, because alarms need it."""
 
 SITE_KEY_HEADER: Final = ("key-format", b"edge/device")
 """The first header of a record whose key a bridge has changed to `EDGE/DEVICE`.
@@ -43,7 +45,8 @@ It counts only in the first place, where no user property can be.
 
 USER_PREFIX: Final = "user."
 _TAKEN: Final = re.compile(
-    r"(user\.)*(edge|topic|sequence|received|content-type|edge-clock(-corrected)?|mqtt-(client|retain|will|expiry-s))"
+    r"(user\.)*(edge|topic|sequence|received|content-type|edge-clock(-corrected)?"
+    r"|mqtt-(client|retain|resent|will|expiry-s))"
 )
 """Tidegate's header names, with and without the prefix.
 
@@ -85,6 +88,8 @@ def partition_for(key: str, partitions: int) -> int:
 def device_headers(message: ReceivedMessage) -> tuple[tuple[str, str], ...]:
     """The headers that follow the edge's own. A user property `content-type` stands in for a missing content type."""
     headers = [(HEADER_RETAIN, "1")] if message.retain else []
+    if message.is_resent:
+        headers.append((HEADER_RESENT, "1"))
     if message.is_will:
         headers.append((HEADER_WILL, "1"))
     if message.message_expiry_interval_s is not None:
@@ -106,4 +111,6 @@ def batch_bytes(edge: str, message: ReceivedMessage) -> int:
     """The most that a record batch with this message alone can take."""
     size_bytes = EVENT_OVERHEAD_BYTES + len(message.payload) + len((edge + message.client_id + message.topic).encode())
     headers = device_headers(message)
+    if message.retain and not message.is_resent:  # the broker decides that after it has checked the size
+        headers += ((HEADER_RESENT, "1"),)
     return size_bytes + sum(len((name + value).encode()) + _HEADER_OVERHEAD_BYTES for name, value in headers)
