@@ -26,6 +26,10 @@ class Cluster:
             *streams, core=self.core, login=self.login, wait_for_streams=True, skip_unreadable=True, **options
         )
 
+    async def read_id(self) -> str:
+        """Return the cluster's id, which a restore keeps."""
+        return (await self.admin.describe_cluster()).cluster_id or ""
+
     async def partitions(self, streams: Iterable[str]) -> list[StreamPartition]:
         """Return the partitions of those streams that exist."""
         topics = (await self.admin.describe_cluster()).topics

@@ -51,6 +51,8 @@ class Evaluation:
         self.edges = FollowedEdges()
         self.offline: Collection[str] = ()
         """The sites that `tidegate status` does not find online."""
+        self.unreported = {alarm.site for alarm in journal.open.values() if alarm.site}
+        """The sites that may exist without a report in the core, such as one that has joined after a backup."""
         self.events = 0
         self.working = asyncio.Event()
         """It is set once the rules are being applied."""
@@ -267,5 +269,5 @@ class Evaluation:
             self.engine.changes += reopened
             self._save_at_s = 0.0
             await self._publish()
-        await self._journal.publish(closures(self.engine, ledger, sites.known, sites.complete_ms))
+        await self._journal.publish(closures(self.engine, ledger, sites.known | self.unreported, sites.complete_ms))
         sites.requests.want(awaited_progress(self.engine, ledger))

@@ -2,10 +2,12 @@
 
 import asyncio
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from typing import Final
 
+from tidegate import StreamPartition
 from tidegate.alarms import Alarm
+from tidegate.kafka_admin.jumps import read_jumps
 from tidegate_admin.cluster.stream_catalog import read_returned
 from tidegate_admin.install.containers.failure import setup_alerts
 from tidegate_admin.observe.state.alarm_causes import SERVICE_STUCK
@@ -20,9 +22,12 @@ from tidegate_alarms.evaluation import Evaluation
 from tidegate_alarms.journal import Journal
 from tidegate_alarms.outcomes import Table
 from tidegate_alarms.problems import STALLED, Problem, Problems, unwatched
+from tidegate_alarms.restore_notice import RestoreNotice
 from tidegate_runtime import causes
 from tidegate_runtime.enrolment import ClosedCode
+from tidegate_wire.uplink.event import EDGES_STREAM
 
+_REPORTS: Final = StreamPartition(EDGES_STREAM, 0)
 _PAUSE_FACTOR: Final = 5
 """The status of a large fleet takes seconds to read, so it is read less often."""
 _ABOUT_ROOM: Final = (causes.DISK_FILLS.kind, causes.SINK_PAUSED.kind, causes.PAUSE_OUTLASTS_RETENTION.kind, DISK_FULL)
@@ -32,7 +37,9 @@ _EXPLAIN_A_STALL: Final = (
 )
 
 
-async def watch_status(cluster: Cluster, journal: Journal, problems: Problems, evaluation: Evaluation) -> None:
+async def watch_status(
+    cluster: Cluster, journal: Journal, problems: Problems, restore: RestoreNotice, evaluation: Evaluation
+) -> None:
     """Work until cancelled. Raises `TidegateError`."""
     while True:
         began_s = time.process_time()
@@ -41,10 +48,15 @@ async def watch_status(cluster: Cluster, journal: Journal, problems: Problems, e
         alerts += (await read_returned(cluster.admin, snapshot.now_ms)).alerts
         alerts += setup_alerts(snapshot.now_ms) + backup_alerts(cluster.login, snapshot.now_ms)
         evaluation.offline = {edge.name for edge in snapshot.edges if not edge.online}
+        jumps = await read_jumps(cluster.admin, [_REPORTS])
+        notice = restore.update(jumps.get(_REPORTS, ()), journal.ledger.cleared, wall_ms())
+        known = {edge.name for edge in snapshot.edges}
+        evaluation.unreported = {*snapshot.unreported_sites, *(evaluation.unreported if restore.is_waiting else ())}
         found = problems_in(snapshot, alerts, evaluation.problems(), evaluation.offline_ms)
-        changes = problems.update(found, journal.open.values(), wall_ms(), _hidden_in(snapshot, alerts))
+        is_hidden = _hidden_in(snapshot, alerts, evaluation.unreported - known)
+        changes = problems.update(found, journal.open.values(), wall_ms(), is_hidden)
         table = evaluation.table()  # once, because it lists all offline sites, and each may have an alarm
-        await journal.publish(with_unwatched(alarm, table) for alarm in changes)
+        await journal.publish(with_unwatched(_with_known_end(alarm, known), table) for alarm in changes + notice)
         summaries = {one.key: one.details() for one in found if one.sites}
         await journal.refresh(
             {key: summaries[one.field] for key, one in journal.open.items() if one.field in summaries and one.sites}
@@ -119,8 +131,21 @@ def _problem(
     )
 
 
-def _hidden_in(snapshot: Snapshot, alerts: Iterable[Alert]) -> Callable[[Alarm], bool]:
-    """An unreadable source, such as `status:edges`, hides the problems of its subjects, such as `edge:plant-7`."""
+def _with_known_end(alarm: Alarm, sites: Container[str]) -> Alarm:
+    """The problem of a site that is gone has not been seen to end."""
+    if alarm.ended_ms is None or not alarm.site or alarm.site in sites:
+        return alarm
+    return alarm.model_copy(update={"ended_ms": None, "reason": "its site was removed"})
+
+
+def _hidden_in(snapshot: Snapshot, alerts: Iterable[Alert], unreported: Iterable[str] = ()) -> Callable[[Alarm], bool]:
+    """An unreadable source, such as `status:edges`, hides the problems of its subjects, such as `edge:plant-7`.
+
+    So does a restore: until a site has resent its events, the core knows only how things were at the backup.
+    """
+    outdated = set(unreported)
+    if repair := snapshot.repair:
+        outdated |= {*repair.unheard, *(name for name, resend in repair.resends if resend.waiting)}
     unread = {alert.subject for alert in alerts if alert.cause is causes.UNREADABLE}
     unheard = {edge.name for edge in snapshot.edges if not edge.online}
     is_lost = snapshot.link.state is LinkState.LOST or are_reports_refused(snapshot)
@@ -129,5 +154,6 @@ def _hidden_in(snapshot: Snapshot, alerts: Iterable[Alert]) -> Callable[[Alarm],
         is_lost
         or alarm.field in doubtful
         or alarm.site in unheard
+        or not outdated.isdisjoint((alarm.site, *alarm.sites))
         or f"status:{alarm.field.partition(':')[0]}s" in unread
     )

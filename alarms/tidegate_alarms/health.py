@@ -21,6 +21,7 @@ _BEHIND: Final = "it is more than a minute behind the events; the machine may be
 _KEY: Final = "alarm service fails"
 _REASON_CHARS_MAX: Final = 800
 _OWN_REPORTS_MAX: Final = 200
+_WAITING_MAX: Final = 100
 
 
 class Lag:
@@ -41,6 +42,14 @@ class Lag:
     def seconds(self, now_s: float) -> float | None:
         """Return an upper bound of the lag, or None until the reader has the events from before its start."""
         return None if self._read_up_to_s is None else now_s - self._read_up_to_s
+
+
+def add_notice(waiting: deque[Alarm], notice: Alarm) -> None:
+    """Queue a notice for a recipient. In a full queue, a clear and its unsent raise cancel each other."""
+    if len(waiting) >= _WAITING_MAX and waiting[-1].id == notice.id:
+        waiting.pop()
+    else:
+        waiting.append(notice)
 
 
 class Health:

@@ -23,6 +23,7 @@ from tidegate_admin.cluster.stream_append import append_records
 from tidegate_admin.settings.reader_settings import ReaderSettings
 from tidegate_alarms.cluster import Cluster, wall_ms
 from tidegate_alarms.ledger import Ledger
+from tidegate_alarms.local_copy import LocalCopy
 from tidegate_alarms.mutes import Mute, Retirement, with_mute
 from tidegate_alarms.stored_state import TIME_ZONE_KEY, StoredState
 from tidegate_alarms.wording import describe
@@ -83,9 +84,13 @@ class Journal:
     Args:
         cluster: The gateway.
         confirm_active: Raises an error if another instance has taken over.
+        copy: It gets the records and the outboxes that the journal stores.
     """
 
-    def __init__(self, cluster: Cluster, confirm_active: Callable[[], Awaitable[None]]) -> None:
+    def __init__(
+        self, cluster: Cluster, confirm_active: Callable[[], Awaitable[None]], copy: LocalCopy | None = None
+    ) -> None:
+        self.copy = copy or LocalCopy()
         self.ledger = Ledger()
         self.open = self.ledger.open
         self.mutes: tuple[Mute, ...] = ()
@@ -140,6 +145,7 @@ class Journal:
             for first in range(0, len(new), _RECORDS_AT_ONCE):
                 records = [(alarm.id, alarm.encode()) for alarm in new[first : first + _RECORDS_AT_ONCE]]
                 await self._write(records, dict(records))
+                await self.copy.take_records(new[first : first + _RECORDS_AT_ONCE])
             for alarm in new:
                 _log.info(f"alarm_{alarm.state}", id=alarm.id, text=describe(alarm))
 
@@ -173,6 +179,7 @@ class Journal:
         await self._confirm_active()
         await append_records(self._cluster.admin, ALARMS_STATE_STREAM, values.items())
         self.state = {key: value for key, value in (self.state | values).items() if value}
+        await self.copy.take_state(values)
 
     async def store_whole(self, key: str, content: bytes, others: Mapping[str, bytes | None] = {}) -> None:
         """Replace a large value as a whole, or not at all, and then change other keys. `whole_in` reads it."""

@@ -12,14 +12,14 @@ class Ledger:
 
     def __init__(self) -> None:
         self.open: dict[str, Alarm] = {}
-        self.cleared: dict[str, None] = {}
-        """The ids of the alarms that are over, oldest first."""
+        self.cleared: dict[str, int] = {}
+        """The ids of the alarms that are over, oldest first. If one's end was seen, it has its clear's `written_ms`."""
 
     def apply(self, alarm: Alarm) -> bool:
         """Take a record, and return whether it is new."""
         if alarm.state == "raised":
             return alarm.id not in self.cleared and self.open.setdefault(alarm.id, alarm) is alarm
         if len(self.cleared) >= _CLEARED_MAX:
-            self.cleared = dict.fromkeys(list(self.cleared)[_CLEARED_MAX // 2 :])
-        self.cleared[alarm.id] = None
+            self.cleared = dict(list(self.cleared.items())[_CLEARED_MAX // 2 :])
+        self.cleared[alarm.id] = alarm.written_ms if alarm.ended_ms else 0
         return self.open.pop(alarm.id, None) is not None

@@ -113,7 +113,7 @@ class Notifier:
         return self._outbox is not None and self._outbox.is_wanted(alarm)
 
     async def run(self, cluster: Cluster, journal: Journal, saved: Saved, open_alarms: dict[str, Alarm]) -> None:
-        """Work until cancelled. `open_alarms` is a copy of those at `journal.load`. Raises `TidegateError`."""
+        """Work until cancelled. `open_alarms` is a copy of those at the start. Raises `TidegateError`."""
         outbox = Outbox(self._limits, self._route.wants, saved.entries, wall_ms())
         needs_labels = self._limits.refresh_ms or any(one.labels for one in self._route.tables)
         labels, labels_at_s = LabelReader(cluster.admin) if needs_labels else None, 0.0
@@ -121,8 +121,7 @@ class Notifier:
         try:
             if labels:
                 outbox.relabel(await labels.read_on())
-            if position != journal.loaded_end:
-                position = await self._catch_up(cluster, journal, outbox, position, open_alarms)
+            position = await self._catch_up(cluster, journal, outbox, position, open_alarms)
             outbox.reconcile(open_alarms, wall_ms())
             async with reader(cluster, position, until_end=False) as consumer:
                 async for events in consumer.batches(_RECORDS_AT_ONCE, wait_s=_TICK_S, yield_empty=True):

@@ -66,19 +66,28 @@ class Problems:
     ) -> list[Alarm]:
         """Return the raises and clears. An alarm stays open while nobody can see whether its problem is gone."""
         problems = {one.key: one for one in found}
-        alarms = {one.field: one for one in raised if one.rule == STATUS_RULE and not one.topic}
+        own = [one for one in raised if one.rule == STATUS_RULE and not one.topic]
+        alarms = {one.field: one for one in sorted(own, key=lambda one: one.raised_ms)}
+        # A restore can bring back an earlier alarm about the same problem.
+        replaced = [
+            one.model_copy(update={"state": "cleared", "reason": f"the alarm {alarms[one.field].id} replaces it"})
+            for one in own
+            if one is not alarms[one.field]
+        ]
         self._seen_ms = {key: self._seen_ms.get(key, now_ms) for key in problems}
         gone = [key for key, alarm in alarms.items() if key not in problems and not is_hidden(alarm)]
         self._gone_ms = {key: self._gone_ms.get(key, now_ms) for key in gone}
-        return [
+        cleared = [
             alarms[key].model_copy(update={"state": "cleared", "ended_ms": gone_ms})
             for key, gone_ms in self._gone_ms.items()
             if 5 * (now_ms - gone_ms) >= self._after_ms
-        ] + [
+        ]
+        new = [
             _raise(problem, self._seen_ms[key], now_ms)
             for key, problem in problems.items()
             if key not in alarms and now_ms >= self._due_ms(problem)
         ]
+        return replaced + cleared + new
 
     def _due_ms(self, problem: Problem) -> int:
         """An old outage is watched briefly too, because the reports are out of date when the core has just started."""

@@ -25,13 +25,16 @@ from tidegate_alarms.cluster import Cluster, wall_ms
 from tidegate_alarms.delivery.notice_file import own_folder
 from tidegate_alarms.evaluation import Evaluation
 from tidegate_alarms.findings import watch_status
-from tidegate_alarms.health import Health
+from tidegate_alarms.health import Health, add_notice
 from tidegate_alarms.heartbeat import Heartbeat
 from tidegate_alarms.journal import Journal, create_streams
+from tidegate_alarms.local_copy import LocalCopy
 from tidegate_alarms.notifier import Notifier, is_somebody_told, notifiers_of, resumed
 from tidegate_alarms.problems import Problems
+from tidegate_alarms.restore_notice import RestoreNotice
 from tidegate_alarms.setting_types import duration_ms
 from tidegate_alarms.settings import AlarmSettings
+from tidegate_alarms.stored_state import StoredState
 from tidegate_runtime.observability.metric import Readiness, Reading
 from tidegate_runtime.observability.serving import observable
 from tidegate_runtime.readiness import announce_ready
@@ -43,7 +46,6 @@ RETRY_S: Final = 2.0
 REPORT_S: Final = 10.0
 STANDBY_CHECK_S: Final = 2.0
 _TICK_S: Final = 0.2
-_NOTICES_MAX: Final = 100
 _DISPLACED: Final = "this machine is overloaded, or another instance has taken over"
 _LEASE: Final = StreamPartition(ALARMS_STREAM, 0)
 _GROUP_OPTIONS: Final = {"client.id": ALARMS_GROUP, "session.timeout.ms": 10_000, "heartbeat.interval.ms": 1_000}
@@ -72,14 +74,14 @@ class Service:
 
     def __init__(self, settings: AlarmSettings) -> None:
         self._settings, self._cluster = settings, Cluster(settings)
-        folder = own_folder(self._cluster.core) if settings.notify else None
+        folder = own_folder(self._cluster.core)
         self._notifiers = notifiers_of(settings.notify, settings.zone, folder)
         self._problems = Problems(duration_ms(settings.status_after))
         self._active: tuple[Journal, Evaluation] | None = None
-        self._was_open: dict[str, Alarm] = {}
+        self._copy, self._stored, self._report_ms = LocalCopy(folder), StoredState(self._cluster.admin), 0
         unended = [notice for one in self._notifiers for notice in one.unended]
         self._health = Health(duration_ms(settings.status_after), wall_ms(), unended)
-        self._notices = {one: deque[Alarm](maxlen=_NOTICES_MAX) for one in self._notifiers}
+        self._notices = {one: deque[Alarm]() for one in self._notifiers}
         self._heartbeat = Heartbeat(settings.heartbeat_url.get_secret_value()) if settings.heartbeat_url else None
 
     async def run(self) -> None:
@@ -142,12 +144,22 @@ class Service:
             response = await self._cluster.admin.call_coordinator(ALARMS_GROUP, committed_request(ALARMS_GROUP))
             read_committed(response, ALARMS_GROUP)
             texts = (part.metadata or "" for topic in response.topics or () for part in topic.partitions)
-            self._health.note_group_report(SinkReport.decode(next(texts, "")), wall_ms())
-        if self._health.role == "standby":
-            self._was_open = {}
+            self._health.note_group_report(report := SinkReport.decode(next(texts, "")), wall_ms())
+            if report:
+                await self._copy_outboxes(report)
+
+    async def _copy_outboxes(self, report: SinkReport) -> None:
+        """Keep a standby's copy current, because it may be the instance that is active after a restore.
+
+        A restored core has an older report. A newer one without a problem is from an instance that has repaired it.
+        """
+        before_ms, self._report_ms = self._report_ms, report.time_ms
+        if self._health.role == "standby" and 0 < before_ms < report.time_ms and not report.problem:
+            await self._stored.read_on()
+            await self._copy.replace(await self._cluster.read_id(), self._stored.values)
 
     async def _lead(self, tasks: asyncio.TaskGroup, confirm_active: Callable[[], Awaitable[None]]) -> None:
-        cluster, journal = self._cluster, Journal(self._cluster, confirm_active)
+        cluster, journal = self._cluster, Journal(self._cluster, confirm_active, self._copy)
         _log.info("alarms_active", rules=len(self._settings.alarm), destinations=len(self._notifiers))
         await journal.load()
         tasks.create_task(journal.follow(self._settings.time_zone))
@@ -155,11 +167,10 @@ class Service:
             tasks.create_task(work)
         evaluation = Evaluation(cluster, self._settings, journal)
         self._active = journal, evaluation
-        await journal.publish(self._was_open.values())  # a restored core lacks some, which would never be cleared
-        self._was_open = journal.open
         tasks.create_task(evaluation.run())
         await evaluation.working.wait()  # otherwise the alarms about its own problems would clear
-        await watch_status(cluster, journal, self._problems, evaluation)
+        restore = RestoreNotice(duration_ms(self._settings.status_after))
+        await watch_status(cluster, journal, self._problems, restore, evaluation)
 
     async def _confirm_active(self, member: Consumer) -> None:
         """Store the report that `tidegate status` reads. The group refuses it from a member that it has replaced."""
@@ -190,7 +201,7 @@ class Service:
         while True:
             if notice := health.update(wall_ms()):
                 for waiting in self._notices.values():
-                    waiting.append(notice)
+                    add_notice(waiting, notice)
             if logged != (health.role, health.problem):
                 logged = health.role, health.problem
                 if health.role:

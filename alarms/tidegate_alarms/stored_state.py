@@ -13,6 +13,7 @@ from tidegate_alarms.mutes import MuteTable
 
 SNAPSHOT_KEY: Final = "snapshot"
 """The key of the record that lists the parts of the current snapshot. It is written after them."""
+OUTBOX_PREFIX: Final = "outbox/"
 TIME_ZONE_KEY: Final = "time_zone"
 """The service stores its setting, so that a command needs no access to the file of rules."""
 

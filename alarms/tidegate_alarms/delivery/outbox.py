@@ -14,6 +14,7 @@ from pydantic import BaseModel
 from tidegate.alarms import Alarm
 from tidegate_alarms.delivery.pacing import RETRY_MS, Failure, Limits, Pacing
 from tidegate_alarms.mutes import Mute
+from tidegate_alarms.restore_notice import is_restore_notice, with_open_count
 from tidegate_runtime.desired.scope import Labels
 
 ENDED_MAX: Final = 10_000
@@ -37,6 +38,15 @@ class Entry(BaseModel):
     is_late: bool = False
     is_overdue: bool = False
     """Whether it had ended when the recipient confirmed the raise."""
+    was_tried: bool = False
+    """Whether a message with the raise has gone out. It may have arrived, although it was not confirmed."""
+    is_due_again: bool = False
+    """Whether the notice about a restore has promised to repeat the raise."""
+
+    @property
+    def may_be_sent(self) -> bool:
+        """Whether the recipient may have the raise. Then neither a mute nor its settings keep the clear from it."""
+        return self.was_tried or self.sent_ms is not None
 
     @property
     def id(self) -> str:
@@ -145,7 +155,7 @@ class Outbox:
 
     def is_wanted(self, alarm: Alarm) -> bool:
         """Whether the recipient gets an alarm."""
-        return self._wants(alarm, self._labels.get(alarm.site, {}))
+        return is_restore_notice(alarm) or self._wants(alarm, self._labels.get(alarm.site, {}))
 
     def relabel(self, labels: Mapping[str, Labels]) -> None:
         """Take the labels of all sites."""
@@ -200,6 +210,11 @@ class Outbox:
         else:
             return None
         for entry in chosen:
+            if not entry.may_be_sent:
+                entry.was_tried = True
+                self._changed.add(entry.id)
+            if is_restore_notice(entry.raised):
+                self._count_open(entry, due)
             if self._limits.refresh_ms and entry.labels is None:
                 entry.labels = dict(self._labels.get(entry.raised.site, {}))
                 entry.is_late = entry.raised.late or entry.cleared is not None
@@ -213,7 +228,12 @@ class Outbox:
         for refusal in self._aside.values():
             refusal.others_pass_ms = refusal.others_pass_ms or now_ms
         self._failure, self._aside_delay_ms, is_refresh = "", 0, True
+        if any(is_restore_notice(one.raised) for one in batch.entries) and not self._limits.refresh_ms:
+            for entry in self._entries.values():
+                entry.is_due_again = entry.may_be_sent
+            self._changed |= self._entries.keys()
         for entry in batch.entries:
+            entry.is_due_again = False
             self._attempts[entry.id] = _Attempts(now_ms, refreshed_ms=now_ms)
             if entry.cleared and entry.id not in batch.held:
                 is_refresh = False
@@ -246,13 +266,20 @@ class Outbox:
             self._pacing.start_over(now_ms)
         return None
 
+    def _count_open(self, notice: Entry, due: Iterable[Entry]) -> None:
+        """Add to the notice about a restore how many open alarms the recipient has, or is about to get."""
+        told = {one.id: one for one in self._entries.values() if one.may_be_sent} | {one.id: one for one in due}
+        count = sum(not one.cleared and one is not notice for one in told.values())
+        notice.raised = with_open_count(notice.raised, count)
+        notice.cleared = notice.cleared and with_open_count(notice.cleared, count)
+
     def _filter(self, now_ms: int) -> None:
         """Apply new labels or settings. An alarm that was sent stays, so that its clear follows."""
         if self._is_filtered:
             return
         others, self._unwanted, self._is_filtered = list(self._unwanted.values()), {}, True
         for entry in list(self._entries.values()):
-            if entry.sent_ms is None and not self.is_wanted(entry.raised):
+            if not entry.may_be_sent and not self.is_wanted(entry.raised):
                 self._remove(entry.id)
                 others += [] if entry.cleared else [entry.raised]
         self.take(others, now_ms)
@@ -283,12 +310,13 @@ class Outbox:
             return False
         if entry.sent_ms is not None:
             return not self._limits.takes_clears
-        return _is_muted(mutes, entry.raised.raised_ms, entry.cleared.ended_ms or entry.cleared.written_ms or now_ms)
+        ended_ms = entry.cleared.ended_ms or entry.cleared.written_ms or now_ms
+        return not entry.was_tried and _is_muted(mutes, entry.raised.raised_ms, ended_ms)
 
     def _is_news(self, entry: Entry, mutes: Sequence[Mute], now_ms: int) -> bool:
         if entry.sent_ms is not None:
             return entry.cleared is not None and not self._is_held(entry, now_ms)
-        if entry.cleared or not mutes:
+        if entry.cleared or entry.is_due_again or not mutes:
             return True
         taken_ms = self._attempts[entry.id].taken_ms
         may_be_over = _is_muted(mutes, entry.raised.raised_ms) and not _is_muted(mutes, taken_ms)
@@ -300,7 +328,7 @@ class Outbox:
         if self._limits.refresh_ms:  # also during a mute, because the alert would otherwise look resolved
             return _has_passed(self._limits.refresh_ms, self._attempts[entry.id].refreshed_ms, now_ms)
         is_time = self._limits.remind_ms > 0 and _has_passed(self._limits.remind_ms, entry.sent_ms, now_ms)
-        return is_time and not _is_muted(mutes, now_ms) and self.is_wanted(entry.raised)
+        return entry.is_due_again or (is_time and not _is_muted(mutes, now_ms) and self.is_wanted(entry.raised))
 
     def _is_held(self, entry: Entry, now_ms: int) -> bool:
         if not (self._limits.hold_ms and entry.cleared):

@@ -26,9 +26,10 @@ from tidegate_alarms.delivery.recipients import Recipient
 from tidegate_alarms.delivery.succession import Traits, inherited, predecessors, with_open_unsent
 from tidegate_alarms.journal import Journal
 from tidegate_alarms.notify import Notify
+from tidegate_alarms.recall import lost_entries, lost_records
+from tidegate_alarms.stored_state import OUTBOX_PREFIX
 
 PARTITION: Final = StreamPartition(ALARMS_STREAM, 0)
-_OUTBOX: Final = "outbox/"
 _SENT: Final = "sent/"
 _COPY: Final = "sent-copy/"
 
@@ -62,7 +63,7 @@ class Slot:
     def __init__(self, table: Notify, recipient: Recipient, number: int, place: int) -> None:
         url, service = table.url.get_secret_value(), recipient.service
         self.table = table
-        self.key = _OUTBOX + _slow_digest(f"{url} {recipient.address}" if recipient.address else url)
+        self.key = OUTBOX_PREFIX + _slow_digest(f"{url} {recipient.address}" if recipient.address else url)
         self._released_name = url + recipient.released_suffix
         self.traits = Traits(
             kind=type(service).__name__,
@@ -101,19 +102,26 @@ def records_in(events: Iterable[Event]) -> list[Alarm]:
 
 
 async def hand_over(cluster: Cluster, journal: Journal, slots: Sequence[Slot]) -> list[Saved]:
-    """Store and return what each recipient continues with, and delete the rest. Raises `TidegateError`."""
-    state = {key: value for key, value in journal.state.items() if key.startswith((_OUTBOX, _SENT, _COPY))}
+    """Store and return what each recipient continues with, and delete the rest. Raises `TidegateError`.
+
+    First the outboxes and the journal get back from this machine's copy what a restore has taken from them.
+    """
+    state = {key: value for key, value in journal.state.items() if key.startswith((OUTBOX_PREFIX, _SENT, _COPY))}
     headers, entries = _parse(state)
     before = predecessors({one.key: one.traits for one in slots}, {key: one.traits for key, one in headers.items()})
+    cluster_id, copied, lost = await cluster.read_id(), _parse(journal.copy.values)[1], []
+    for key in {*(one.key for one in slots), *before.values()}:
+        lost += (own := lost_entries(journal.ledger, entries.get(key, ()), copied.get(key, ())))
+        entries[key] = [*entries.get(key, ()), *own]  # of two entries for one alarm, the later one counts
+    await journal.publish(lost_records(journal.ledger, journal.copy.records(cluster_id), lost))
     found: list[Saved] = []
     values: dict[str, bytes | None] = {}
     for slot in slots:
         # A move to another cluster carries the entries, but no position.
-        saved = Saved(journal.loaded_end, with_open_unsent(entries.get(slot.key, ())))
+        saved = Saved(journal.loaded_end, with_open_unsent(entries[slot.key]))
         if old := before.get(slot.key):
-            own = entries.get(old, [])
-            own = own if old == slot.key else inherited(own, headers[old].traits, slot.traits)
-            saved = Saved(headers[old].position, own)
+            own = [] if old == slot.key else inherited(entries[old], headers[old].traits, slot.traits)
+            saved = Saved(headers[old].position, [*own, *entries[slot.key]])
         found.append(saved)
     if released := await _read_released(cluster, journal, state):
         found = _migrated(dict(zip(slots, found, strict=True)), released, before, journal.open.values())
@@ -125,6 +133,7 @@ async def hand_over(cluster: Cluster, journal: Journal, slots: Sequence[Slot]) -
     # A position goes before its copy. After a partial write, it would otherwise count as one of 0.4.0.
     values |= dict.fromkeys(sorted(state.keys() - values.keys(), key=lambda key: (key.startswith(_COPY), key)))
     await journal.store({key: value for key, value in values.items() if state.get(key) != value})
+    await journal.copy.replace(cluster_id, journal.state, journal.open.values())
     return found
 
 
@@ -132,11 +141,11 @@ def _parse(state: Mapping[str, bytes]) -> tuple[dict[str, _Header], dict[str, li
     headers: dict[str, _Header] = {}
     entries: dict[str, list[Entry]] = {}
     for key, value in state.items():
-        if key.startswith(_OUTBOX):
-            digest, _, alarm_id = key.removeprefix(_OUTBOX).partition("/")
+        if key.startswith(OUTBOX_PREFIX):
+            digest, _, alarm_id = key.removeprefix(OUTBOX_PREFIX).partition("/")
             try:
                 if alarm_id:
-                    entries.setdefault(_OUTBOX + digest, []).append(Entry.model_validate_json(value))
+                    entries.setdefault(OUTBOX_PREFIX + digest, []).append(Entry.model_validate_json(value))
                 else:
                     headers[key] = _Header.model_validate_json(value)
             except ValidationError:

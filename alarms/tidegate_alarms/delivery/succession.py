@@ -46,9 +46,16 @@ def inherited(entries: Iterable[Entry], old: Traits, new: Traits) -> list[Entry]
     is_repair = (old.kind, old.address) == (new.kind, new.address) and any(one.unsent for one in entries)
     if is_repair or new.is_same_person(old):
         return entries
-    return with_open_unsent(entries)
+    is_same_place = (old.kind, old.address, old.host, old.path) == (new.kind, new.address, new.host, new.path)
+    return with_open_unsent(entries, may_have_them=is_same_place)
 
 
-def with_open_unsent(entries: Iterable[Entry]) -> list[Entry]:
-    """Return the entries with which a recipient gets the open alarms once more."""
-    return [one if one.cleared else one.model_copy(update={"sent_ms": None}) for one in entries]
+def with_open_unsent(entries: Iterable[Entry], *, may_have_them: bool = True) -> list[Entry]:
+    """Return the entries with which a recipient gets the open alarms once more.
+
+    If it may have them already, it gets their clears even if its settings no longer ask for them.
+    """
+    return [
+        one if one.cleared else one.model_copy(update={"sent_ms": None, "was_tried": may_have_them and one.may_be_sent})
+        for one in entries
+    ]
