@@ -11,7 +11,7 @@ from tidegate_alarms.plan import Plan
 from tidegate_alarms.rules import GuardRule, Rule, is_like
 from tidegate_values.payloads import Value
 from tidegate_values.sensors import Sensor
-from tidegate_values.sensors.sender import prefixes_in
+from tidegate_values.sensors.sender import Prefixes
 from tidegate_wire.mqtt.topics import TopicTree
 
 _CACHED_MAX: Final = 100_000
@@ -21,7 +21,7 @@ class RuleSet(dict[str, Plan]):
     """The rules and guards of some topics, and the plan for each name that their payloads have had."""
 
     __slots__ = (
-        *("_exact", "_plans", "_status_after_ms", "_wide", "expecting", "per_client", "prefixes", "required"),
+        *("_by_start", "_lengths", "_plans", "_status_after_ms", "expecting", "per_client", "prefixes", "required"),
         *("rules", "series_min", "unwatched", "watches_messages"),
     )
 
@@ -29,14 +29,13 @@ class RuleSet(dict[str, Plan]):
         self.rules, self._status_after_ms = rules, status_after_ms
         self.per_client = max((rule.per_client for rule in rules if rule.per_client is not None), default=None)
         self.watches_messages = any(rule.has_field("") for rule in rules)
-        self.prefixes = prefixes_in(pattern for rule in rules for pattern in rule.field_patterns)
-        self._exact: defaultdict[str, list[int]] = defaultdict(list)
-        self._wide: defaultdict[str, list[tuple[str, int]]] = defaultdict(list)
-        """The rules' numbers by their fields. Patterns with `*` are under each prefix that they have."""
-        for number, pattern in ((at, one) for at, rule in enumerate(rules) for one in rule.field_patterns):
-            self._exact[pattern].append(number)
-            for prefix in ("", *prefixes_in([pattern])) if "*" in pattern else ():
-                self._wide[prefix].append((pattern.removeprefix(prefix), number))
+        self.prefixes = Prefixes(pattern for rule in rules for pattern in rule.field_patterns)
+        self._by_start: defaultdict[str, list[tuple[str, int]]] = defaultdict(list)
+        """Each field's pattern with its rule's number, by what stands before its first `*`."""
+        for number, rule in enumerate(rules):
+            for pattern in rule.field_patterns:
+                self._by_start[pattern.partition("*")[0]].append((pattern, number))
+        self._lengths = set(map(len, self._by_start))
         self._plans: dict[tuple[str, frozenset[str]], Plan] = {}
         """Those of the sensors that some rules choose, by the field's name and the sensor's prefixes."""
         self.unwatched: set[str] = set()
@@ -78,8 +77,14 @@ class RuleSet(dict[str, Plan]):
         return self._plans[name, own]
 
     def _plan_of(self, name: str, prefixes: Sequence[str]) -> Plan:
-        numbers = {number for prefix in prefixes for number in self._exact.get(prefix + name, ())}
-        numbers |= {number for one in prefixes for pattern, number in self._wide.get(one, ()) if is_like(name, pattern)}
+        """A pattern must spell out a sensor's prefix, so no `*` stands for one."""
+        paths = [(prefix + name, length) for prefix in prefixes for length in self._lengths if length >= len(prefix)]
+        numbers = {
+            number
+            for path, length in paths
+            for pattern, number in self._by_start.get(path[:length], ())
+            if is_like(path, pattern)
+        }
         rules = tuple(self.rules[number] for number in sorted(numbers))
         return Plan.of(rules, self._status_after_ms, watches_messages=self.watches_messages)
 
@@ -109,7 +114,11 @@ class RuleIndex:
         self.sets: dict[int, RuleSet] = {}
         """Those that some topic has had."""
         self._included, self._excluded = _Filters(), _Filters()
+        self._by_site: defaultdict[str, list[int]] = defaultdict(list)
+        """The rules' numbers by the sites that they name. Those with a pattern are under `*`."""
         for index, rule in enumerate(rules):
+            for site in rule.sites:
+                self._by_site[site if set(site).isdisjoint("*?[") else "*"].append(index)
             for topic_filter in rule.topics:
                 self._included.add(topic_filter, index)
             for topic_filter in rule.exclude:
@@ -117,7 +126,8 @@ class RuleIndex:
 
     def of_site(self, name: str, labels: Labels) -> int:
         """Return the rules that apply at a site."""
-        return sum(1 << index for index, rule in enumerate(self.rules) if rule.has_site(name, labels))
+        numbers = {*self._by_site.get(name, ()), *self._by_site.get("*", ())}
+        return sum(1 << index for index in numbers if self.rules[index].has_site(name, labels))
 
     def of_topic(self, site_rules: int, topic: str) -> RuleSet:
         """Return those of a site's rules that apply to a topic, which may be none."""

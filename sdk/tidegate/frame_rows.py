@@ -16,7 +16,7 @@ from tidegate_values.mapping_fields import ALWAYS_MS, Meaning
 from tidegate_values.payloads import PayloadValues, Value, read_values
 from tidegate_values.payloads.flat import FlatValues
 from tidegate_values.sensors import Sensor, Sensors
-from tidegate_values.sensors.sender import Sender, node_topic, prefixes_in
+from tidegate_values.sensors.sender import Prefixes, Sender, node_topic
 from tidegate_values.sensors.tracker import position_of
 from tidegate_wire.mqtt.errors import MalformedPacketError
 from tidegate_wire.mqtt.topics import check_topic_filter, filter_matches
@@ -70,7 +70,7 @@ class _Rows:
     def __init__(self, selection: Selection) -> None:
         self._period_ms = selection.period_ms
         self._wanted = frozenset(selection.fields)
-        self._prefixes = prefixes_in(self._wanted)
+        self._prefixes = Prefixes(self._wanted)
         self._chosen = lru_cache(maxsize=10_000)(partial(Sensor.chosen_by, prefixes=self._prefixes))
         self._sensors = Sensors()
         self._problems: Counter[str] = Counter()

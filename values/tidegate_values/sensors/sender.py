@@ -1,9 +1,8 @@
 """Computes a value's sensor from its event and the mappings. Nothing here depends on any other event."""
 
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Sequence
-from collections.abc import Set as AbstractSet
 from itertools import groupby
 from typing import Final, NamedTuple
 
@@ -92,6 +91,22 @@ class Sender(NamedTuple):
         return self.source_id in stored.split(",") if self.is_address else stored == self.source
 
 
+class Prefixes(set[str]):
+    """Each beginning of some names that may choose a sensor, as in `SOURCE/FIELD`. No sensor has to try them all."""
+
+    def __init__(self, fields: Iterable[str]) -> None:
+        super().__init__(one[: at + 1] for one in fields for at, letter in enumerate(one) if letter == "/")
+        self.clients: defaultdict[str, set[str]] = defaultdict(set)
+        """Their first levels, by the device that each counts as. SQL shows an earlier one of a library's random ids."""
+        self.by_part: defaultdict[str, set[str]] = defaultdict(set)
+        """The prefixes by each text in them that may be an address."""
+        for prefix in self:
+            client = prefix.partition("/")[0]
+            self.clients[device_of(client)].add(client)
+            for part in re.split("[,/]", prefix):
+                self.by_part[part].add(prefix)
+
+
 class Sensor(NamedTuple):
     """The sensor that a value belongs to. Two values are from the same one if their `key` is equal."""
 
@@ -141,15 +156,14 @@ class Sensor(NamedTuple):
         """What stands before its fields in a frame: `SOURCE/`, unless that repeats its device or its topic's end."""
         return "" if self.source in ("", self.device, self.sender.topic.rpartition("/")[2]) else f"{self.source}/"
 
-    def chosen_by(self, prefixes: AbstractSet[str]) -> set[str]:
+    def chosen_by(self, prefixes: Prefixes) -> set[str]:
         """Return those of the prefixes that choose this sensor: `SOURCE/`, `DEVICE/` or `DEVICE/SOURCE/`."""
         sender = self.sender
         sources = {"", sender.source_id, sender.source or WITHOUT_SOURCE}
         if sender.is_address:  # the name and the model beside it come and go
-            given = (one[:-1].removeprefix(f"{sender.device}/") for one in prefixes)
+            given = (one[:-1].removeprefix(f"{sender.device}/") for one in prefixes.by_part.get(sender.source_id, ()))
             sources.update(one for one in given if sender.source_id in one.split(","))
-        written = (one.partition("/")[0] for one in prefixes)  # SQL shows an earlier one of a library's random ids
-        devices = {"", sender.device, self.device, *(one for one in written if device_of(one) == self.parts[0])}
+        devices = {"", sender.device, self.device, *prefixes.clients.get(self.parts[0], ())}
         names = (path_of(device, source) for device in devices for source in sources)
         return {f"{one}/" for one in (*names, *self.aliases) if one and f"{one}/" in prefixes}
 
@@ -165,11 +179,6 @@ def runs_of(event: Event, values: Sequence[Value]) -> list[tuple[str | None, int
     site = event.edge
     runs = groupby(values, lambda value: (value.device, mapping.names_start_ms(site, value.time_ms)))
     return [(*key, list(run)) for key, run in runs] or [(None, mapping.names_start_ms(site, LATEST_MS), ())]
-
-
-def prefixes_in(fields: Iterable[str]) -> set[str]:
-    """Return each beginning of these names that may choose a sensor, as in `SOURCE/FIELD`."""
-    return {one[: at + 1] for one in fields for at, letter in enumerate(one) if letter == "/"}
 
 
 def path_of(*names: str) -> str:
