@@ -29,6 +29,7 @@ from tidegate_alarms.plan import TEXT_CHARS_MAX
 from tidegate_alarms.problems import STALLED, Problem
 from tidegate_alarms.reconciliation import awaited_progress, closures, reopenings
 from tidegate_alarms.settings import AlarmSettings
+from tidegate_alarms.severities import rated
 from tidegate_alarms.snapshot import Snapshot, decode_snapshot
 from tidegate_alarms.stored_state import SNAPSHOT_KEY, whole_in
 from tidegate_alarms.table_requests import answer
@@ -247,7 +248,7 @@ class Evaluation:
 
     async def _publish(self) -> None:
         changes, self.engine.changes, now_ms = self.engine.changes, [], wall_ms()
-        await self._journal.publish(self._sites.record_of(one, now_ms) for one in changes)
+        await self._journal.publish(rated(self._sites.record_of(one, now_ms), self.engine.by_name) for one in changes)
 
     async def _save(self, consumer: Consumer) -> None:
         """All changes must be in the journal, because the events before a snapshot are not read again."""

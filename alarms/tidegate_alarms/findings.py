@@ -6,7 +6,7 @@ from collections.abc import Callable, Container, Iterable, Sequence
 from typing import Final
 
 from tidegate import StreamPartition
-from tidegate.alarms import Alarm
+from tidegate.alarms import ALARMS_GROUP, Alarm, Severity
 from tidegate.kafka_admin.jumps import read_jumps
 from tidegate_admin.cluster.stream_catalog import read_returned
 from tidegate_admin.install.containers.failure import setup_alerts
@@ -23,6 +23,7 @@ from tidegate_alarms.journal import Journal
 from tidegate_alarms.outcomes import Table
 from tidegate_alarms.problems import STALLED, Problem, Problems, unwatched
 from tidegate_alarms.restore_notice import RestoreNotice
+from tidegate_alarms.severities import rated
 from tidegate_runtime import causes
 from tidegate_runtime.enrolment import ClosedCode
 from tidegate_wire.uplink.event import EDGES_STREAM
@@ -56,7 +57,8 @@ async def watch_status(
         is_hidden = _hidden_in(snapshot, alerts, evaluation.unreported - known)
         changes = problems.update(found, journal.open.values(), wall_ms(), is_hidden)
         table = evaluation.table()  # once, because it lists all offline sites, and each may have an alarm
-        await journal.publish(with_unwatched(_with_known_end(alarm, known), table) for alarm in changes + notice)
+        records = (with_unwatched(_with_known_end(alarm, known), table) for alarm in changes + notice)
+        await journal.publish(rated(alarm, table.engine.by_name) for alarm in records)
         summaries = {one.key: one.details() for one in found if one.sites}
         await journal.refresh(
             {key: summaries[one.field] for key, one in journal.open.items() if one.field in summaries and one.sites}
@@ -128,7 +130,15 @@ def _problem(
         has_lasted=has_lasted,
         is_urgent=is_urgent,
         allowed_ms=offline_ms(site) if site and kind == causes.OFFLINE.kind else None,
+        severity=_severity(alert),
     )
+
+
+def _severity(alert: Alert) -> Severity:
+    """A problem is only a warning if events are safe, and it can't keep an alarm from being raised or sent."""
+    is_safe = alert.cause is not None and alert.cause.severity is not causes.Severity.CRITICAL
+    may_hide = alert.cause in _EXPLAIN_A_STALL or alert.subject == f"group:{ALARMS_GROUP}"
+    return "warning" if is_safe and not may_hide else "critical"
 
 
 def _with_known_end(alarm: Alarm, sites: Container[str]) -> Alarm:

@@ -2,14 +2,14 @@
 
 import asyncio
 import time
-from collections.abc import Coroutine, Sequence
+from collections.abc import Coroutine, Mapping, Sequence
 from datetime import UTC, tzinfo
 from pathlib import Path
 from typing import Final
 
 import structlog
 
-from tidegate.alarms import STATUS_RULE, Alarm
+from tidegate.alarms import STATUS_RULE, Alarm, Severity
 from tidegate.errors import UnreachableError
 from tidegate_admin.fleet.desired.label_reader import LabelReader
 from tidegate_alarms.cluster import Cluster, wall_ms
@@ -22,7 +22,9 @@ from tidegate_alarms.delivery.routing import Route
 from tidegate_alarms.destination import Destination
 from tidegate_alarms.journal import Journal
 from tidegate_alarms.notify import Notify
+from tidegate_alarms.rules import Rule
 from tidegate_alarms.setting_types import duration_ms
+from tidegate_alarms.severities import from_rules
 from tidegate_runtime.daemon_threads import on_daemon_thread
 
 _TICK_S: Final = 1.0
@@ -68,10 +70,14 @@ def is_somebody_told(notifiers: Sequence[Notifier]) -> bool:
 
 
 async def resumed(
-    notifiers: Sequence[Notifier], cluster: Cluster, journal: Journal
+    notifiers: Sequence[Notifier], cluster: Cluster, journal: Journal, rules: Mapping[str, Rule] = {}
 ) -> list[Coroutine[None, None, None]]:
-    """Return each notifier's work, for the caller to start. Call it after `journal.load`, before any publish."""
+    """Return each notifier's work, for the caller to start. Call it after `journal.load`, before any publish.
+
+    The open alarms first get the severities and messages of today's `rules`, so that all notifiers route them alike.
+    """
     outboxes = await hand_over(cluster, journal, [one.slot for one in notifiers])
+    await journal.refresh({key: from_rules(one, rules) for key, one in journal.open.items()})
     return [
         one.run(cluster, journal, saved, dict(journal.open)) for one, saved in zip(notifiers, outboxes, strict=True)
     ]
@@ -97,6 +103,11 @@ class Notifier:
         """Why messages don't get out, or the empty text."""
         failure = self._outbox.failure if self._outbox else ""
         return self._destination.problem or failure or self._direct.failure or self._hanging
+
+    @property
+    def severities(self) -> list[Severity]:
+        """Those that this recipient asks for, the lowest first."""
+        return self._route.table.severities
 
     @property
     def unsent(self) -> list[Alarm]:
@@ -156,11 +167,12 @@ class Notifier:
             state="raised",
             rule=STATUS_RULE,
             field="test",
+            severity=self.severities[-1],
             text=text,
             began_ms=now_ms - _TEST_AGE_MS if stays_open else now_ms,
             raised_ms=now_ms,
         )
-        entry = Entry(raised=test)
+        entry = Entry(raised=test, labels={"severity": test.severity})
         failure = self._destination.send(Batch([entry], self._limits.bytes_max))
         if stays_open and not failure:
             try:
@@ -179,7 +191,7 @@ class Notifier:
             async for events in consumer.batches(_RECORDS_AT_ONCE):
                 outbox.take(records := records_in(events), wall_ms())
                 for record in records:
-                    open_alarms[record.id] = record
+                    open_alarms.setdefault(record.id, record)  # the known one has the edits of its rule
                     if record.state == "cleared":
                         del open_alarms[record.id]
                 position = consumer.checkpoints[PARTITION]

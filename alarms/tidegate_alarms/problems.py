@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
-from tidegate.alarms import STATUS_RULE, Alarm
+from tidegate.alarms import STATUS_RULE, Alarm, Severity
 from tidegate_alarms.episodes import alarm_id
 
 INTERVAL_S_MAX: Final = 30.0
@@ -42,6 +42,8 @@ class Problem(NamedTuple):
     sensors: tuple[str, ...] = ()
     sensor_count: int = 0
     """For a summary of the table of outcomes: the sites that it names, its first sensors, and how many it has."""
+    severity: Severity = "critical"
+    """It counts only if the problem hides no rules."""
 
     def details(self) -> dict[str, Any]:
         """Return those fields of its alarm that may change while it lasts."""
@@ -122,6 +124,7 @@ def _raise(problem: Problem, seen_ms: int, now_ms: int) -> Alarm:
         rule=STATUS_RULE,
         site=problem.site,
         field=problem.key,
+        severity=problem.severity,
         began_ms=min(problem.since_ms or now_ms, seen_ms),
         raised_ms=now_ms,
         **problem.details(),

@@ -163,7 +163,7 @@ class Service:
         _log.info("alarms_active", rules=len(self._settings.alarm), destinations=len(self._notifiers))
         await journal.load()
         tasks.create_task(journal.follow(self._settings.time_zone))
-        for work in await resumed(self._notifiers, cluster, journal):
+        for work in await resumed(self._notifiers, cluster, journal, {one.name: one for one in self._settings.alarm}):
             tasks.create_task(work)
         evaluation = Evaluation(cluster, self._settings, journal)
         self._active = journal, evaluation

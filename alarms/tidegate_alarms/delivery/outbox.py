@@ -34,7 +34,7 @@ class Entry(BaseModel):
     sent_ms: int | None = None
     """When the recipient confirmed the raise, or the last reminder."""
     labels: dict[str, str] | None = None
-    """The site's labels at the first attempt. They and `is_late` identify an alert, so they never change."""
+    """The site's labels and the severity at the first attempt. With `is_late` they identify an alert, so they stay."""
     is_late: bool = False
     is_overdue: bool = False
     """Whether it had ended when the recipient confirmed the raise."""
@@ -181,10 +181,18 @@ class Outbox:
                 self._unwanted[record.id] = record
 
     def reconcile(self, open_alarms: Mapping[str, Alarm], now_ms: int) -> None:
-        """Take the alarms that are open after the records so far, by id, and close any other."""
+        """Take the alarms that are open after the records so far, by id, and close any other.
+
+        Their rules may have been edited. A new severity can bring an alarm in, and one that is here already stays.
+        """
         closed = {"state": "cleared", "reason": "its records have expired or were lost", "written_ms": now_ms}
         lost = [one.raised for key, one in self._entries.items() if not one.cleared and key not in open_alarms]
         self.take([*(one.model_copy(update=closed) for one in lost), *open_alarms.values()], now_ms)
+        for key, entry in self._entries.items():
+            now, old = open_alarms.get(key, entry.raised), entry.raised
+            if (now.severity, now.message) != (old.severity, old.message):
+                entry.raised = old.model_copy(update={"severity": now.severity, "message": now.message})
+                self._changed.add(key)
 
     def changes(self) -> dict[str, bytes | None]:
         """Return the entries that have changed since the last call, by id. None deletes one."""
@@ -216,7 +224,9 @@ class Outbox:
             if is_restore_notice(entry.raised):
                 self._count_open(entry, due)
             if self._limits.refresh_ms and entry.labels is None:
-                entry.labels = dict(self._labels.get(entry.raised.site, {}))
+                labels = self._labels.get(entry.raised.site, {})
+                entry.labels = {"site_severity" if name == "severity" else name: one for name, one in labels.items()}
+                entry.labels["severity"] = entry.raised.severity
                 entry.is_late = entry.raised.late or entry.cleared is not None
                 self._changed.add(entry.id)
         return Batch(chosen, self._pacing.bytes_max, {one.id for one in chosen if self._is_held(one, now_ms)})

@@ -29,7 +29,7 @@ lazy from tidegate_alarms.journal import list_alarms
 lazy from tidegate_alarms.notices import about_destinations, about_outages, about_rules
 lazy from tidegate_alarms.notifier import notifiers_of
 lazy from tidegate_alarms.settings import AlarmSettings
-lazy from tidegate_alarms.severities import rated
+lazy from tidegate_alarms.severities import LEVELS, rated
 lazy from tidegate_alarms.wording import describe, local_time, printable
 lazy from tidegate_cli.commands.component_command import keyword, make_function
 
@@ -51,8 +51,9 @@ Examples:
   # Needs destinations in alarms.toml:
   tidegate alarms test --config alarms.toml
 
-Send a test message to each destination. If all confirm it, call heartbeat_url once. The exit code is 3 if a destination
-or the heartbeat fails. Without --config, the command tests the installed service's destinations.
+Send a test message to each destination, with the highest severity that it asks for. If all confirm it, call
+heartbeat_url once. The exit code is 3 if a destination or the heartbeat fails. Without --config, the command tests the
+installed service's destinations.
 """
 
 LIST_HELP: Final = """\b
@@ -140,7 +141,9 @@ def _test(call: ComponentCall) -> None:
     for notifier in notifiers:
         try:
             notifier.send_test()
-            typer.echo(f"{notifier.name}: sent")
+            is_limited = len(notifier.severities) < len(LEVELS)
+            selection = f"; it asks only for {' and '.join(notifier.severities)} alarms" if is_limited else ""
+            typer.echo(f"{notifier.name}: sent{selection}")
         except UnreachableError as error:
             failures.append(f"{notifier.name}: {error}")
     if failures:
