@@ -49,7 +49,7 @@ def test_a_rule_without_a_unit_reports_two_units_until_it_has_one():
     assert not rig.notices()
     tasmota(rig, 0, -1.5, "F")
     (text,) = rig.notices().values()
-    assert "tele/west/SENSOR at shop: its unit is 'F'" in text
+    assert "west (tele/west/SENSOR) at shop: its unit is 'F'" in text
     assert rig.rows()["frost", "tele/west/SENSOR"].startswith("not judged")
     rig.restart(FROST)
     assert not rig.notices()
@@ -143,7 +143,7 @@ def test_one_rule_covers_five_kinds_of_device():
     assert [(one.topic, one.value) for one in rig.records()] == [(topic, -1.5) for topic in payloads]
     assert not rig.notices()
     rig.send(1, {"temp": -1.5}, topic="zigbee2mqtt/south")
-    assert "zigbee2mqtt/south at shop: it has never sent a value for *Temperature or temperature" in str(rig.notices())
+    assert "(zigbee2mqtt/south) at shop: it has never sent a value for *Temperature or" in str(rig.notices())
 
 
 def test_a_guard_repeats_the_levels_of_the_filter_that_has_matched():
