@@ -16,6 +16,7 @@ These modules do no I/O:
     clocks.py uptime.py     the true time of a value, and when an edge could not hear its sensors
     reconciliation.py       makes the open alarms in ledger.py those of the engine
     outcomes.py             the table with a row for each rule and sensor, and notices.py its summaries by rule
+    incomplete.py           what a rule about words lacks, from the words that words_seen.py counts
     problems.py             when such a notice, or a problem of the gateway, becomes an alarm
     severities.py           gives an alarm the severity and the message of its rules
     health.py               whether this instance or another one applies the rules
@@ -32,5 +33,6 @@ These modules talk to the cluster or to a destination:
     notifier.py             sends the journal to one recipient, with the parts in delivery/
     heartbeat.py            calls an outside monitor while all is well
     table_requests.py       gets the table of outcomes to a command
+    rule_check.py           refuses to install a new rule that is incomplete
     control.py              stores the mutes and retirements of the commands
 """

@@ -12,7 +12,7 @@ from functools import partial
 from math import inf
 from typing import Final
 
-from tidegate_alarms.episodes import Change, Episode, Step, follow
+from tidegate_alarms.episodes import Change, Episode, Step, follow, reach
 from tidegate_alarms.memory import key_of
 from tidegate_alarms.rules import Rule
 from tidegate_alarms.series import Series
@@ -125,7 +125,8 @@ def _merged(own: Sequence[Step], guard: Sequence[Step], from_ms: int) -> Iterato
             verdicts, is_edit = (last[1:3], last.is_edit) if applies.raises else (applies[1:3], applies.is_edit)
             if applies.raises is None and last.raises is False:  # it clears no alarm, but `for` starts again
                 verdicts = False, None
-            yield Step(time_ms, *verdicts, last.reading, last.number, is_edit, is_off=applies.raises is False)
+            is_off, is_lapse = applies.raises is False, applies.is_lapse or last.is_lapse
+            yield Step(time_ms, *verdicts, last.reading, last.number, is_edit, is_off, is_lapse)
 
 
 def _walk(
@@ -136,14 +137,12 @@ def _walk(
         follow(episodes, rule, step, partial(series.alarm_id, rule.name, step.time_ms))
         if (episode := episodes.get(rule.name)) is None or (due_ms := episode.due_ms) is None:
             continue
-        if rule.unchanged_for and episode.raised_ms is None:
-            due_ms = max(due_ms, uptime.silent_at_ms(episode.began_ms, rule.lasts_ms))
+        if rule.unchanged_for and (episode.raised_ms is None or episode.returned_ms):
+            due_ms = max(due_ms, uptime.silent_at_ms(episode.returned_ms or episode.began_ms, rule.lasts_ms))
         known_ms, end_ms = due_ms, until_ms
         if at < len(steps):
             end_ms = steps[at].time_ms
         elif step.time_ms <= series.time_ms < due_ms:  # the device's next value would be as late as its last one
             known_ms += series.lag_ms
         if known_ms <= end_ms:
-            if is_clear := episode.reach(due_ms):
-                del episodes[rule.name]
-            yield episode, is_clear, step, known_ms
+            yield from ((*change, step, known_ms) for change in reach(episodes, rule.name, due_ms))

@@ -1,13 +1,16 @@
 """Defines an episode: a period in which something is wrong with a sensor. It does no I/O."""
 
 import hashlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from tidegate.alarms import Alarm
 from tidegate_alarms.rules import Rule
 from tidegate_alarms.states import Raw
+
+REPLACED: Final = "the alarm was raised again, and the new one replaces this one"
+"""The reason in the closing of an alarm whose condition has returned after a lapse."""
 
 
 class Change(NamedTuple):
@@ -35,11 +38,17 @@ class Step(NamedTuple):
     """Whether an edit of the rule has changed the verdict, and no new value."""
     is_off: bool = False
     """Whether the verdict is that of a guard that does not hold."""
+    is_lapse: bool = False
+    """Whether the value, or that of the guard, is an unknown state that may be normal, as states.py explains."""
 
 
 @dataclass(slots=True)
 class Episode:
-    """It becomes an alarm once it has lasted."""
+    """It becomes an alarm once it has lasted.
+
+    A lapse is no evidence, so a raised episode stays open. But what follows the lapse may be a new incident, of which
+    somebody must be told. So once the condition has returned and has lasted again, a new episode replaces this one.
+    """
 
     id: str
     began_ms: int
@@ -49,6 +58,9 @@ class Episode:
     ended_ms: int | None = None
     peak: float | None = None
     is_silence: bool = False
+    has_lapsed: bool = False
+    returned_ms: int | None = None
+    """When the condition has returned after a lapse. `due_ms` is then the time at which this episode is replaced."""
 
     def reach(self, due_ms: int) -> bool:
         """Take that its due time has passed, and return whether that clears it."""
@@ -59,10 +71,12 @@ class Episode:
 
     def shift(self, shift_ms: int, after_ms: int) -> None:
         """Move its beginning or its end, if that has not been reported, and a wrong clock has put it after a time."""
-        if self.due_ms is None or (self.ended_ms or self.began_ms) <= after_ms:
+        if self.due_ms is None or (self.ended_ms or self.returned_ms or self.began_ms) <= after_ms:
             return
         self.due_ms += shift_ms
-        if self.ended_ms is None:
+        if self.returned_ms is not None:
+            self.returned_ms += shift_ms
+        elif self.ended_ms is None:
             self.began_ms += shift_ms
         else:
             self.ended_ms += shift_ms
@@ -91,6 +105,13 @@ class Episode:
         return self
 
 
+def instant(rule: Rule, time_ms: int, raw: Raw, number: float | None, *, was_idle: bool) -> Step | None:
+    """Return the step without a duration that precedes a new state: an event such as a press, or a lapse as null."""
+    if rule.momentary:
+        return Step(time_ms, raises=True, holds=True, reading=raw) if rule.states.verdict(raw, number) else None
+    return Step(time_ms, None, None, is_lapse=True) if was_idle else None
+
+
 def follow(episodes: dict[str, Episode], rule: Rule, step: Step, new_id: Callable[[], str]) -> None:
     """Begin, continue or end a rule's episode. The caller raises or clears it when its due time has passed."""
     episode, time_ms = episodes.get(rule.name), step.time_ms
@@ -99,19 +120,44 @@ def follow(episodes: dict[str, Episode], rule: Rule, step: Step, new_id: Callabl
     if verdict:
         if episode is None:
             episode = episodes[rule.name] = Episode(new_id(), time_ms)
-        if is_raised:
-            episode.due_ms = episode.ended_ms = None
+        if episode.has_lapsed and step.raises:
+            episode.ended_ms, episode.returned_ms = None, episode.returned_ms or time_ms
+            episode.due_ms = max(time_ms, episode.returned_ms + rule.lasts_ms)
+        elif is_raised:
+            episode.due_ms = episode.ended_ms = episode.returned_ms = None
         elif episode.due_ms is None:
             episode.due_ms = max(time_ms, episode.began_ms + rule.lasts_ms)
         if rule.state is None and step.number is not None:
             episode.peak = step.number if episode.peak is None else max(episode.peak, step.number, key=rule.excess)
-    elif episode is None:
-        return
-    elif verdict is None:
-        # Nobody knows whether the value has stayed normal. An alarming value holds, but a guard must be known.
-        if is_raised or rule.is_deferred:
-            episode.due_ms = episode.ended_ms = None
-    elif not is_raised:
+    elif episode is not None:
+        _interrupt(episodes, rule, step, is_normal=verdict is False)
+
+
+def _interrupt(episodes: dict[str, Episode], rule: Rule, step: Step, *, is_normal: bool) -> None:
+    """Take a step that does not continue a rule's episode."""
+    episode = episodes[rule.name]
+    is_raised = episode.raised_ms is not None
+    if is_normal or step.is_lapse or step.raises is False:
+        episode.returned_ms = None
+    if not is_raised and (is_normal or step.is_lapse):
         del episodes[rule.name]
+    elif not is_normal:
+        episode.has_lapsed |= step.is_lapse
+        # Nobody knows whether the value has stayed normal. An alarming value holds, but a guard must be known.
+        if (is_raised and episode.returned_ms is None) or rule.is_deferred:
+            episode.due_ms = episode.ended_ms = None
     elif episode.ended_ms is None:
-        episode.ended_ms, episode.due_ms = time_ms, time_ms + rule.clear_after_ms
+        episode.ended_ms, episode.due_ms = step.time_ms, step.time_ms + rule.clear_after_ms
+
+
+def reach(episodes: dict[str, Episode], name: str, due_ms: int) -> Iterator[tuple[Episode, bool]]:
+    """Take that the due time of a rule's episode has passed. Yield each episode that changes, and whether it closes."""
+    episode = episodes[name]
+    if episode.returned_ms is not None:
+        new_id = alarm_id(episode.id, episode.returned_ms)
+        episodes[name] = Episode(new_id, episode.returned_ms, raised_ms=due_ms)
+        yield from ((episodes[name], False), (episode, True))  # in this order, so that one alarm is always open
+        return
+    if is_clear := episode.reach(due_ms):
+        del episodes[name]
+    yield episode, is_clear

@@ -46,6 +46,8 @@ class Gap:
     """The number of those messages."""
     has_cancelled_clear: bool = False
     """Whether the last usable value was normal, but had not lasted for `clear_after`."""
+    is_idle: bool = False
+    """Whether the field has been null where that may be its normal state, as in a button's `action`."""
 
     @property
     def has_failed(self) -> bool:

@@ -115,6 +115,7 @@ async def replay(
     since: datetime | None = None,
     before: Mapping[StreamPartition, int] | None = None,
     retirements: Iterable[Retirement] = (),
+    words: WordsSeen | None = None,
 ) -> Replay:
     """Read the events since a time, or else the most recent ones. With `before`, leave out those from these offsets on.
 
@@ -123,7 +124,7 @@ async def replay(
     """
     engine, sites = new_engine(cluster, settings)
     engine.retire(retirements)
-    engine.words = WordsSeen() if since else None
+    engine.words = WordsSeen() if since else words
     await sites.read_labels()
     starts = {} if since else await _recent_offsets(cluster, streams, before or {})
     count, feed = 0, ReportFeed(sites)

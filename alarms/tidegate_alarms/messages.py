@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 from tidegate.alarms import STATUS_RULE, Alarm
 from tidegate_admin.units import number_of
+from tidegate_alarms.episodes import REPLACED
 from tidegate_alarms.severities import LEVELS
 from tidegate_alarms.storms import kind_of, summaries
 from tidegate_alarms.wording import Wording, one_line, printable
@@ -53,6 +54,9 @@ def compose(records: Sequence[Alarm], bytes_max: int, *, zone: tzinfo = UTC, rem
         )
         for alarm in {alarm.id: alarm for alarm in records}.values()
     ]
+    # The alarm that replaces another is the news. A closing that comes without it must not look like good news.
+    has_raise = bool(raised) or any(alarm.reason == REPLACED for alarm in records)
+    alarms = [one for one in alarms if one.is_new or one.alarm.reason != REPLACED or not raised]
     groups, bytes_max = _grouped(alarms), min(bytes_max, BODY_BYTES_MAX)
     if advice := _advice(groups):
         shortest = sum(_size(_inert(group[0].subject())) + _COUNT_BYTES for group in groups[:_PARAGRAPHS_MAX])
@@ -66,7 +70,7 @@ def compose(records: Sequence[Alarm], bytes_max: int, *, zone: tzinfo = UTC, rem
     if hint := next(filter(None, hints), ""):
         with_hint = f"{body}\nFor the operator: {_inert(hint)}"
         body = with_hint if _size(with_hint) <= bytes_max else body
-    return Message(_truncated(_inert(_title(groups[0], alarms)), _TITLE_BYTES_MAX), body, bool(raised))
+    return Message(_truncated(_inert(_title(groups[0], alarms)), _TITLE_BYTES_MAX), body, has_raise)
 
 
 def _advice(groups: Sequence[Sequence[Wording]]) -> str:

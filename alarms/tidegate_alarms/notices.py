@@ -2,11 +2,12 @@
 
 A sensor that does not fit its rule is reported once. Its series remembers the notice that has named it, and that notice
 stays open while it has any sensor. A sensor that stops fitting later gets a further notice, so none hides another.
+An incomplete rule has one notice instead, because its sensors stop fitting whenever they are normal.
 """
 
 import fnmatch
 import heapq
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection, Container, Iterator, Sequence
 from functools import reduce
 from itertools import count
@@ -15,13 +16,18 @@ from typing import Final
 
 from tidegate.alarms import STATUS_RULE, Alarm
 from tidegate_admin.units import number_of
+from tidegate_alarms import incomplete
 from tidegate_alarms.outcomes import Mismatch, Row, Table
 from tidegate_alarms.plan import quoted
 from tidegate_alarms.problems import Problem
 from tidegate_alarms.rules import Rule
+from tidegate_alarms.states import Raw
 from tidegate_alarms.wording import Wording, listing, shortened, with_topic
+from tidegate_values.payloads.scalars import number_of as read_number
 lazy from tidegate_alarms.settings import Offline
 
+INCOMPLETE: Final = "is incomplete"
+"""The end of the key of a notice about an incomplete rule."""
 _EXAMPLES_MAX: Final = 8
 _NAMES_MAX: Final = 3
 _SENSORS_MAX: Final = 20
@@ -31,15 +37,20 @@ _ROUTING_HINT: Final = "Check rules, severity, sites and labels in the [[notify]
 
 
 def about_rules(table: Table, open_keys: Container[str] = ()) -> Iterator[Problem]:
-    """Yield the rules that match nothing, or that can't judge some sensors. `open_keys` has the open notices."""
+    """Yield the rules that match nothing, are incomplete, or can't judge a sensor. `open_keys` has the open notices."""
     used = table.rules_in_use()
     for rule in table.engine.rules:
         if rule.name not in used:
             text = f"The rule {rule.name!r} matches nothing: {_why_unused(table, rule)}."
             yield Problem(f"rule:{rule.name} matches nothing", text, rules=(rule.name,))
     notices: defaultdict[tuple[str, str], list[Row]] = defaultdict(list)
+    lacking: defaultdict[tuple[str, str], list[Row]] = defaultdict(list)
     for row in table.mismatches():
         rule, series = row[:2]
+        if any(incomplete.incomplete_parts(rule)):
+            site, key = _key_of(table, row, INCOMPLETE)
+            if key in open_keys or not table.is_muted(series):
+                lacking[key, site].append(row)
         if row.mismatch is None:
             if not row.why and (memory := series.memory_of(rule)):
                 memory.notice = ""
@@ -49,13 +60,12 @@ def about_rules(table: Table, open_keys: Container[str] = ()) -> Iterator[Proble
             memory.notice = ""
             continue
         if not memory.notice:
-            # A site's own people get a notice that names no other site.
-            is_local = table.routing.of_rule(rule, series.site, is_notice=True).is_local
-            first = f"{f'alarms:{series.site} ' if is_local else ''}rule:{rule.name} is not applied"
+            _, first = _key_of(table, row, "is not applied")
             keys = (f"{first} ({number})" if number > 1 else first for number in count(1))
             memory.notice = next(key for key in keys if key not in open_keys)
         notices[memory.notice, series.site if memory.notice.startswith("alarms:") else ""].append(row)
     yield from (_not_applied(key, site, rows) for (key, site), rows in notices.items())
+    yield from (_incomplete(table, key, site, rows) for (key, site), rows in lacking.items())
 
 
 def about_destinations(table: Table, known_sites: Collection[str]) -> Iterator[Problem]:
@@ -123,15 +133,44 @@ def _name(subject: Alarm) -> str:
     return shortened(with_topic(subject), _SENSOR_CHARS_MAX)
 
 
-def _not_applied(key: str, site: str, rows: Sequence[Row]) -> Problem:
-    def names(own: Sequence[Row]) -> list[str]:
-        return [_name(row.series.subject()) + ("" if site else f" at {row.series.site}") for row in own]
+def _key_of(table: Table, row: Row, trouble: str) -> tuple[str, str]:
+    """Return the site and the key of a row's notice. A site's own people get a notice that names no other site."""
+    site, key = row.series.site, f"rule:{row.rule.name} {trouble}"
+    is_local = table.routing.of_rule(row.rule, site, is_notice=True).is_local
+    return (site, f"alarms:{site} {key}") if is_local else ("", key)
 
+
+def _incomplete(table: Table, key: str, site: str, rows: Sequence[Row]) -> Problem:
+    rule, sites, texts, hints = rows[0].rule, table.engine.sites(), [], []
+    for part in incomplete.incomplete_parts(rule):
+        senders = [row.series for row in rows]
+        if part is not rule:
+            senders = [guard for one in senders for guard in sites[one.site].deferred.guards_of(one, rule)]
+        sent = (word for one in senders for word in one.words)
+        words = Counter[Raw](word for word in sent if not part.states.verdict(word, read_number(word)))
+        texts += [incomplete.problem(part), incomplete.words_seen(part, words, with_counts=False)]
+        hints.append(incomplete.remedy(part, words))
+    names = _names(sorted(rows, key=lambda row: not row.why)[:_NAMES_MAX], site)
+    return Problem(
+        key,
+        f"{' '.join(texts)} That concerns {listing(names, len(rows))}.",
+        site,
+        rules=(rule.name,),
+        hint=" ".join(hints),
+        sites=tuple(sorted({row.series.site for row in rows})),
+    )
+
+
+def _names(rows: Sequence[Row], site: str) -> list[str]:
+    return [_name(row.series.subject()) + ("" if site else f" at {row.series.site}") for row in rows]
+
+
+def _not_applied(key: str, site: str, rows: Sequence[Row]) -> Problem:
     name, by_reason = rows[0].rule.name, defaultdict[str, list[Row]](list)
     for row in rows:
         by_reason[row.why].append(row)
     reasons = sorted(by_reason.items(), key=lambda reason: -len(reason[1]))[:_NAMES_MAX]
-    examples = " ".join(f"{listing(names(own[:_NAMES_MAX]), len(own))}: {why}." for why, own in reasons)
+    examples = " ".join(f"{listing(_names(own[:_NAMES_MAX], site), len(own))}: {why}." for why, own in reasons)
     return Problem(
         key,
         f"The rule {name!r} can't judge {number_of(len(rows), 'sensors')}{site and f' at {site}'}. {examples}",
@@ -139,7 +178,7 @@ def _not_applied(key: str, site: str, rows: Sequence[Row]) -> Problem:
         rules=(name,),
         hint=f"In the rule {name!r}, {(reasons[0][1][0].mismatch or Mismatch.FIELD).value}",
         sites=tuple(sorted({row.series.site for row in rows})),
-        sensors=tuple(names(rows[:_SENSORS_MAX])),
+        sensors=tuple(_names(rows[:_SENSORS_MAX], site)),
         sensor_count=len(rows),
     )
 

@@ -14,6 +14,7 @@ from typing import Any, Final, Literal, NamedTuple
 from tidegate.alarms import Alarm, Severity
 from tidegate_alarms.delivery.routing import Routing
 from tidegate_alarms.engine import Engine
+from tidegate_alarms.incomplete import incomplete_parts, missing_key
 from tidegate_alarms.limit_units import are_mixed, conversion_to, unit_in_name
 from tidegate_alarms.memory import key_of
 from tidegate_alarms.mutes import Mute
@@ -32,9 +33,8 @@ class Mismatch(Enum):
     """A way in which a sensor does not fit its rule. No other alarm reports it. The value says what to do."""
 
     FIELD = "correct field, or leave the topic out with exclude. If that is normal, set field_required = false."
-    KIND = "add the sensor's values to state and normal, or give the sensor a rule of its own."
     NUMBER = "leave the topic out with exclude, and give the sensor a rule with a state."
-    WORD = "add the value to state or to normal, unless it means a fault."
+    WORD = "add the value to state or to normal unless it means a fault, or give the sensor a rule of its own."
     RATE = "the counter's steps are left out. If they are real, raise max_rate in its mapping."
     UNITS = 'give the unit of the limit, such as unit = "°C". Values are then converted to it.'
     UNIT = "correct unit, or declare the unit of the sensor's field in a mapping."
@@ -94,6 +94,8 @@ class Outcome(NamedTuple):
     """Whether no destination asks for these alarms."""
     sensor_name: str = ""
     severity: Severity = "critical"
+    lacks: str = ""
+    """The keys without which the rule is incomplete."""
 
     def subject(self, key: str) -> Alarm:
         """Return a record with this id that only names the sensor."""
@@ -181,6 +183,7 @@ class Table:
                 not audience.is_chosen,
                 subject.sensor_name,
                 row.rule.severity,
+                lacks=" and ".join(map(missing_key, incomplete_parts(row.rule))),
             )
 
     def news(self, alarms: Collection[Alarm]) -> dict[str, dict[str, Any]]:
@@ -271,9 +274,8 @@ def _misfit(rule: Rule, series: Series) -> tuple[str, Mismatch | None]:
         return "it rises faster than the max_rate of its mapping", Mismatch.RATE
     if rule.state is None:
         return f"{sent}, which is not a number", Mismatch.NUMBER
-    if rule.normal is not None:
-        return f"{sent}, which the rule does not list", Mismatch.WORD
-    return f"{sent}, which can't be compared with {rule.describe_states()}", Mismatch.KIND
+    # An incomplete rule has a notice of its own.
+    return f"{sent}, which the rule does not list", None if rule.states.is_incomplete else Mismatch.WORD
 
 
 def _guarded(site: SiteWatch, rule: Rule, series: Series, mixed: Container[str]) -> Row:
@@ -291,4 +293,5 @@ def _guarded(site: SiteWatch, rule: Rule, series: Series, mixed: Container[str])
         return Row(rule, series, f"{name} has never been sent, or was forgotten", Mismatch.GUARD)
     if (gap := guards[0].gap) and gap.has_failed:
         return Row(rule, series, f"{name} has no usable value: {gap.why}")
-    return Row(rule, series, f"{name} is unknown: {_misfit(rule.guard_rule, guards[0])[0]}", Mismatch.GUARD)
+    why = f"{name} is unknown: {_misfit(rule.guard_rule, guards[0])[0]}"
+    return Row(rule, series, why, None if rule.guard_rule.states.is_incomplete else Mismatch.GUARD)

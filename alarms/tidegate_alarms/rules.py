@@ -12,11 +12,10 @@ from tidegate.alarms import STATUS_RULE, Severity
 from tidegate_admin.fleet.sites.labels import Labels
 from tidegate_admin.settings.reader_settings import checked_topic_filter
 from tidegate_alarms.setting_types import Duration, LabelTable, Texts, duration_ms, sites_with
-from tidegate_alarms.states import Raw, keys_of, kinds_of, listed, problem_of_states, state_key
+from tidegate_alarms.states import Raw, States, problem_of_states
 from tidegate_runtime.desired.scope import Match
 from tidegate_values.payloads import WHOLE_PAYLOAD
-from tidegate_values.payloads.scalars import is_word, number_of
-from tidegate_values.quality import is_about_link, is_placeholder
+from tidegate_values.payloads.scalars import is_word
 from tidegate_wire.mqtt.topics import filter_matches
 
 
@@ -41,7 +40,7 @@ class Guard(BaseModel):
     off: Any = Field(
         default=None,
         examples=[["stopped"]],
-        description="The states in which the rule does not apply. Any other is then unknown. Unset: all others.",
+        description="The states in which the rule does not apply. Any other is unknown. A boolean needs none.",
     )
 
     @model_validator(mode="after")
@@ -98,8 +97,9 @@ class Rule(BaseModel):
     normal: Any = Field(
         default=None,
         examples=[["closed", "locked"]],
-        description="The states that are normal. Any other is then not judged. Unset: all others are normal.",
+        description="The states that are normal. Any other is not judged. A boolean needs none.",
     )
+    momentary: bool = Field(default=False, description="The state is an event, such as a button's press.")
     rises_by: float | None = Field(
         default=None, strict=True, ge=0, examples=[500], description="It is alarming if a counter rises by more."
     )
@@ -190,25 +190,9 @@ class Rule(BaseModel):
         return self.state is None and not (self.silent_for or self.unchanged_for)
 
     @cached_property
-    def has_numeric_states(self) -> bool:
-        """Whether each alarming state is a number, a boolean, or a word such as `open` that stands for one."""
-        return not any(isinstance(key, str) for key in self._state_keys)
-
-    @cached_property
-    def _states(self) -> list[Raw]:
-        return listed(self.state)
-
-    @cached_property
-    def _state_keys(self) -> set[float | str]:
-        return keys_of(self._states)
-
-    @cached_property
-    def _normal_keys(self) -> set[float | str]:
-        return keys_of(listed(self.normal))
-
-    @cached_property
-    def _kinds(self) -> set[str]:
-        return {kind for one in self._states for kind in kinds_of(one, number_of(one))}
+    def states(self) -> States:
+        """The settings `state`, `normal` and `momentary`."""
+        return States(self.state, self.normal, is_momentary=self.momentary)
 
     @cached_property
     def _sites(self) -> Match:
@@ -237,27 +221,20 @@ class Rule(BaseModel):
 
     def heeds(self, raw: Raw, number: float | None) -> bool:
         """Whether a value that is no measurement counts: it is a state that the rule lists, or a code that raises."""
-        verdict = self.is_alarming(raw, number, is_raised=False)
-        if self.state is not None and is_about_link(raw):  # a bare `offline` may be a last will, which may raise
-            is_will = WHOLE_PAYLOAD in self.field_patterns and number == 0
-            return bool(is_will and verdict) or any(map(is_about_link, self._states + listed(self.normal)))
         if self.state is not None:
-            return bool(verdict or (verdict is False and self.normal is not None and isinstance(raw, str)))
+            return self.states.heeds(raw, number, is_bare=WHOLE_PAYLOAD in self.field_patterns)
+        verdict = self.is_alarming(raw, number, is_raised=False)
         is_limit = not (self.within_ms or isinstance(self, GuardRule))
         return verdict is not None and not is_word(raw) and bool(self.unchanged_for or (is_limit and verdict))
 
     def is_alarming(self, raw: Raw, number: float | None, *, is_raised: bool) -> bool | None:
         """Judge a value, or a counter's rise. Return None if it says nothing about the condition."""
-        if self.state is None:
-            if number is None:
-                return None
-            # Rounding keeps 0.2 inside a limit of 0.3 with a hysteresis of 0.1.
-            return round(self.excess(number) + (self.hysteresis if is_raised else 0), 12) > 0
-        if (key := state_key(raw, number)) in self._state_keys or (isinstance(raw, str) and raw in self._states):
-            return True
-        if self.normal is not None:
-            return False if raw is not None and key in self._normal_keys else None
-        return None if is_placeholder(raw) or self._kinds.isdisjoint(kinds_of(raw, number)) else False
+        if self.state is not None:
+            return self.states.verdict(raw, number)
+        if number is None:
+            return None
+        # Rounding keeps 0.2 inside a limit of 0.3 with a hysteresis of 0.1.
+        return round(self.excess(number) + (self.hysteresis if is_raised else 0), 12) > 0
 
     def excess(self, number: float) -> float:
         """How far a number is beyond the nearer limit. It is negative inside the limits."""
@@ -275,14 +252,10 @@ class Rule(BaseModel):
         if self.rises_by is not None:
             return f"the rise of {field} within {self.within} is above {self.rises_by:.15g}{unit}{guard}"
         if self.state is not None:
-            return f"{field} is {self.describe_states()}{guard}"
+            return f"{field} is {self.states.describe()}{guard}"
         limits = (("above", self.above), ("below", self.below))
         conditions = [f"{side} {limit:.15g}{unit}" for side, limit in limits if limit is not None]
         return f"{field} is {' or '.join(conditions)}{guard}"
-
-    def describe_states(self) -> str:
-        """List the alarming states."""
-        return " or ".join(str(one).lower() if isinstance(one, bool) else str(one) for one in self._states)
 
     @field_validator("name")
     @classmethod
@@ -321,8 +294,7 @@ class Rule(BaseModel):
             )
         if self.unit and not self.has_limit:
             yield "has a unit, which belongs to above, below or rises_by"
-        if problem := problem_of_states(self.state, self.normal, "normal"):
-            yield problem
+        yield from self._problems_of_states()
         for name, time in (("a silent_for", self.silent_for), ("an unchanged_for", self.unchanged_for)):
             if time and (self.lasts or self.clear_after or not duration_ms(time)):
                 yield f"needs {name} above 0, and then takes neither for nor clear_after"
@@ -338,6 +310,12 @@ class Rule(BaseModel):
             yield "could never clear: its hysteresis must not exceed rises_by"
         if self.guard:
             yield from self._problems_of_guard(self.guard)
+
+    def _problems_of_states(self) -> Iterator[str]:
+        if problem := problem_of_states(self.state, self.normal, "normal"):
+            yield problem
+        if self.momentary and (self.state is None or self.normal is not None or self.lasts):
+            yield "is momentary, so it needs a state, and takes neither normal nor for"
 
     def _problems_of_guard(self, guard: Guard) -> Iterator[str]:
         if self.silent_for:

@@ -15,7 +15,7 @@ from pydantic import Field
 
 from tidegate.alarms import STATUS_RULE, Alarm
 from tidegate_alarms.clocks import BACKFILL_MS, TOLERANCE_MS, Arrival, DeviceClock, Placed, Position
-from tidegate_alarms.episodes import Change, Episode, Step, alarm_id, follow
+from tidegate_alarms.episodes import REPLACED, Change, Episode, Step, alarm_id, follow, instant, reach
 from tidegate_alarms.gaps import FORGOTTEN, HABIT_MAX, MISSING, REGULAR, SILENT, SILENT_MS_MIN, Gap, habit_after
 from tidegate_alarms.limit_units import conversion_to, converted, differ
 from tidegate_alarms.memory import RuleMemory, key_of
@@ -36,6 +36,7 @@ _PASSING_MS_MAX: Final = 60_000
 _PASSING_PARTS: Final = 30
 """A source has stayed if it is heard again after a minute, or after this part of a shorter `silent_for`."""
 _SILENCES_MAX: Final = 10_000
+_WORDS_MAX: Final = 8
 
 
 @dataclass(slots=True, eq=False)
@@ -84,6 +85,8 @@ class Series(SensorField):
     advice: tuple[Position, str] | None = None
     """What to do if the client id that has followed its own is the same sensor. It holds until its next message."""
     mixing: Mixing | None = None
+    words: tuple[Raw, ...] = ()
+    """The last different states that have been a lapse for a rule or a guard."""
     memory: dict[str, RuleMemory] | None = None
     """By the key of a rule. That of whole messages has one for each rule whose field the sensor has never sent."""
     key: Annotated[tuple[str, str, str], Field(exclude=True)] = ("", "", "")
@@ -320,6 +323,7 @@ class Series(SensorField):
             yield from self._reach(time_ms)
             if sample.is_usable:
                 self._note_habit(raw)
+                was_idle = bool(self.gap and self.gap.is_idle)
                 yield from self._end_gap(heard_ms)
                 self.raw, self.number, self.is_suspect = raw, number, bool(flaw)
                 if unit != self.unit:
@@ -329,9 +333,24 @@ class Series(SensorField):
                         memory = self.remember(rule)
                         memory.rise = memory.rise or Rise()
                         memory.rise.take(time_ms, number, meaning, rule.within_ms)
+                if self.plan.states:
+                    yield from self._take_instants(time_ms, was_idle=was_idle)
                 yield from self._judge(time_ms)
         if not sample.is_usable:
-            yield from self._lack(MISSING if flaw == NULL and self._may_be_unset else flaw, interval_ms)
+            is_idle = flaw == NULL and self._may_be_unset
+            yield from self._lack(MISSING if is_idle else flaw, interval_ms)
+            if is_idle and self.gap:
+                self.gap.is_idle = True
+
+    def _take_instants(self, time_ms: int, *, was_idle: bool) -> Iterator[Change]:
+        for rule in self.plan.states:
+            if (step := instant(rule, time_ms, self.raw, self.number, was_idle=was_idle)) is None:
+                continue
+            if rule.is_deferred:
+                self.has_new_steps |= self.remember(rule).note(step)
+            else:
+                follow(self.episodes, rule, step, partial(self.alarm_id, rule.name, time_ms, self.position))
+        yield from self._reach(time_ms)
 
     def _change_unit(self, unit: str | None, meaning: Meaning | None) -> None:
         """A unit that a mapping declares is the operator's choice. Totals in two units have no difference."""
@@ -389,6 +408,8 @@ class Series(SensorField):
         """Apply the rules to the last value, which has this time."""
         for rule in () if self.raw is None else self.plan.judging:
             step, episode = self.step(rule, time_ms), self.episodes.get(rule.name)
+            if step.is_lapse and self.raw not in self.words:
+                self.words = (*self.words, self.raw)[-_WORDS_MAX:]
             if self.mixing and step.raises and not isinstance(rule, GuardRule):
                 self.mixing.raised_by = self.mixing.content
             if not (rule.is_deferred or isinstance(rule, GuardRule)):
@@ -404,7 +425,9 @@ class Series(SensorField):
                 if not self.is_suspect or (step.raises and not is_raised):  # a jump to an error code clears nothing
                     self.has_new_steps |= self.remember(rule).note_value(step, rule.lasts_ms, is_raised=is_raised)
             else:
-                self.has_new_steps |= self.remember(rule).note(step if rule.is_deferred else Step(*step[:3]))
+                self.has_new_steps |= self.remember(rule).note(
+                    step if rule.is_deferred or step.is_lapse else Step(*step[:3])
+                )
         yield from self._reach(time_ms)
 
     def _doubt_end(self, mixing: Mixing, rule: Rule, episode: Episode, time_ms: int) -> None:
@@ -434,6 +457,10 @@ class Series(SensorField):
         raises = holds = rule.is_alarming(self.raw, number := self._number_for(rule), is_raised=False)
         if not raises and self._is_held(rule):
             raises = holds = None
+        elif rule.momentary:  # it is over, and `_take_instants` has raised the alarm
+            raises = holds = False
+        elif raises is None and rule.states.may_lack_normal:
+            return Step(time_ms, None, None, self.reading(rule), number, is_lapse=True)
         elif not raises and self._lacks_unit(rule):
             holds = None
         elif rule.hysteresis and not raises:
@@ -553,11 +580,11 @@ class Series(SensorField):
 
     def record(self, rule: Rule, episode: Episode, value: Raw, *, is_clear: bool) -> Alarm:
         """Return the raise or the clear of an episode."""
+        value = None if is_clear and rule.momentary else value  # no word has ended it
         unit = "" if value is None else rule.unit or self.unit_for(rule)
-        text = rule.describe(self.name, self.topic)
-        return self._advised(
-            self._alarm(episode, is_clear=is_clear, rule=rule.name, text=text, field=self.name, value=value, unit=unit)
-        )
+        reason = REPLACED if is_clear and episode.returned_ms is not None else ""
+        words = {"rule": rule.name, "text": rule.describe(self.name, self.topic), "unit": unit, "reason": reason}
+        return self._advised(self._alarm(episode, is_clear=is_clear, field=self.name, value=value, **words))
 
     def _advised(self, alarm: Alarm) -> Alarm:
         hint = self.advice[1] if self.advice and self.advice[0] == self.position else self.mixing and self.mixing.hint
@@ -589,6 +616,5 @@ class Series(SensorField):
         for rule in self.plan.rules if self.episodes else ():
             episode = self.episodes.get(rule.name)
             if episode and (due_ms := episode.due_ms) is not None and due_ms <= time_ms and not rule.is_deferred:
-                if is_clear := episode.reach(due_ms):
-                    del self.episodes[rule.name]
-                yield Change(self._record(rule, episode, is_clear=is_clear), due_ms + self.lag_ms)
+                for changed, is_clear in reach(self.episodes, rule.name, due_ms):
+                    yield Change(self._record(rule, changed, is_clear=is_clear), due_ms + self.lag_ms)

@@ -9,6 +9,7 @@ from typing import Final
 
 from tidegate.alarms import ALARMS_GROUP, STATUS_RULE, Alarm
 from tidegate_admin.units import number_of, span
+from tidegate_alarms.episodes import REPLACED
 from tidegate_values.display_names import DISPLAY_NAME_CHARS_MAX
 
 _UNWATCHED_MAX: Final = 24
@@ -43,7 +44,9 @@ class Wording:
         if self.is_reminder:
             return "ALARM, still open (reminder)"
         word = "ALARM" if alarm.state == "raised" else "Closed" if alarm.ended_ms is None else "Cleared"
-        if self.is_new and alarm.ended_ms is not None:
+        if alarm.reason == REPLACED:
+            word = "ALARM, raised again"
+        elif self.is_new and alarm.ended_ms is not None:
             word = "ALARM, now over"
         elif self.is_new and word == "Closed" and alarm.rule == STATUS_RULE and alarm.topic:
             word = "ALARM, now closed"  # as when a dead sensor is forgotten, which must not read like good news

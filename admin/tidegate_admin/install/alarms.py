@@ -1,10 +1,10 @@
 """Installs the alarm service, with the rules of an operator's file and the destinations of --notify."""
 
 import tomllib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from tidegate_admin.fleet.desired.publishing import publish_folder
 from tidegate_admin.install.alarm_destinations import given_in, tables_in, with_given
@@ -25,12 +25,22 @@ _ANY_CLUSTER: Final = {"core": "localhost:9092"}
 """Completes settings that are checked before the cluster is chosen."""
 
 
+type RuleCheck = Callable[[Sequence[Any], object, Mapping[str, Any]], list[Notice]]
+"""Gets the new rules, the installed tables, and the settings that say where events are. It may refuse the rules."""
+
+
 def install(
-    service: Installation, file: Path | None, given: Mapping[str, str], *, notify: Sequence[str] = ()
+    service: Installation,
+    file: Path | None,
+    given: Mapping[str, str],
+    *,
+    notify: Sequence[str] = (),
+    check: RuleCheck | None = None,
 ) -> list[Notice]:
     """Write the service's settings and unit. Without a file, the installed rules stay. The file may be a pipe.
 
     The URLs in `notify` replace those that it gave before, which otherwise stay. One empty URL only removes them.
+    An unattended caller gives no `check`, because a refusal would leave the gateway without alarms.
 
     Raises:
         TidegateError, OSError: the installed settings have not changed.
@@ -46,7 +56,13 @@ def install(
         text = with_given(installed if text is None else text, destinations(service, notify))
     elif text is not None and not given_in(text):  # an edited copy of the installed file has them already
         text = with_given(text, given_in(installed))
-    notices = install_reader(service, given, text)
+    notices = []
+    if check:
+        drafted = service.settings_with({**given, **_ANY_CLUSTER, "client_properties": ""}, {}, replacement=text)
+        values = (before if text is None else tomllib.loads(text)) | dict(given)
+        source = {name: values[name] for name in ("core", "stream", *LOGIN_OPTIONS) if values.get(name)}
+        notices += check(dict(service.parse(drafted))["alarm"], before.get("alarm"), source)
+    notices += install_reader(service, given, text)
     settings = dict(service.settings())
     if any(rule.labels for rule in settings["alarm"]) and (context := store.find()) and context.ca_dir:
         notices += publish_folder(context.ca_dir)  # versions up to 0.3.0 kept the labels only in the folder

@@ -14,6 +14,7 @@ from apprise.plugins.custom_json import NotifyJSON
 
 from tidegate_alarms.delivery.outbox import Batch, Entry
 from tidegate_alarms.delivery.pacing import Limits
+from tidegate_alarms.episodes import REPLACED
 from tidegate_alarms.messages import compose
 
 LIMITS: Final = Limits(
@@ -70,7 +71,7 @@ def _alert(entry: Entry, batch: Batch, zone: tzinfo, now_ms: int) -> dict[str, A
         "message": last.message or None,
         "value": last.value,
         "peak": last.peak,
-        "ended_at": _time(ended_ms) if entry.cleared else None,
+        "ended_at": _time(ended_ms) if entry.cleared and last.reason != REPLACED else None,
     }
     return {
         "labels": _labels(entry),

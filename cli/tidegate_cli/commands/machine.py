@@ -2,12 +2,13 @@
 
 import os
 import shlex
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated, Any, Final, cast
 
 import typer
 
-from tidegate_admin.components import COMPONENTS
+from tidegate_admin.components import COMPONENTS, ComponentName, component_named
 from tidegate_admin.service_names import ServiceName
 from tidegate_cli.commands.failures import USAGE_ERROR, say
 from tidegate_cli.commands.kept_changes import Keeping
@@ -23,7 +24,12 @@ lazy from tidegate_admin.install.installation import Installation, copy_monitori
 lazy from tidegate_admin.install.server.context import provide_context
 lazy from tidegate_admin.install.server.migration import migrate_gateway
 lazy from tidegate_admin.install.sink_holds import release_uninstalled, releasing_replaced
+lazy from tidegate_admin.notices import Notice
+lazy from tidegate_admin.settings.component_call import ComponentCall
 lazy from tidegate_admin.settings.models import settings_model
+lazy from tidegate_alarms.rule_check import check_rules
+lazy from tidegate_alarms.rules import Rule
+lazy from tidegate_alarms.settings import AlarmSettings
 lazy from tidegate_cli.commands.sink_retention import RetentionQuestion
 
 _INSTALL_EXAMPLES = """\b
@@ -76,6 +82,9 @@ Examples:
 Check the file, copy it to {etc}/alarms.toml, and start {a_service}. Run the
 command again after you change the file. The installed settings for the cluster, the login, the metrics and the log
 are then kept. Without a file, all installed settings and rules are kept. `--set NAME=` removes a setting.
+
+A new or changed rule about words needs `normal`, and such a guard needs `off`. If one lacks it, the command prints the
+words in the stored events, and installs nothing.
 
 With only a destination, the service sends what `tidegate status` finds, such as an offline site. The destinations of
 --notify are added to those of the file, and stay until you give other ones. `--notify=` removes them.
@@ -194,8 +203,13 @@ def install_alarms(
     if file == notify_file == STDIN:
         raise USAGE_ERROR("stdin can hold either the rules or the URLs; give the other in a file")
     urls = [*(notify or ()), *(_urls_in(notify_file) if notify_file else ())]
-    show_notices(alarms.install(installation, file, parse_settings(values), notify=urls))
+    show_notices(alarms.install(installation, file, parse_settings(values), notify=urls, check=_check_rules))
     start_service(installation)
+
+
+def _check_rules(rules: Sequence[Rule], installed: object, source: Mapping[str, Any]) -> list[Notice]:
+    call = ComponentCall(component=component_named(ComponentName.ALARMS), model=AlarmSettings, flags=source, file=None)
+    return check_rules(rules, installed, lambda: cast("AlarmSettings", call.gather().valid()))
 
 
 def _urls_in(file: Path) -> list[str]:
