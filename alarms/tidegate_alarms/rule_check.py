@@ -44,14 +44,23 @@ def check_rules(rules: Sequence[Rule], installed: object, cluster: Callable[[], 
         failure = f"the core has returned none within {_READ_S_MAX:.0f} s"
     except TidegateError as error:
         failure = str(error).removesuffix(".")
-    lines = [line for rule in refused for line in advice_on(rule, words, failure)]
+    lines = [line for rule in refused for line in _advice_on(rule, words, failure)]
     raise ConfigError(
         "\n".join(["nothing was installed, because a new or changed rule is incomplete", *lines]),
         hint="see `tidegate manual data/alarm-conditions`",
     )
 
 
-def advice_on(rule: Rule, words: WordsSeen, failure: str) -> Iterator[str]:
+def trial_warnings(rules: Sequence[Rule], words: WordsSeen | None) -> list[Notice]:
+    """Return what `tidegate alarms try` says about the incomplete rules."""
+    ending = "  `tidegate alarms install` refuses it if it is new or changed."
+    advice = (
+        list(_advice_on(rule, words or WordsSeen(), "no event in that time has a value for it")) for rule in rules
+    )
+    return [Notice("warning", "\n".join([*lines, ending])) for lines in advice if lines]
+
+
+def _advice_on(rule: Rule, words: WordsSeen, failure: str) -> Iterator[str]:
     """Yield the lines that say how to complete a rule, if it is incomplete. `failure` is why it may have no words."""
     for part in incomplete_parts(rule):
         yield problem(part)

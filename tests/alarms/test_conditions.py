@@ -305,7 +305,7 @@ def test_the_words_that_a_rule_has_seen_are_counted():
         rig.send(minute, word, topic=f"pumps/1/{name}")
     assert list(rig.engine.words.describe(rig.engine.rules[0])) == [
         "alarming: 'dry' (1)",
-        "taken for normal: 'ok' (2)",
+        "not judged: 'ok' (2)",
         "its guard is unknown in: 'E7' (1)",
     ]
 

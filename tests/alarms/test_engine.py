@@ -95,7 +95,7 @@ def test_a_band_reports_its_peak_and_clears_only_after_a_calm_time():
     ],
 )
 def test_states(state, bad, good):
-    rig = Rig(DOOR | {"state": state})
+    rig = Rig(DOOR | {"state": state, "normal": ["ok", 8] if isinstance(state, list) else None})
     for minute, payload in enumerate([good, good, bad, bad, good]):
         rig.send(minute, payload)
     assert rig.alarms() == [(2, 2, 4)]

@@ -174,8 +174,8 @@ def test_offline_is_a_state_only_where_it_can_be_meant_so(before, state, field, 
 @pytest.mark.parametrize("fields", [[], [{"name": "*", "kind": "state"}]], ids=["undeclared", "declared"])
 @pytest.mark.parametrize("word", ["offline", "disconnected"])
 def test_a_lost_link_closes_no_door_and_raises_the_rule_that_names_it(fields, word):
-    rig = Rig(DOOR | {"field": "door"}, DOOR | {"name": "link", "field": "door", "state": word})
-    back = {"offline": "online", "disconnected": "connected"}[word]
+    back, normal = {"offline": ("online", None), "disconnected": ("connected", "connected")}[word]
+    rig = Rig(DOOR | {"field": "door"}, DOOR | {"name": "link", "field": "door", "state": word, "normal": normal})
     for minute, raw in enumerate(["open", word.title(), back]):
         rig.send(minute, {"door": raw}, mappings=mappings_of(fields=fields))
         rig.restart()

@@ -47,7 +47,8 @@ def test_null_is_a_failed_probe_under_a_rule_that_lists_the_normal_states():
     assert rig.alarms(rule="status") == [(60, 120, None)]
 
 
-EDITS = pytest.mark.parametrize("edit", [{"below": 0.2}, {"while": GUARD | {"state": "high"}}], ids=["limit", "guard"])
+ONLY_HIGH = GUARD | {"state": "high", "off": ["stopped", "low"]}
+EDITS = pytest.mark.parametrize("edit", [{"below": 0.2}, {"while": ONLY_HIGH}], ids=["limit", "guard"])
 
 
 def stalled_fan(rule):

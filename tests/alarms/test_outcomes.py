@@ -22,9 +22,9 @@ FIRST, SECOND = "rule:warm is not applied", "rule:warm is not applied (2)"
 @pytest.mark.parametrize(
     ("rule", "alarming", "other", "why"),
     [
-        (LEAK, True, "wet", "it sends 'wet', which can't be compared with true"),
-        (LEAK | {"state": "wet"}, "wet", True, "it sends true, which can't be compared with wet"),
-        (LEAK | {"state": "wet"}, "wet", "-1", "it sends '-1', which can't be compared with wet"),
+        (LEAK, True, "wet", "it sends 'wet', which the rule does not list"),
+        (LEAK | {"state": "wet", "normal": "dry"}, "wet", True, "it sends true, which the rule does not list"),
+        (LEAK | {"state": "wet", "normal": "dry"}, "wet", "-1", "it sends '-1', which the rule does not list"),
         (LEAK | {"state": "wet", "normal": "dry"}, "wet", "E01", "it sends 'E01', which the rule does not list"),
         (LEAK | {"normal": False}, True, 255, "it sends 255, which the rule does not list"),
     ],
@@ -40,8 +40,8 @@ def test_a_value_that_the_rule_cannot_judge_clears_nothing_and_is_reported(rule,
     assert rig.notices() == {}
 
 
-@pytest.mark.parametrize(("state", "other"), [("open", "close"), ("wet", "E01"), ("jammed", "off"), ("open", 0)])
-def test_without_normal_another_word_clears_and_the_clear_names_it(state, other):
+@pytest.mark.parametrize(("state", "other"), [("open", "closed"), ("ON", "off"), ("open", 0)])
+def test_without_normal_the_opposite_clears_and_the_clear_names_it(state, other):
     rig = Rig(LEAK | {"state": state})
     rig.send(0, {"leak": state})
     rig.send(1, {"leak": other})
@@ -88,7 +88,7 @@ def test_a_sensor_that_has_never_sent_the_field_is_reported_until_it_does(others
         (WARM, {"method": "NotifyStatus", "params": {"total": 1}}, {}),
         (WARM, "offline", {"headers": {"mqtt-will": "1"}}),
         (WARM | {"field": "*"}, {"celsius": -20, "mode": "eco"}, {}),
-        (WARM | {"above": None, "state": ["sos", 9]}, {"celsius": None}, {}),
+        (WARM | {"above": None, "state": ["sos", 9], "momentary": True, "for": None}, {"celsius": None}, {}),
     ],
 )
 def test_what_is_exempt_gives_no_notice(rule, payload, fields):

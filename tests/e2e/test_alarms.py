@@ -252,7 +252,8 @@ def test_every_sensor_is_judged_or_reported_and_every_alarm_has_a_recipient(rig)
         status_after = "2s"
         alarm = [
           {{name = "leak", topic = "leaks/+", state = true}},
-          {{name = "dry", topic = "pumps/+/flow", below = 1, while = {{topic = "pumps/+/state", state = "RUN"}}}},
+          {{name = "dry", topic = "pumps/+/flow", below = 1,
+            while = {{topic = "pumps/+/state", state = "RUN", off = "STOP"}}}},
         ]
         notify = [{{name = "ops", url = "{rig.hook.url}", rules = "status", remind_every = "2s"}}]
         offline = [{{sites = "edge-*", for = "1h"}}]"""

@@ -26,8 +26,9 @@ lazy from tidegate_alarms.control import mark_muted
 lazy from tidegate_alarms.heartbeat import Heartbeat
 lazy from tidegate_alarms.history import try_rules
 lazy from tidegate_alarms.journal import list_alarms
-lazy from tidegate_alarms.notices import about_destinations, about_outages, about_rules
+lazy from tidegate_alarms.notices import INCOMPLETE, about_destinations, about_outages, about_rules
 lazy from tidegate_alarms.notifier import notifiers_of
+lazy from tidegate_alarms.rule_check import trial_warnings
 lazy from tidegate_alarms.settings import AlarmSettings
 lazy from tidegate_alarms.severities import LEVELS, rated
 lazy from tidegate_alarms.wording import describe, local_time, printable
@@ -119,7 +120,8 @@ def _try(call: ComponentCall, *, since: str, as_json: bool) -> None:
     for site, topic, doubt in engine.doubts(recent_only=False):
         say(f"warning: {doubt.about(site, topic)}")
     problems = [f"some sensors of {site} are left out: raise series_max" for site in sorted(engine.full_sites)]
-    for problem in about_rules(table):
+    show_notices(trial_warnings(settings.alarm, engine.words))
+    for problem in (one for one in about_rules(table) if not one.key.endswith(INCOMPLETE)):
         (name,), text = problem.rules, printable(problem.details()["text"])
         if name in fitting or raised[name]:
             say(f"warning: {text}")

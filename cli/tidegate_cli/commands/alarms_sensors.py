@@ -33,7 +33,7 @@ be told. The running alarm service gives the rows. The exit code is 3 if it does
 _HEADINGS: Final = ("SITE", "SENSOR", "FIELD", "RULE", "VALUE", "TIME", "TOLD", "STATE")
 
 Site = Annotated[str | None, typer.Argument(metavar="SITE", help="Only this site.")]
-Problems = Annotated[bool, typer.Option("--problems", help="Only rows that are not judged, or have no destination.")]
+Problems = Annotated[bool, typer.Option("--problems", help="Only rows with a problem, such as no destination.")]
 AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON object for each row.")]
 
 
@@ -47,7 +47,7 @@ async def _sensors(control: Control, *, site: Site = None, problems: Problems = 
     if site is not None and not rows:
         suggestion = nearest(site, {one.site for one in table})
         raise RefusedError(f"no rule covers a sensor at {site!r}{suggestion}", hint="leave out SITE to see all sites")
-    shown = [one for one in rows if not problems or one.not_judged or one.is_fallback]
+    shown = [one for one in rows if not problems or one.not_judged or one.is_fallback or one.lacks]
     muted_ms = (
         control.table.muted_until_ms((one.subject(str(at)) for at, one in enumerate(shown)), wall_ms())
         if control.table.mutes
@@ -74,6 +74,7 @@ def _cells(row: Outcome, sensor: str, muted_ms: int | None, zone: tzinfo) -> lis
     told = ", ".join(row.recipients) + (" (fallback)" if row.is_fallback else "") if row.recipients else "nobody"
     told += f" (muted until {local_time(muted_ms, zone)})" if muted_ms else ""
     state = ", ".join(dict.fromkeys([row.state, "not judged"])) + f": {row.not_judged}" if row.not_judged else row.state
+    state += f" (the rule lacks {row.lacks})" if row.lacks else ""
     time = "" if row.time_ms is None else local_time(row.time_ms, zone)
     names = row.site, shortened(sensor), shortened(row.field), row.rule
     return [printable(one) or "-" for one in (*names, value, time, told, state)]
