@@ -19,6 +19,7 @@ These modules do no I/O:
     incomplete.py           what a rule about words lacks, from the words that words_seen.py counts
     problems.py             when such a notice, or a problem of the gateway, becomes an alarm
     severities.py           gives an alarm the severity and the message of its rules
+    recall.py               what a restored journal gets back, and restore_notice.py what recipients are told
     health.py               whether this instance or another one applies the rules
     messages.py             composes a notification, from wording.py and storms.py
 
@@ -30,6 +31,7 @@ These modules talk to the cluster or to a destination:
     due_requests.py         asks a site for a report, only when an alarm waits for it
     findings.py             turns the gateway's own problems into alarms
     journal.py              writes each raise and clear once, and saves the engine's state
+    local_copy.py           keeps what was sent on this machine, where a restore leaves it
     notifier.py             sends the journal to one recipient, with the parts in delivery/
     heartbeat.py            calls an outside monitor while all is well
     table_requests.py       gets the table of outcomes to a command

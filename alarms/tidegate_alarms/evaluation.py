@@ -142,7 +142,8 @@ class Evaluation:
         if self._consumer is None:
             return
         table = self.table()
-        yield from about_rules(table, {one.field for one in self._journal.open.values() if one.rule == STATUS_RULE})
+        notices = {one.field: one for one in self._journal.open.values() if one.rule == STATUS_RULE and not one.topic}
+        yield from about_rules(table, notices, notices.values())
         yield from about_destinations(table, self._sites.known)
         yield from about_outages(self._settings.offline, table, self._sites.known)
         if (lag_s := self.lag_s) is not None and lag_s <= LAG_S_MAX:  # otherwise no site is to blame

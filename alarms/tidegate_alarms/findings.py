@@ -26,6 +26,7 @@ from tidegate_alarms.restore_notice import RestoreNotice
 from tidegate_alarms.severities import rated
 from tidegate_runtime import causes
 from tidegate_runtime.enrolment import ClosedCode
+from tidegate_wire.kafka.offset_jumps import OffsetJump
 from tidegate_wire.uplink.event import EDGES_STREAM
 
 _REPORTS: Final = StreamPartition(EDGES_STREAM, 0)
@@ -49,8 +50,7 @@ async def watch_status(
         alerts += (await read_returned(cluster.admin, snapshot.now_ms)).alerts
         alerts += setup_alerts(snapshot.now_ms) + backup_alerts(cluster.login, snapshot.now_ms)
         evaluation.offline = {edge.name for edge in snapshot.edges if not edge.online}
-        jumps = await read_jumps(cluster.admin, [_REPORTS])
-        notice = restore.update(jumps.get(_REPORTS, ()), journal.ledger.cleared, wall_ms())
+        notice = restore.update(await _read_losses(cluster, snapshot), journal.ledger.cleared, wall_ms())
         known = {edge.name for edge in snapshot.edges}
         evaluation.unreported = {*snapshot.unreported_sites, *(evaluation.unreported if restore.is_waiting else ())}
         found = problems_in(snapshot, alerts, evaluation.problems(), evaluation.offline_ms)
@@ -64,6 +64,13 @@ async def watch_status(
             {key: summaries[one.field] for key, one in journal.open.items() if one.field in summaries and one.sites}
         )
         await asyncio.sleep(max(problems.interval_s, _PAUSE_FACTOR * (time.process_time() - began_s)))
+
+
+async def _read_losses(cluster: Cluster, snapshot: Snapshot) -> list[OffsetJump]:
+    """A restore is an offset jump in the stream of reports. A rollback is one in each stream that has lost events."""
+    others = await cluster.partitions({one.stream for _, one in snapshot.repair.resends}) if snapshot.repair else []
+    jumps = await read_jumps(cluster.admin, [_REPORTS, *others])
+    return [one for partition, own in jumps.items() for one in own if partition == _REPORTS or not one.backup_ms]
 
 
 def problems_in(

@@ -8,7 +8,7 @@ An incomplete rule has one notice instead, because its sensors stop fitting when
 import fnmatch
 import heapq
 from collections import Counter, defaultdict
-from collections.abc import Collection, Container, Iterator, Sequence
+from collections.abc import Collection, Container, Iterable, Iterator, Sequence
 from functools import reduce
 from itertools import count
 from operator import or_
@@ -36,8 +36,17 @@ _UNREACHED: Final = "alarms: sites without a destination"
 _ROUTING_HINT: Final = "Check rules, severity, sites and labels in the [[notify]] tables."
 
 
-def about_rules(table: Table, open_keys: Container[str] = ()) -> Iterator[Problem]:
-    """Yield the rules that match nothing, are incomplete, or can't judge a sensor. `open_keys` has the open notices."""
+def about_rules(table: Table, open_keys: Container[str] = (), alarms: Iterable[Alarm] = ()) -> Iterator[Problem]:
+    """Yield the rules that match nothing, are incomplete, or can't judge a sensor. `open_keys` has the open notices.
+
+    After a restore, a series has forgotten its notice. It then rejoins the one among the open `alarms` that names it.
+    """
+    named = {
+        (one.unapplied_rules, f"{sensor} at {one.site}" if one.site else sensor): one.field
+        for one in alarms
+        if one.sites
+        for sensor in one.unwatched_sensors
+    }
     used = table.rules_in_use()
     for rule in table.engine.rules:
         if rule.name not in used:
@@ -56,6 +65,8 @@ def about_rules(table: Table, open_keys: Container[str] = ()) -> Iterator[Proble
                 memory.notice = ""
             continue
         memory = series.remember(rule)
+        if named and memory.notice not in open_keys:
+            memory.notice = named.get(((rule.name,), _names([row], "")[0]), memory.notice)
         if memory.notice not in open_keys and table.is_muted(series):
             memory.notice = ""
             continue

@@ -5,7 +5,7 @@ service can't know whether that is so, and therefore sends this notice after eac
 has lasted from the backup to the restore. Each outbox follows it with its recipient's open alarms.
 """
 
-from collections.abc import Container, Sequence
+from collections.abc import Container, Iterable
 from typing import Final
 
 from tidegate.alarms import STATUS_RULE, Alarm
@@ -18,6 +18,7 @@ _TEXT: Final = (
 )
 _WAIT_MS_MIN: Final = 30_000
 _WAIT_MS_MAX: Final = 360_000
+_ROLLBACK_MS_MAX: Final = 86_400_000
 _AGE_MS_MAX: Final = 7 * 86_400_000
 """A service that first runs this long after a restore does not report it."""
 
@@ -34,9 +35,9 @@ class RestoreNotice:
         """Whether the core has just been restored."""
         return self._seen_ms is not None
 
-    def update(self, jumps: Sequence[OffsetJump], cleared: Container[str], now_ms: int) -> list[Alarm]:
+    def update(self, jumps: Iterable[OffsetJump], cleared: Container[str], now_ms: int) -> list[Alarm]:
         """Take the core's offset jumps, and the ids of the cleared alarms. Return the records to publish."""
-        jump = jumps[-1] if jumps else None
+        jump = _last_loss(jumps)
         if jump is None or (key := f"restored-{jump.time_ms}") in cleared or now_ms - jump.time_ms > _AGE_MS_MAX:
             self._seen_ms = None
             return []
@@ -50,10 +51,20 @@ class RestoreNotice:
             rule=STATUS_RULE,
             field=_FIELD,
             text=_TEXT,
+            severity="warning",
             began_ms=began_ms,
             raised_ms=jump.time_ms,
         )
         return [notice, notice.model_copy(update={"state": "cleared", "ended_ms": jump.time_ms})]
+
+
+def _last_loss(jumps: Iterable[OffsetJump]) -> OffsetJump | None:
+    """After a rollback to a snapshot, each partition jumps only when a site misses events in it. The first counts."""
+    last = None
+    for jump in sorted(jumps, key=lambda one: one.time_ms):
+        if last is None or last.backup_ms or jump.backup_ms or jump.time_ms - last.time_ms > _ROLLBACK_MS_MAX:
+            last = jump
+    return last
 
 
 def is_restore_notice(alarm: Alarm) -> bool:

@@ -10,6 +10,7 @@ from typing import Final
 from tidegate.alarms import ALARMS_GROUP, STATUS_RULE, Alarm
 from tidegate_admin.units import number_of, span
 from tidegate_alarms.episodes import REPLACED
+from tidegate_alarms.restore_notice import is_restore_notice
 from tidegate_values.display_names import DISPLAY_NAME_CHARS_MAX
 
 _UNWATCHED_MAX: Final = 24
@@ -125,7 +126,9 @@ class Wording:
             text = f"{with_topic(alarm)}: {text}"
         if alarm.rule == STATUS_RULE:
             first = text if self.is_about_sensor else text.partition(". ")[0]
-            return text if alarm.state == "raised" else first if alarm.ended_ms is None else f"No longer true: {first}"
+            if alarm.state == "raised" or is_restore_notice(alarm):
+                return text
+            return first if alarm.ended_ms is None else f"No longer true: {first}"
         figures = (
             []
             if alarm.peak in (None, alarm.value if self._latest is None else self._latest)
