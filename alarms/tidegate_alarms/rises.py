@@ -2,6 +2,9 @@
 
 Nobody knows when the counter rose between two readings, so the increase is spread evenly over that time. A backlog that
 a meter reports after an outage therefore counts only with its share.
+
+A fall says nothing about the rise, because it may be a false reading. So the last rise holds until the counter returns,
+or counts on from its new total.
 """
 
 from collections.abc import Callable, Iterable
@@ -39,16 +42,17 @@ class Rise:
             last_ms, last = self.readings[-1]
             state, self.readings, self.top = State(counter, last_ms, last if self.top is None else self.top), [], None
         self.state, steps = count(state, [(time_ms, number, counter)], needs_rate=False)
-        waiting = provisional(self.state) if self.state.waiting else []
+        runs = tuple(run._replace(readings=min(run.readings, 2)) for run in self.state.waiting)  # more add nothing
+        waiting = provisional(self.state._replace(waiting=runs)) if runs else []
         is_unexplained = (waiting or steps)[-1].outcome == "unexplained"
         self.is_too_fast = is_unexplained and number > state.total and counter.rate_per_ms is not None
         for point in _added(totals, steps):
             if len(totals) > 2 and _POINTS_MAX * (totals[-1][0] - totals[-3][0]) < 2 * within_ms:
                 del totals[-2]
             totals.append(point)
-        while len(totals) > 1 and totals[1][0] <= time_ms - within_ms:
+        while len(totals) > 1 and totals[1][0] <= totals[-1][0] - within_ms:
             del totals[0]
-        self.unsettled = _added(totals, waiting)
+        self.unsettled = _added(totals, _before_fall(waiting))
 
     def within(self, span_ms: int) -> float | None:
         """Return the rise in this time before the last reading, or None if that is unknown."""
@@ -78,3 +82,10 @@ def _added(totals: list[tuple[int, float]], steps: Iterable[Step]) -> list[tuple
             last_ms, total = max(last_ms, step.time_ms), total + (step.increase or 0)
             added.append((last_ms, total))
     return added
+
+
+def _before_fall(steps: list[Step]) -> list[Step]:
+    """Leave out the steps from a fall on, unless the counter has risen since."""
+    risen = max((at for at, step in enumerate(steps, 1) if step.increase), default=0)
+    falls = (at for at, step in enumerate(steps[risen:], risen) if step.outcome not in ("rise", "left out"))
+    return steps[: next(falls, None)]

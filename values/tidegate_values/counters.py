@@ -198,9 +198,9 @@ def _settle(state: State, runs: list[Run], steps: list[Step], waiting_max: int) 
             if not (found := _look_ahead(state, runs, steps, is_due=is_due)):
                 break
             state, taken = found
-        elif rise and not has_rate and len(runs) == 1 and not is_due:
-            break  # Without a rate, only the next reading shows that a rise was a spike.
-        elif not has_rate and runs[1:] and state.total <= runs[1].number < run.number:
+        elif not has_rate and len(runs) == 1 and not is_due and _may_be_spike(state, run):
+            break
+        elif not has_rate and runs[1:] and state.total <= runs[1].number < run.number and _may_be_spike(state, run):
             state, taken = _bridge(state, runs[:2], _rise(state, runs[1]) or 0.0, "rise", steps), 2
         else:
             is_stuck = state.is_stuck and not rise
@@ -220,8 +220,7 @@ def _look_ahead(state: State, runs: list[Run], steps: list[Step], *, is_due: boo
         onward, sideways, (back, way_back) = _onward(level, run)[0], _onward(previous, run)[0], _onward(state, run)
         is_false_zero = way_back == "rollover" and run.number == state.counter.zero
         if back is not None and not is_false_zero and not (is_expected and onward is not None):
-            # Without a rate, a return covers most of the way in one step.
-            if (onward is sideways is None) if has_rate else run.number - level.total >= level.total - first.number:
+            if (onward is sideways is None) if has_rate else _is_return(state, first, level, run):
                 return _bridge(state, runs[: at + 1], back, way_back, steps), at + 1
             if has_rate and (onward or sideways):  # Two totals lead to this reading, with different increases.
                 for doubted in runs[: at + 1]:
@@ -242,6 +241,22 @@ def _look_ahead(state: State, runs: list[Run], steps: list[Step], *, is_due: boo
     may_rest = outcome == "rollover" or 0 < state.total - first.number <= _allowed(state, _DAY_MS)
     is_trusted = bool(moves) or not has_rate or (may_rest and not strangers)
     return _take(state, first, increase if is_trusted else None, outcome, steps, is_stuck=not is_trusted), 1
+
+
+def _may_be_spike(state: State, run: Run) -> bool:
+    """Without a rate: whether a rise is taken back if the next reading is lower. Otherwise that reading is a fall."""
+    return run.readings == 1 and 0 < state.total - state.counter.zero < run.number - state.total
+
+
+def _is_return(state: State, first: Run, level: State, run: Run) -> bool:
+    """Without a rate: whether a run that reaches the trusted total is a return to it, and no rise from `level`.
+
+    A return covers most of the way in one step, far faster than the counter has moved since its fall. It lands near the
+    trusted total. If the counter has not moved at all, then anything up to twice that total is near.
+    """
+    step, moved = run.number - level.total, level.total - first.number
+    near = moved + _RESET_SHARE * (state.total - first.number) if moved else abs(state.total - state.counter.zero)
+    return step > max(moved, level.increase / _RESET_SHARE) and run.number - state.total <= near
 
 
 def _take(
