@@ -20,7 +20,7 @@ from tidegate_alarms import incomplete
 from tidegate_alarms.outcomes import Mismatch, Row, Table
 from tidegate_alarms.plan import quoted
 from tidegate_alarms.problems import Problem
-from tidegate_alarms.rules import Rule
+from tidegate_alarms.rules import GuardRule, Rule
 from tidegate_alarms.states import Raw
 from tidegate_alarms.wording import Wording, listing, shortened, with_topic
 from tidegate_values.payloads.scalars import number_of as read_number
@@ -54,7 +54,7 @@ def about_rules(table: Table, open_keys: Container[str] = (), alarms: Iterable[A
             yield Problem(f"rule:{rule.name} matches nothing", text, rules=(rule.name,))
     notices: defaultdict[tuple[str, str], list[Row]] = defaultdict(list)
     lacking: defaultdict[tuple[str, str], list[Row]] = defaultdict(list)
-    for row in table.mismatches():
+    for row in (_until_normal(table, one) for one in table.mismatches()):
         rule, series = row[:2]
         if any(incomplete.incomplete_parts(rule)):
             site, key = _key_of(table, row, INCOMPLETE)
@@ -151,14 +151,32 @@ def _key_of(table: Table, row: Row, trouble: str) -> tuple[str, str]:
     return (site, f"alarms:{site} {key}") if is_local else ("", key)
 
 
+def _unknown_words(table: Table, row: Row, part: Rule) -> list[Raw]:
+    """Return the states that a row's rule, or else its guard, has seen and does not know."""
+    deferred = table.engine.sites()[row.series.site].deferred
+    senders = deferred.guards_of(row.series, row.rule) if isinstance(part, GuardRule) else [row.series]
+    return [word for one in senders for word in one.words if part.states.verdict(word, read_number(word)) is None]
+
+
+def _until_normal(table: Table, row: Row) -> Row:
+    """Keep a sensor in its notice until it sends the opposite of a state such as `open`.
+
+    A door that says `close` fits its rule whenever it is open, and would otherwise get a new notice each time.
+    """
+    if row.why or row.is_off or not ((memory := row.series.memory_of(row.rule)) and memory.notice):
+        return row
+    own = None if row.state == "normal" else row.rule
+    for part, who, mismatch in ((own, "it", Mismatch.WORD), (row.rule.guard_rule, "its guard", Mismatch.GUARD)):
+        is_switch = part and part.states.may_lack_normal and not part.states.is_incomplete
+        if part and is_switch and (words := _unknown_words(table, row, part)):
+            return row._replace(why=f"{who} has sent {quoted(words[-1])}, which is not listed", mismatch=mismatch)
+    return row
+
+
 def _incomplete(table: Table, key: str, site: str, rows: Sequence[Row]) -> Problem:
-    rule, sites, texts, hints = rows[0].rule, table.engine.sites(), [], []
+    rule, texts, hints = rows[0].rule, [], []
     for part in incomplete.incomplete_parts(rule):
-        senders = [row.series for row in rows]
-        if part is not rule:
-            senders = [guard for one in senders for guard in sites[one.site].deferred.guards_of(one, rule)]
-        sent = (word for one in senders for word in one.words)
-        words = Counter[Raw](word for word in sent if not part.states.verdict(word, read_number(word)))
+        words = Counter(word for row in rows for word in _unknown_words(table, row, part))
         texts += [incomplete.problem(part), incomplete.words_seen(part, words, with_counts=False)]
         hints.append(incomplete.remedy(part, words))
     names = _names(sorted(rows, key=lambda row: not row.why)[:_NAMES_MAX], site)

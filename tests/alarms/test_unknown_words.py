@@ -199,3 +199,11 @@ def test_presses_within_clear_after_are_one_alarm():
 def test_momentary_takes_only_a_state(settings):
     with pytest.raises(ValidationError, match="momentary"):
         Rule.model_validate(HELP | settings)
+
+
+@pytest.mark.parametrize("rule", [WET | {"state": "ON"}, DRY | {"while": {"field": "state", "state": "ON"}}], ids=str)
+def test_a_switch_with_another_word_for_off_stays_in_one_notice(rule):
+    rig, key = Rig(rule), f"rule:{rule['name']} is not applied"
+    for minute, word in enumerate(["STOP", "ON", "STOP", "ON", "OFF"]):
+        rig.send(minute, {"state": word, "flow": 9})
+        assert list(rig.notices(open_keys=[key] if minute else [])) == ([] if word == "OFF" else [key])
