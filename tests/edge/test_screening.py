@@ -314,6 +314,16 @@ def test_headers_mark_a_retained_message_a_will_and_an_expiry_and_no_device_can_
     assert property_name("user.mqtt-will") == "mqtt-will"
 
 
+def test_a_resent_message_keeps_its_mark_and_takes_no_live_readings_place():
+    fields = {"retain": True, "is_resent": True}
+    assert Rig().event(1, **fields).headers == (("mqtt-retain", "1"), ("mqtt-resent", "1"))
+    assert Rig(mqtt_headers=False).event(1, **fields).headers == (("mqtt-resent", "1"),)
+    assert Rig().event(1, user_properties=(("mqtt-resent", "1"),)).headers == (("user.mqtt-resent", "1"),)
+    assert batch_bytes("e", message(1, retain=True)) == batch_bytes("e", message(1, **fields))
+    rig = Rig(deadband={"t": 1}, interval_s_max=60)
+    assert [rig.passes({"t": 4}), rig.passes({"t": 4}, 61, **fields), rig.passes({"t": 4}, 62)] == [True] * 3
+
+
 def test_a_stream_without_these_settings_is_not_screened():
     assert not Rig(priority=9).screening.policies
 

@@ -22,7 +22,7 @@ from tidegate_tui.events.sensors import HISTORY_VALUES, SensorIndex, SensorKey
 from tidegate_tui.events.series import Point, RangeSeries, Track
 from tidegate_tui.symbols import UNICODE
 from tidegate_tui.text import plain
-from tidegate_values.event import StreamPartition
+from tidegate_values.event import Event, StreamPartition
 from tidegate_values.mappings import TopicMapping, TopicMappings
 
 SIMULATED = {"device": "boiler", "boot": 1, "sequence": 7, "time_ms": 1, "value": 71.3, "quantity": "t", "unit": "Cel"}
@@ -136,6 +136,18 @@ def test_the_last_value_is_the_newest_by_its_own_time_unless_that_is_in_the_futu
     assert level([at(600 * (300 - number), number) for number in range(300)]) == 299
     assert level(at(-3_600, 1), at(5, 2)) == 2
     assert level(at(5, 1), {"level": 2}) == 2
+
+
+def test_a_repeat_does_not_make_a_sensor_look_fresh():
+    def ages_s(*messages):
+        index = SensorIndex()
+        for number, (payload, headers) in enumerate(messages):
+            index.add([Event.of(payload, received=NOW_MS + 1000 * number, sequence=number + 1, headers=headers)])
+        return [(one.value, (one.time_ms - NOW_MS) // 1000) for one in index.sensors()]
+
+    dated, resent = {"ts": NOW_MS - 50, "level": 1}, {"mqtt-retain": "1", "mqtt-resent": "1"}
+    assert ages_s((dated, {}), (dated, {})) == ages_s(({"level": 1}, resent), ({"level": 2}, resent)) == [(1, 0)]
+    assert ages_s((dated, {}), (dated | {"level": 2}, {})) == ages_s(({"level": 2}, {}), ({"level": 2}, {})) == [(2, 1)]
 
 
 def test_the_index_keeps_the_most_recently_updated_sensors_and_a_short_history():
