@@ -58,8 +58,8 @@ def compare(contents: Contents, values: Sequence[Value], received_ms: int, heard
     samples with their own times, a field without one describes the message, and counts only if it has changed.
     """
     latest: Contents = {}
-    for name, _, time_ms, _, raw, _, _ in sorted(values, key=_TIME):
-        latest[name] = None if time_ms == received_ms else time_ms, storable(raw)
+    for value in sorted(values, key=_TIME):
+        latest[value.name] = None if value.time_ms == received_ms else value.time_ms, storable(value.raw)
     is_new = False
     for name, (time_ms, raw) in latest.items():
         before_ms, before = contents.get(name, (None, None))
