@@ -40,7 +40,8 @@ class Notify(BaseModel):
         default={}, examples=[{"region": "north"}], description="The labels that those sites must have."
     )
     severity: Severity | tuple[Severity, ...] = Field(
-        default="info", description="The lowest severity that it gets, or a list of exactly those that it gets."
+        default="info",
+        description="The lowest severity that it gets: info, warning or critical. A list means exactly those.",
     )
     remind_every: Duration | None = Field(
         default=None, examples=["4h"], description="How often an open alarm is sent again. Unset: never."

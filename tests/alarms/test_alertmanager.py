@@ -90,6 +90,21 @@ def test_an_incident_is_resolved_after_new_labels_and_the_sensors_next_alarm_is_
         assert (len({one["dedup_key"] for one in rig.pager.posts}), list(rig.alerts())) == (2, ["b"])
 
 
+def test_an_edit_of_the_rule_changes_an_open_alerts_annotations_and_makes_no_second_alert(rig):
+    alarm = raised("a", rig.began_ms, severity="warning", message="Go.", sensor_name="wall")
+    with rig.running():
+        rig.send(alarm)
+        rig.pages(1)
+        rig.outbox.reconcile({"a": alarm.model_copy(update={"severity": "critical", "message": "Run."})}, rig.now_ms)
+        rig.send(after_ms=LIMITS.refresh_ms)
+        (alert,) = json.loads(get(f"http://{rig.at}/api/v2/alerts"))
+        assert alert["labels"]["severity"] == "warning"
+        assert alert["annotations"].items() >= {"sensor": "wall", "message": "Run."}.items()
+        assert alert["annotations"]["description"].endswith("What to do: Run.")
+        rig.send(cleared(alarm, rig.began_ms + 1000))
+        assert (rig.pages(2), rig.alerts()) == ([("a", "resolve"), ("a", "trigger")], {})
+
+
 def test_a_defrost_window_hides_only_what_ends_in_it_and_a_restart_loses_nothing(rig):
     defrost, broken, late = (raised(name, rig.began_ms, rule="freezer too warm") for name in ("a", "broken", "late"))
     with rig.running(is_defrosting=True):

@@ -33,6 +33,19 @@ def test_an_operator_sees_the_open_alarms(snap_compare, size, keys):
     assert snap_compare(monitor(with_alarms(outage_picture(), ALARMS)), terminal_size=size, press=keys)
 
 
+async def test_an_alarm_shows_its_sensors_name_its_severity_and_its_message():
+    named = alarm(0, sensor_name="north-wall", severity="warning", message="Light the candles.")
+    app = monitor(with_alarms(healthy_picture(), [named]))
+    async with app.run_test(size=ROOMY) as pilot:
+        await shows(app, "north-wall")
+        await pilot.press("a")
+        await shows(app, "What to do: Light the candles.")
+        assert "warning" in screen_text(app)
+        assert named.topic not in screen_text(app)
+        await pilot.press("enter")
+        await shows(app, named.topic)
+
+
 async def test_unknown_is_never_shown_as_none():
     app = monitor(healthy_picture())
     async with app.run_test(size=SMALL) as pilot:
