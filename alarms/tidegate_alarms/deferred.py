@@ -3,21 +3,39 @@
 A guard may come from another device, and so through another partition, earlier or later than the value that it guards.
 And a value may have stayed the same only because the edge had no power, which the site reports later. So the series
 only note when their verdicts change. This module merges those steps by time, once all events up to then are known.
+
+A site reports no progress while its backlog drains, so the steps of a long outage would pile up. Once a series is
+crowded with steps, `relieve` does the first of these things that helps:
+
+1. It settles the rule as far as the order of events allows. One sensor's events are in order, so its steps are known up
+   to its last message, and so are those of its guard. That suffices unless a guard on another topic is quiet or lags.
+2. It keeps the steps, and `due_ms` has the site asked for its progress.
+3. It drops the readings that no alarm will show, unless the guard turns out to have changed among them. Every change of
+   a verdict stays, so the alarms keep their ids and times.
+4. It drops the oldest steps, and that period is reported as not judged.
 """
 
+from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Collection, Hashable, Iterator, Sequence
+from collections.abc import Collection, Hashable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
+from itertools import groupby
 from math import inf
 from typing import Final
 
 from tidegate_alarms.episodes import Change, Episode, Step, follow, reach
-from tidegate_alarms.memory import key_of
+from tidegate_alarms.memory import ROOM_MIN, RuleMemory, index_at, key_of
 from tidegate_alarms.rules import Rule
 from tidegate_alarms.series import Series
 from tidegate_alarms.uptime import Uptime
 
+ASK_STEPS: Final = 1_000
+THIN_STEPS: Final = 200_000
+STEPS_MAX: Final = 1_000_000
+"""The numbers of waiting steps for measures 2 to 4. The first counts for one series, and the others for its site."""
+
+_SKIPPED: Final = "too many of its site's readings were waiting for a guard"
 _ALWAYS: Final = (Step(0, raises=True, holds=True),)
 _EDITED: Final = {"ended_ms": None, "reason": "its rule has changed"}
 _OFF: Final = {"reason": "its guard no longer holds"}
@@ -69,26 +87,30 @@ class Deferred:
 
     def settle(self, complete_ms: int, uptime: Uptime) -> Iterator[Change]:
         """Raise and clear what the site's progress decides."""
-        for series, rule in self._pairs():
-            memory, guard = series.remember(rule), self.guard_steps(series, rule)
-            steps = [one for one in _merged(memory.steps, guard, memory.settled_ms) if one.time_ms <= complete_ms]
-            walk = _walk(series, series.episodes, rule, steps, until_ms=complete_ms, uptime=uptime)
-            for episode, is_clear, step, due_ms in walk:
-                alarm = series.record(rule, episode, step.reading, is_clear=is_clear)
-                is_edit = step.is_edit or step.time_ms <= memory.edited_ms
-                if is_clear and (is_edit or step.is_off):
-                    alarm = alarm.model_copy(update=_EDITED if is_edit else _OFF)
-                yield Change(alarm, due_ms)
-            memory.settled_ms = steps[-1].time_ms if steps else memory.settled_ms
-            memory.trim(complete_ms)
+        for series, rule in _pairs(self.series):
+            yield from self._settle(series, rule, complete_ms, uptime)
         for series in self.series:
             for own in series.plan.guards:
                 series.remember(own).trim(complete_ms)
         self._due_ms = None
 
+    def relieve(self, fields: Collection[Series], uptime: Uptime) -> Iterator[Change]:
+        """Reduce the steps of one sensor's series, after all of them have taken a message."""
+        passed_ms: dict[str, float] = {}
+        for series, rule in _pairs(fields):
+            known_ms = self._known_ms(series, rule, uptime)
+            yield from self._settle(series, rule, known_ms, uptime)
+            self._limit(series, rule, uptime)
+            if rule.guard and not rule.guard.topic:  # a guard on another topic may guard sensors that are still unread
+                passed_ms[rule.name] = min(known_ms, passed_ms.get(rule.name, inf))
+        for series in fields:
+            for guard in series.plan.guards:
+                series.remember(guard).trim(passed_ms.get(guard.name, 0))
+                self._limit(series, guard, uptime)
+
     def keep_guards(self, due: Collection[Series]) -> None:
         """Keep those of the series that guard another one, because a mode may be sent once and hold for a year."""
-        for series, rule in self._pairs() if any(one.plan.guards for one in due) else ():
+        for series, rule in _pairs(self.series) if any(one.plan.guards for one in due) else ():
             if rule.guard_rule and series not in due and len(guards := self.guards_of(series, rule)) == 1:
                 memory = guards[0].remember(rule.guard_rule)
                 memory.needed_ms = max(memory.needed_ms, series.heard_ms)
@@ -96,28 +118,114 @@ class Deferred:
     def due_ms(self, time_ms: int, uptime: Uptime) -> float:
         """Return when an alarm would next change if nothing else arrived. A result after `time_ms` may be early."""
         if self._due_ms is None or self._due_ms <= time_ms:
-            self._due_ms = min((self._first_ms(*pair, uptime) for pair in self._pairs()), default=inf)
+            self._due_ms = min((self._first_ms(*pair, uptime) for pair in _pairs(self.series)), default=inf)
         return self._due_ms
 
     def _first_ms(self, series: Series, rule: Rule, uptime: Uptime) -> float:
-        memory = series.remember(rule)
-        steps = list(_merged(memory.steps, self.guard_steps(series, rule), memory.settled_ms))
+        steps = series.remember(rule).steps
+        until_ms = steps[ASK_STEPS].time_ms if len(steps) > ASK_STEPS else inf
+        return min(until_ms, next(self._forecast(series, rule, until_ms, uptime), inf))
+
+    def _forecast(self, series: Series, rule: Rule, until_ms: float, uptime: Uptime) -> Iterator[int]:
+        """Yield the times at which a rule's alarms would change if nothing else arrived."""
+        steps = list(_merged(series.remember(rule), self._past_guard(series, rule), until_ms))
         copies = {name: replace(one) for name, one in series.episodes.items()}
-        return next((change[-1] for change in _walk(series, copies, rule, steps, until_ms=inf, uptime=uptime)), inf)
+        return (change[-1] for change in _walk(series, copies, rule, steps, until_ms=until_ms, uptime=uptime))
 
-    def _pairs(self) -> Iterator[tuple[Series, Rule]]:
-        for series in self.series:
-            if series.memory and not series.retired_ms:
-                yield from (
-                    (series, one) for one in series.plan.rules if one.is_deferred and key_of(one) in series.memory
-                )
+    def _guard_memories(self, series: Series, rule: Rule) -> list[RuleMemory]:
+        """Return those of the series that may be the guard, the first one heard first."""
+        found = (one.memory_of(rule.guard_rule) for one in self.guards_of(series, rule)) if rule.guard_rule else ()
+        return sorted(filter(None, found), key=lambda one: one.since_ms)
+
+    def _past_guard(self, series: Series, rule: Rule) -> Sequence[Step]:
+        """Like `guard_steps`, but a guard that several sensors send is known until the second one was heard."""
+        if len(memories := self._guard_memories(series, rule)) < 2:
+            return self.guard_steps(series, rule)
+        until_ms = memories[1].since_ms
+        return [*(one for one in memories[0].steps if one.time_ms < until_ms), Step(until_ms, None, None)]
+
+    def _settle(self, series: Series, rule: Rule, until_ms: float, uptime: Uptime) -> Iterator[Change]:
+        memory = series.remember(rule)
+        for one in (memory, *self._guard_memories(series, rule)[:1]):
+            if one.skipped and (from_ms := _unsettled_ms(memory)) < one.skipped[1] <= until_ms:
+                yield from series.not_judged([rule.name], max(from_ms, one.skipped[0]), one.skipped[1], _SKIPPED)
+        yield from settle_rule(series, rule, self._past_guard(series, rule), until_ms, uptime)
+
+    def _known_ms(self, series: Series, rule: Rule, uptime: Uptime) -> float:
+        """Return a time up to which no event that is still unread can change the rule's alarms."""
+        steps, own_ms = series.remember(rule).steps, series.arrived_ms - max(0, series.lag_ms)
+        known_ms: float = own_ms
+        if rule.guard and len(guards := self.guards_of(series, rule)) == 1:
+            both = series, guards[0]
+            is_in_order = series.key[:2] == guards[0].key[:2] and series.topic == guards[0].topic
+            heard_ms = max(one.arrived_ms for one in both) if is_in_order else 0
+            known_ms = min(max(heard_ms, one.arrived_ms) - max(0, one.lag_ms) for one in both)
+        elif rule.guard:
+            known_ms = 0
+        if rule.unchanged_for:
+            known_ms = min(known_ms, uptime.known_ms(len(steps)))
+        if rule.name not in series.episodes:  # while no value is alarming, nothing else matters
+            known_ms = max(known_ms, next((min(own_ms, one.time_ms) for one in steps if one.raises), own_ms))
+        return known_ms - 1
+
+    def _limit(self, series: Series, rule: Rule, uptime: Uptime) -> None:
+        memory = series.remember(rule)
+        if len(memory.steps) > max(ASK_STEPS, memory.room):
+            series.has_new_steps = True
+            if rule.is_deferred and self._count_steps() > THIN_STEPS:
+                guard_ms = (one.time_ms for one in self._past_guard(series, rule))
+                cuts_ms = sorted([*guard_ms, *self._forecast(series, rule, inf, uptime)])
+                memory.steps[:-ROOM_MIN] = _thinned(memory.steps[:-ROOM_MIN], rule, cuts_ms)
+            memory.skip(self._count_steps() - STEPS_MAX)
+        if len(memory.steps) > memory.room:
+            memory.room = 2 * len(memory.steps)
+
+    def _count_steps(self) -> int:
+        return sum(len(one.steps) for series in self.series for one in (series.memory or {}).values())
 
 
-def _merged(own: Sequence[Step], guard: Sequence[Step], from_ms: int) -> Iterator[Step]:
-    """Yield the rule's verdicts under its guard. A step that has arrived too late counts from `from_ms`."""
-    from_ms = max(from_ms, own[0].time_ms) if own else from_ms
+def settle_rule(series: Series, rule: Rule, guard: Sequence[Step], until_ms: float, uptime: Uptime) -> Iterator[Change]:
+    """Raise and clear one rule's alarms up to a time until which its steps and those of its guard are complete."""
+    memory = series.remember(rule)
+    steps = list(_merged(memory, guard, until_ms))
+    for episode, is_clear, step, due_ms in _walk(
+        series, series.episodes, rule, steps, until_ms=until_ms, uptime=uptime
+    ):
+        alarm = series.record(rule, episode, step.reading, is_clear=is_clear)
+        is_edit = step.is_edit or step.time_ms <= memory.edited_ms
+        if is_clear and (is_edit or step.is_off):
+            alarm = alarm.model_copy(update=_EDITED if is_edit else _OFF)
+        yield Change(alarm, due_ms)
+    memory.settled_ms = steps[-1].time_ms if steps else memory.settled_ms
+    memory.trim(until_ms)
+
+
+def _pairs(fields: Iterable[Series]) -> Iterator[tuple[Series, Rule]]:
+    for series in fields:
+        if series.memory and not series.retired_ms:
+            yield from ((series, one) for one in series.plan.rules if one.is_deferred and key_of(one) in series.memory)
+
+
+def _unsettled_ms(memory: RuleMemory) -> int:
+    return max(memory.settled_ms, memory.steps[0].time_ms if memory.steps else 0)
+
+
+def _thinned(steps: Sequence[Step], rule: Rule, cuts_ms: Sequence[int]) -> list[Step]:
+    """Of the steps with one verdict between two of these times, keep the first, the peak and the last."""
+    kept: list[Step] = []
+    for _, group in groupby(steps, key=lambda one: (one[1:3], one.is_lapse, bisect_right(cuts_ms, one.time_ms))):
+        run = list(group)
+        peak = max(run, key=lambda one: rule.excess(one.number) if one.holds and one.number is not None else -inf)
+        kept += dict.fromkeys([run[0], peak, run[-1]])
+    return kept
+
+
+def _merged(memory: RuleMemory, guard: Sequence[Step], until_ms: float) -> Iterator[Step]:
+    """Yield the rule's verdicts under its guard. A step that has arrived too late counts from the last settled one."""
+    from_ms, own = _unsettled_ms(memory), memory.steps[: index_at(memory.steps, until_ms) + 1]
+    guard = guard[index_at(guard, from_ms) : index_at(guard, until_ms) + 1]
     changes = [(max(one.time_ms, from_ms), is_own, one) for is_own, side in enumerate((guard, own)) for one in side]
-    changes.sort(key=lambda change: change[:2])
+    changes = sorted((one for one in changes if one[0] <= until_ms), key=lambda change: change[:2])
     applies, last = Step(0, None, None), None
     for at, (time_ms, is_own, step) in enumerate(changes, 1):
         applies, last = (applies, step) if is_own else (step, last)
@@ -138,7 +246,8 @@ def _walk(
         if (episode := episodes.get(rule.name)) is None or (due_ms := episode.due_ms) is None:
             continue
         if rule.unchanged_for and (episode.raised_ms is None or episode.returned_ms):
-            due_ms = max(due_ms, uptime.silent_at_ms(episode.returned_ms or episode.began_ms, rule.lasts_ms))
+            since_ms = episode.returned_ms or episode.began_ms
+            due_ms = max(due_ms, uptime.silent_at_ms(since_ms, rule.lasts_ms, may_guess=False))
         known_ms, end_ms = due_ms, until_ms
         if at < len(steps):
             end_ms = steps[at].time_ms

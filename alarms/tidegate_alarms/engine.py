@@ -33,7 +33,8 @@ class Engine(Shared):
         self.rules, self.by_name = rules, {rule.name: rule for rule in rules}
         self.needs_replay = False
         """Whether new labels have given a site rules that have not seen its earlier events."""
-        self._pause_ms_min = min((one.silent_ms / 4 for one in rules if one.silent_ms), default=inf)
+        quiet_ms = (one.lasts_ms if one.unchanged_for else one.silent_ms for one in rules)
+        self._pause_ms_min = min((ms / 4 for ms in quiet_ms if ms), default=inf)
         self._sites: dict[str, SiteWatch] = {}
         self._labels: Mapping[str, Labels] = {}
         self._mappings: TopicMappings | None = None
@@ -82,6 +83,7 @@ class Engine(Shared):
         site = self._site(name)
         site.uptime.note_alive(complete_ms, self._pause_ms_min)
         site.advance(complete_ms)
+        site.uptime.trim(complete_ms)
 
     def awaits(self, name: str, time_ms: int) -> bool:
         """Whether the site's progress up to this time would raise or clear an alarm."""

@@ -1,16 +1,20 @@
 """Defines what a series remembers for one rule, beside its episode. Most series need nothing. It does no I/O."""
 
+from bisect import bisect_right
+from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from operator import itemgetter
+from typing import Annotated, Final
+
+from pydantic import Field
 
 from tidegate_alarms.episodes import Step
 from tidegate_alarms.rises import Rise
 from tidegate_alarms.rules import GuardRule, Rule
 from tidegate_alarms.states import Raw
 
-_STEPS_MAX: Final = 10_000
-_READINGS_MAX: Final = 32
-"""After a change of the verdict, only the last so many readings wait for the site's progress."""
+ROOM_MIN: Final = 64
+"""So many steps or silences simply wait for the site's progress. deferred.py explains what happens to more."""
 
 
 @dataclass(slots=True)
@@ -33,6 +37,10 @@ class RuleMemory:
     """The site's time at which a rule with an episode became a deferred one. What ends it by then is that edit."""
     needed_ms: int = 0
     """For a guard: a time at which a sensor that it guards was heard."""
+    skipped: tuple[int, int] | None = None
+    """The last period whose steps were dropped, because too many were waiting."""
+    room: Annotated[int, Field(exclude=True)] = ROOM_MIN
+    """With more steps, it is crowded. It doubles with the steps that must stay, so the total work is linear."""
 
     def note(self, step: Step) -> bool:
         """Add a step, and return whether its verdict differs from the last one."""
@@ -40,11 +48,7 @@ class RuleMemory:
         if steps and steps[-1][1:5] == step[1:5]:
             return False
         is_change = not steps or steps[-1][1:3] != step[1:3]
-        if len(steps) > _READINGS_MAX and all(one[1:3] == step[1:3] for one in steps[-_READINGS_MAX - 1 :]):
-            del steps[-_READINGS_MAX]
         steps.append(step._replace(time_ms=max(step.time_ms, steps[-1].time_ms)) if steps else step)
-        if len(steps) > _STEPS_MAX:
-            del steps[1:3]
         return is_change
 
     def revise(self, step: Step) -> None:
@@ -74,7 +78,7 @@ class RuleMemory:
         if before is None or before == step.reading:
             return self.note(step)
         if len(steps) > 2 and steps[-2].raises is False and step.time_ms - steps[-1].time_ms < unchanged_ms:
-            del steps[-1]
+            del steps[-2 if steps[-3].raises is False else -1 :]
         self.note(step._replace(raises=False, holds=False))
         self.note(step)
         return is_raised
@@ -89,9 +93,23 @@ class RuleMemory:
         if self.rise:
             self.rise.shift(moved)
 
-    def trim(self, until_ms: int) -> None:
+    def trim(self, until_ms: float) -> None:
         """Forget the steps that another one has replaced by this time."""
-        del self.steps[: max(0, sum(one.time_ms <= until_ms for one in self.steps) - 1)]
+        del self.steps[: index_at(self.steps, until_ms)]
+        self.room = min(self.room, ROOM_MIN + 2 * len(self.steps))
+
+    def skip(self, count: int) -> None:
+        """Replace up to so many of the oldest waiting steps by one that is unknown, and remember that period."""
+        steps = self.steps
+        first = 0 if self.skipped and self.skipped[0] == steps[0].time_ms else 1
+        if (end := min(count, len(steps) - ROOM_MIN)) > first + 1:
+            self.skipped = steps[first].time_ms, steps[end].time_ms
+            steps[first:end] = [Step(self.skipped[0], None, None, is_lapse=True)]
+
+
+def index_at(steps: Sequence[Step], time_ms: float) -> int:
+    """Return the index of the step that is in force at a time, or 0 if all are later."""
+    return max(0, bisect_right(steps, time_ms, key=itemgetter(0)) - 1)
 
 
 def key_of(rule: Rule) -> str:

@@ -35,7 +35,6 @@ from tidegate_values.quality import Past, judge
 _PASSING_MS_MAX: Final = 60_000
 _PASSING_PARTS: Final = 30
 """A source has stayed if it is heard again after a minute, or after this part of a shorter `silent_for`."""
-_SILENCES_MAX: Final = 10_000
 _WORDS_MAX: Final = 8
 
 
@@ -384,8 +383,8 @@ class Series(SensorField):
         if why != MISSING or plan.is_required:
             gap.note_flaw(why, time_ms, interval_ms, plan)
             self._note_unknown(time_ms)
-            for episode in self.episodes.values():
-                if episode.ended_ms is not None:  # nobody knows whether the value has stayed normal
+            for episode in (self.episodes.get(rule.name) for rule in plan.rules if not rule.is_deferred):
+                if episode and episode.ended_ms is not None:  # nobody knows whether the value has stayed normal
                     episode.due_ms, episode.ended_ms, gap.has_cancelled_clear = None, None, True
         else:
             gap.note_absence(others, time_ms, plan, habit=self.habit, skips=self.skips)
@@ -421,9 +420,11 @@ class Series(SensorField):
             elif (self.gap and self.gap.has_failed) or (step.raises is None and self._is_held(rule)):
                 continue
             elif rule.unchanged_for:
-                is_raised = episode is not None and episode.raised_ms is not None
-                if not self.is_suspect or (step.raises and not is_raised):  # a jump to an error code clears nothing
-                    self.has_new_steps |= self.remember(rule).note_value(step, rule.lasts_ms, is_raised=is_raised)
+                memory, is_raised = self.remember(rule), episode is not None and episode.raised_ms is not None
+                # A jump to an error code clears nothing, also if the alarm still waits for the site's progress.
+                has_lasted = any(one.raises and one.time_ms + rule.lasts_ms <= time_ms for one in memory.steps[-1:])
+                if not self.is_suspect or (step.raises and not (is_raised or has_lasted)):
+                    self.has_new_steps |= memory.note_value(step, rule.lasts_ms, is_raised=is_raised)
             else:
                 self.has_new_steps |= self.remember(rule).note(
                     step if rule.is_deferred or step.is_lapse else Step(*step[:3])
@@ -506,14 +507,7 @@ class Series(SensorField):
         for rule in self.plan.rules:
             if not rule.silent_ms or self.is_passing:
                 continue
-            for name, began_ms, ended_ms in self.silences:
-                if (
-                    name == rule.name
-                    and (due_ms := uptime.silent_at_ms(began_ms, rule.silent_ms)) < ended_ms <= complete_ms
-                ):
-                    episode = Episode(self.alarm_id(rule.name, began_ms), began_ms, raised_ms=due_ms, ended_ms=ended_ms)
-                    yield Change(self._record(rule, episode), due_ms)
-                    yield Change(self._record(rule, episode, is_clear=True), ended_ms)
+            yield from self._judge_silences(rule, complete_ms, uptime) if self.silences else ()
             if (
                 rule.name not in self.episodes
                 and (due_ms := uptime.silent_at_ms(self.heard_ms, rule.silent_ms)) < complete_ms
@@ -523,6 +517,19 @@ class Series(SensorField):
                 )
                 yield Change(self._record(rule, episode), due_ms)
         self.silences = tuple(one for one in self.silences if one[2] > complete_ms)
+
+    def _judge_silences(self, rule: Rule, complete_ms: int, uptime: Uptime) -> Iterator[Change]:
+        doubted_ms: list[int] = []
+        for began_ms, ended_ms in (one[1:] for one in self.silences if one[0] == rule.name and one[2] <= complete_ms):
+            if (due_ms := uptime.silent_at_ms(began_ms, rule.silent_ms)) < ended_ms:
+                episode = Episode(self.alarm_id(rule.name, began_ms), began_ms, raised_ms=due_ms, ended_ms=ended_ms)
+                yield Change(self._record(rule, episode), due_ms)
+                yield Change(self._record(rule, episode, is_clear=True), ended_ms)
+            elif uptime.silent_at_ms(began_ms, rule.silent_ms, may_guess=False) < ended_ms:
+                doubted_ms += began_ms, ended_ms
+        if doubted_ms:
+            why = "its whole site was silent at times, and may have had no power"
+            yield from self.not_judged([rule.name], doubted_ms[0], doubted_ms[-1], why)
 
     def due_times_ms(self, uptime: Uptime) -> Iterator[float]:
         """The times of the site's progress at which `advance` has something to do."""
@@ -608,7 +615,7 @@ class Series(SensorField):
                 episode.ended_ms = heard_ms
                 yield Change(self._record(rule, episode, is_clear=True), heard_ms)
             elif self.heard_ms and 0 < rule.silent_ms < heard_ms - self.heard_ms:
-                self.silences = (*self.silences[-_SILENCES_MAX:], (rule.name, self.heard_ms, heard_ms))
+                self.silences = (*self.silences, (rule.name, self.heard_ms, heard_ms))
         self.heard_ms = heard_ms
 
     def _reach(self, time_ms: int) -> Iterator[Change]:

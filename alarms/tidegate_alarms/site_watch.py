@@ -11,8 +11,8 @@ from tidegate_alarms import never_sent
 from tidegate_alarms.clocks import Arrival
 from tidegate_alarms.deferred import Deferred
 from tidegate_alarms.episodes import Change
-from tidegate_alarms.gaps import has_only_changes
-from tidegate_alarms.memory import RuleMemory
+from tidegate_alarms.gaps import SILENT_MS_MIN, has_only_changes
+from tidegate_alarms.memory import ROOM_MIN, RuleMemory
 from tidegate_alarms.mixing import Mixing
 from tidegate_alarms.mutes import Retirement
 from tidegate_alarms.repeats import has_own_time
@@ -160,17 +160,35 @@ class SiteWatch:
     def _hand_out(
         self, grouped: dict[Series, list[Value]], fields: dict[str, Series], reports: Sequence[Report] = ()
     ) -> None:
-        arrival = self.arrival
+        arrival, is_crowded = self.arrival, False
+        dead_ms = arrival.position[0] - SILENT_MS_MIN
         if self._shared.words is not None:
             self._shared.words.take(grouped)
         for series, own in grouped.items():
+            if series.arrived_ms < dead_ms and series.arrived_ms:
+                self._catch_up(series, arrival.position[0])
             if reports or series.mixing:
                 self._note_mixes(series, reports)
             if series.retired_ms and _is_dead_probe(series, fields.values()):
                 self._shared.changes += series.miss(own, arrival)
             elif (changes := series.take(own, arrival)) is not None:
                 self._shared.changes += changes
+                if len(series.silences) > ROOM_MIN and series.silences[ROOM_MIN][2] < self._reported_ms(series):
+                    self._catch_up(series, series.arrived_ms)
                 self._set_timer(series)
+                is_crowded = is_crowded or any(len(one.steps) > one.room for one in (series.memory or {}).values())
+        if is_crowded:
+            self._shared.changes += self.deferred.relieve(fields.values(), self.uptime)
+            for series in fields.values():
+                self._set_timer(series)
+
+    def _reported_ms(self, series: Series) -> float:
+        return self.uptime.known_ms(len(series.silences))
+
+    def _catch_up(self, series: Series, heard_ms: int) -> None:
+        """Judge a series' silences in a backlog. Its events are in order, so it has had all before this message."""
+        self._shared.changes += series.advance(round(min(heard_ms - 1, self._reported_ms(series))), self.uptime)
+        self._set_timer(series)
 
     def advance(self, complete_ms: int) -> None:
         """Take its progress."""
