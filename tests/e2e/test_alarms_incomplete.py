@@ -5,8 +5,10 @@ import re
 import pytest
 from paho.mqtt import publish
 
+from tests.alarms.receivers import webhook
 from tests.support.gateway import Gateway
 from tests.support.ports import free_port
+from tests.support.processes import TidegatePart
 from tests.support.server import Machine
 from tests.support.waiting import wait_until
 
@@ -62,3 +64,27 @@ def test_only_a_new_or_changed_rule_is_refused_also_without_a_core(machine):
     refused = install(machine, f'{DRAIN}for = "1m"\n', core)
     assert (refused.returncode, machine.installed()) == (2, before)
     assert re.search(f"Could not read any words: .*{core}", refused.stderr), refused.stderr
+
+
+def test_a_service_that_is_started_by_hand_notifies_of_each_return_and_reports_the_rule(machine, tmp_path):
+    def send(*words):
+        publish.multiple([("drains/1", word, 1) for word in words], "127.0.0.1", gateway.ports["edge"])
+
+    def sent(rule):
+        return [one for one in hook.records() if one["rule"] == rule]
+
+    with Gateway(tmp_path) as gateway, webhook() as hook:
+        gateway.start("core", "bridge", "edge")
+        core, file = gateway.address("core"), machine.home / "mine.toml"
+        file.write_text(f'core = "{core}"\nstatus_after = "2s"\n{DRAIN}[[notify]]\nurl = "{hook.url}"\n')
+        with TidegatePart(["alarms", "--config", str(file)], tmp_path, name="alarms") as service:
+            service.wait_ready()
+            send("dry", "wet")
+            wait_until(lambda: sent("drain") and sent("status"), 90, "the alarm and the notice")
+            send("E01", "wet")
+            wait_until(lambda: len(sent("drain")) == 3, 90, "the second alarm")
+            first, second, closing = sorted(sent("drain"), key=lambda one: one["state"] == "cleared")
+            assert (second["id"] != first["id"] == closing["id"], closing["ended_ms"]) == (True, None)
+            assert "alarm (the rule lacks normal)" in machine.must("alarms", "sensors", "--core", core).stdout
+            wait_until(lambda: "'dry', 'E01'" in machine.run("status", "--core", core).stdout, 90, "the status")
+            assert [one["field"] for one in sent("status") if "drain" in one["field"]] == ["rule:drain is incomplete"]
