@@ -92,6 +92,46 @@ def test_a_sensor_that_measures_is_alive(rule, payload):
     assert rig.alarms() == []
 
 
+@pytest.mark.parametrize("lag", [0, 0.01, 3])
+@pytest.mark.parametrize("first", [25, 70])
+def test_older_messages_that_come_again_are_no_sign_of_life(lag, first):
+    rig = Rig(SILENT)
+    for minute in (0, 10, 20):
+        rig.send(minute, sample(minute - lag, -20 - minute))
+    for now in (first, first + 17, first + 60):
+        rig.advance(now)
+        rig.restart()
+        for minute in (0, 10, 20) if now > first else (0,):
+            rig.send(now + minute / 1000, sample(minute - lag, -20 - minute))
+    rig.advance(200)
+    assert rig.alarms() == [(20, 50, None)]
+
+
+@pytest.mark.parametrize(
+    "payload",
+    [lambda minute: sample(minute - 60), lambda minute: sample(-DAY, minute)],
+    ids=["set back", "restarts for each message"],
+)
+@pytest.mark.parametrize(("first", "alarms"), [(60, []), (105, [(40, 70, 125)])], ids=["running", "after a silence"])
+def test_a_sensor_whose_clock_has_gone_back_is_alive(payload, first, alarms):
+    rig = Rig(SILENT)
+    for minute in (0, 20, 40):
+        rig.send(minute, sample(minute - 0.01))
+    for minute in range(first, 300, 20):
+        rig.advance(minute)
+        rig.send(minute, payload(minute - first + 60))
+    assert rig.alarms() == alarms
+
+
+def test_a_sensor_is_alive_while_it_uploads_its_buffer():
+    rig = Rig(SILENT | {"silent_for": "1m"})
+    rig.send(0, sample(-0.01))
+    for step in range(1, 50):
+        rig.send(step / 10, sample(10 * step - 600))
+        rig.advance(step / 10)
+    assert rig.alarms() == []
+
+
 def test_one_probe_of_a_device_may_be_dead():
     rig = Rig(SILENT | {"name": "device"}, SILENT | {"field": "*celsius"})
     for minute in range(0, 100, 10):
