@@ -17,6 +17,7 @@ from typing import Final
 from tidegate.alarms import STATUS_RULE, Alarm
 from tidegate_admin.units import number_of
 from tidegate_alarms import incomplete
+from tidegate_alarms.memory import key_of
 from tidegate_alarms.outcomes import Mismatch, Row, Table
 from tidegate_alarms.plan import quoted
 from tidegate_alarms.problems import Problem
@@ -48,10 +49,8 @@ def about_rules(table: Table, open_keys: Container[str] = (), alarms: Iterable[A
         for sensor in one.unwatched_sensors
     }
     used = table.rules_in_use()
-    for rule in table.engine.rules:
-        if rule.name not in used:
-            text = f"The rule {rule.name!r} matches nothing: {_why_unused(table, rule)}."
-            yield Problem(f"rule:{rule.name} matches nothing", text, rules=(rule.name,))
+    for name, why in _why_unused(table, [rule for rule in table.engine.rules if rule.name not in used]):
+        yield Problem(f"rule:{name} matches nothing", f"The rule {name!r} matches nothing: {why}.", rules=(name,))
     notices: defaultdict[tuple[str, str], list[Row]] = defaultdict(list)
     lacking: defaultdict[tuple[str, str], list[Row]] = defaultdict(list)
     for row in (_until_normal(table, one) for one in table.mismatches()):
@@ -212,16 +211,27 @@ def _not_applied(key: str, site: str, rows: Sequence[Row]) -> Problem:
     )
 
 
-def _why_unused(table: Table, rule: Rule) -> str:
+def _why_unused(table: Table, rules: Sequence[Rule]) -> Iterator[tuple[str, str]]:
+    if not rules:
+        return
     index, sites = table.engine.index, table.engine.sites().values()
-    topic, field = " or ".join(rule.topics), " or ".join(rule.field_patterns)
-    if sites and rule not in index.chosen(reduce(or_, (site.rules for site in sites))):
-        return "no site fits its sites and labels"
-    if not (sets := [one for one in index.sets.values() if rule in one.rules]):
-        hint = "; a topic filter's wildcards are + and #" if "*" in topic else ""
-        return f"no event has had a topic that matches {topic}{hint}"
-    if any(rule in plan.rules and rule.has_field(name) for one in sets for name, plan in one.items()):
-        return f"no sensor on {topic} has sent a good value for {field} within forget_after"
-    names = ", ".join(map(quoted, heapq.nsmallest(_EXAMPLES_MAX, {name for one in sets for name in one if name})))
-    found = f"they have {names}" if names else "`tidegate mapping try` shows how they are read"
-    return f"no event on {topic} has a good value named {field}; {found}"
+    at_sites = set(map(key_of, index.chosen(reduce(or_, (site.rules for site in sites), 0))))
+    examples: defaultdict[str, set[str]] = defaultdict(set)
+    with_field = {key_of(rule) for one in index.sets.values() for plan in one.values() for rule in plan.rules}
+    for one in index.sets.values():
+        first = heapq.nsmallest(_EXAMPLES_MAX, filter(None, one))
+        for rule in one.rules:
+            examples[key_of(rule)].update(first)
+    for rule in rules:
+        topic, field = " or ".join(rule.topics), " or ".join(rule.field_patterns)
+        if sites and rule.name not in at_sites:
+            yield rule.name, "no site fits its sites and labels"
+        elif rule.name not in examples:
+            hint = "; a topic filter's wildcards are + and #" if "*" in topic else ""
+            yield rule.name, f"no event has had a topic that matches {topic}{hint}"
+        elif rule.name in with_field:
+            yield rule.name, f"no sensor on {topic} has sent a good value for {field} within forget_after"
+        else:
+            names = ", ".join(map(quoted, heapq.nsmallest(_EXAMPLES_MAX, examples[rule.name])))
+            found = f"they have {names}" if names else "`tidegate mapping try` shows how they are read"
+            yield rule.name, f"no event on {topic} has a good value named {field}; {found}"

@@ -9,6 +9,7 @@ from collections.abc import Collection, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from functools import cached_property
+from math import inf
 from typing import Any, Final, Literal, NamedTuple
 
 from tidegate.alarms import Alarm, Severity
@@ -226,8 +227,9 @@ def _row(site: SiteWatch, rule: Rule, series: Series, mixed: Container[str]) -> 
         return Row(rule, series, "it has been heard only in passing" if series.is_passing else "")
     if series.gap and series.gap.has_failed:
         return Row(rule, series, f"it has no usable value: {series.gap.why}")
-    fields = site.series.by_sensor[series.key[:2]].values()
-    if any(episode.is_silence for one in fields if one is series or not one.name for episode in one.episodes.values()):
+    fields = site.series.by_sensor[series.key[:2]]
+    may_be_silent = (one for one in (series, fields.get("", series)) if one.plan.silent_ms < inf)
+    if any(episode.is_silence for one in may_be_silent for episode in one.episodes.values()):
         return Row(rule, series, "it is silent")
     if series.raw is None:
         return Row(
@@ -241,7 +243,7 @@ def _row(site: SiteWatch, rule: Rule, series: Series, mixed: Container[str]) -> 
             and any("*" in one for one in rule.field_patterns)
             and any(
                 rule in one.plan.rules and one.raw is not None and one.step(rule, 0).raises is not None
-                for one in fields
+                for one in fields.values()
             )
         )
         why, mismatch = trouble or _misfit(rule, series)
