@@ -209,6 +209,7 @@ class Series(SensorField):
             if (
                 theirs
                 and theirs.ended_ms is None
+                and not replayed._lacks_unit(rule)  # it may have begun while the sensor had another unit
                 and (own is None or (own.raised_ms is None and theirs.began_ms < own.began_ms))
                 and (not rule.is_deferred or self.remember(rule).adopt(replayed.remember(rule), theirs.began_ms))
             ):

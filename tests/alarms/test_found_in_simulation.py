@@ -113,3 +113,17 @@ def test_a_normal_value_restarts_for_although_the_guard_is_unknown():
     rig.send(20, {"mode": "low"}, topic="motor")
     rig.advance(40)
     assert rig.alarms(rule="no air") == [(20, 30, None)]
+
+
+def test_a_replay_that_begins_in_another_unit_reopens_no_alarm():
+    frost = {"name": "frost", "topic": "#", "field": "temp", "below": 2}
+    rig, recent = Rig(frost), Rig(frost)
+    rig.send(0, {"temp": "5 °C"})
+    for one in (rig, recent):
+        one.sequence = 1
+        for minute, text in [(10, "41 °F"), (20, "1 °C"), (30, "5 °C")]:
+            one.send(minute, {"temp": text})
+    rig.engine.load(recent.engine.state())
+    rig.advance(40)
+    assert rig.alarms() == [(20, 20, 30)]
+    assert [alarm for series in rig.engine.series() for alarm in series.raised()] == []
