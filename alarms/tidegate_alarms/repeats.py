@@ -5,6 +5,7 @@ such a time is a new measurement. So is another value with the same time, becaus
 """
 
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 from operator import itemgetter
 from typing import Final, NamedTuple
 
@@ -39,67 +40,58 @@ class Sent(NamedTuple):
         return self.first_ms >= earlier.first_ms and self[1:] == earlier[1:]
 
 
-class Last(NamedTuple):
-    """The newest sample of one field of a sensor's whole messages."""
+@dataclass(slots=True)
+class Contents:
+    """What is known of a sensor's whole messages, if they have times of their own."""
 
-    time_ms: int | None = None
-    """None if it has no time of its own."""
-    raw: Raw = None
+    time_ms: int = 0
+    raws: dict[str, Raw] = field(default_factory=dict)
+    """The newest time in any of them, and the values that have that time or none."""
     spacing_ms: int = 0
-    """The device's time since the sample before."""
-    older: tuple[int, Raw, int] | None = None
-    """The last older sample that has come since: its time, its value, and when it was received."""
+    """The device's time between the last two."""
+    older: tuple[int, dict[str, Raw], int] | None = None
+    """The last older message that has come since: its time, its values, and when it was received."""
+
+    def take(self, values: Sequence[Value], received_ms: int, heard_ms: int) -> bool:
+        """Return whether a message shows that the sensor is alive. The sensor was last heard at `heard_ms`.
+
+        Beside values with their own times, one without describes the message, and counts only if it has changed.
+        """
+        times_ms = set(map(_TIME, values))
+        times_ms.discard(received_ms)
+        time_ms = max(times_ms)
+        if len(times_ms) > 1 or len(values) > _FIELDS_MAX:
+            values = [one for one in values if one.time_ms in (time_ms, received_ms)][:_FIELDS_MAX]
+        raws = {one[0]: storable(one[4]) if one[1] is None else one[4] for one in values}
+        if time_ms > (self.time_ms or heard_ms):  # the usual case
+            self.spacing_ms = time_ms - (self.time_ms or time_ms)
+            self.time_ms, self.raws, self.older = time_ms, raws, None
+            return time_ms != heard_ms  # such a message has seemed to have no time when it first came
+        if time_ms < self.time_ms or not self.time_ms:
+            return self._take_older(time_ms, raws, received_ms, heard_ms)
+        has_changed = _differ(raws, self.raws)
+        self.raws = self.raws | raws if len(self.raws) < _FIELDS_MAX else raws
+        return has_changed
+
+    def _take_older(self, time_ms: int, raws: dict[str, Raw], received_ms: int, heard_ms: int) -> bool:
+        """An older message may be from a stale cache, from a buffer, or from a clock that was set back.
+
+        A buffer follows a live message at once. Such a clock's first message comes when a reading is due, and its
+        second one keeps pace with the first. If the clock restarts for each message, only the values change.
+        """
+        if self.older:
+            device_ms, edge_ms = time_ms - self.older[0], received_ms - self.older[2]
+            has_changed = _differ(raws, self.older[1])
+            if not (device_ms or has_changed):
+                return False
+            keeps_pace = abs(device_ms - edge_ms) <= TOLERANCE_MS < device_ms
+            if edge_ms > TOLERANCE_MS and (keeps_pace or (has_changed and abs(device_ms) <= TOLERANCE_MS)):
+                self.time_ms, self.raws, self.spacing_ms, self.older = time_ms, raws, edge_ms, None
+                return True
+        self.older, pause_ms = (time_ms, raws, received_ms), received_ms - heard_ms
+        return bool(self.time_ms) and min(pause_ms, abs(pause_ms - self.spacing_ms)) <= TOLERANCE_MS
 
 
-Contents = dict[str, Last]
-
-
-def has_own_time(values: Sequence[Value], received_ms: int) -> bool:
-    """Whether any of a message's values has a time of its own."""
-    for value in values:  # noqa: SIM110 # `any` is slower
-        if value[2] != received_ms:
-            return True
-    return False
-
-
-def compare(contents: Contents, values: Sequence[Value], received_ms: int, heard_ms: int) -> tuple[bool, Contents]:
-    """Return whether a whole message has anything new, and the next contents. The sensor was last heard at `heard_ms`.
-
-    A hub's copy is rarely the same bytes. It may lack fields, such as the quality of the radio link, have null in
-    them, or have further ones. None of that is new, unless it was measured after the sensor was last heard. Beside
-    samples with their own times, a field without one describes the message, and counts only if it has changed.
-    """
-    is_new, latest = False, {}
-    for name, value in {one.name: one for one in sorted(values, key=_TIME)}.items():
-        has_news, latest[name] = _follow(contents.get(name, Last()), value, received_ms, heard_ms)
-        is_new |= has_news
-    merged = contents | latest
-    return is_new, merged if len(merged) <= _FIELDS_MAX else dict(list(latest.items())[:_FIELDS_MAX])
-
-
-def _follow(last: Last, value: Value, received_ms: int, heard_ms: int) -> tuple[bool, Last]:
-    """Return whether a field's sample shows that the sensor is alive, and what to remember.
-
-    A sample that is older than the newest one may be from a stale cache, from a buffer, or from a clock that was set
-    back. A buffer follows a live message at once. Such a clock's first sample comes when a reading is due, and its
-    second one keeps pace with the first. If the clock restarts for each message, only the value changes.
-    """
-    time_ms, raw = value.time_ms, storable(value.raw)
-    if time_ms in (received_ms, last.time_ms):
-        has_changed = None not in (raw, last.raw) and raw != last.raw
-        return has_changed, Last(None if time_ms == received_ms else time_ms, raw, last.spacing_ms)
-    if time_ms > (last.time_ms or heard_ms):
-        # A sample whose time was its receive time to the millisecond may not have been compared.
-        return time_ms != heard_ms, Last(time_ms, raw, time_ms - (last.time_ms or time_ms))
-    if last.older:
-        device_ms, edge_ms = time_ms - last.older[0], received_ms - last.older[2]
-        has_changed = None not in (raw, last.older[1]) and raw != last.older[1]
-        if not (device_ms or has_changed):
-            return False, last
-        if edge_ms > TOLERANCE_MS and (
-            abs(device_ms - edge_ms) <= TOLERANCE_MS < device_ms or (has_changed and abs(device_ms) <= TOLERANCE_MS)
-        ):
-            return True, Last(time_ms, raw, edge_ms)
-    pause_ms = received_ms - heard_ms
-    is_expected = last.time_ms is not None and min(pause_ms, abs(pause_ms - last.spacing_ms)) <= TOLERANCE_MS
-    return is_expected, last._replace(older=(time_ms, raw, received_ms))
+def _differ(raws: dict[str, Raw], before: dict[str, Raw]) -> bool:
+    """A hub's copy may lack fields, such as the quality of the radio link, have null in them, or have further ones."""
+    return any(raw is not None and before.get(name) not in (None, raw) for name, raw in raws.items())

@@ -21,7 +21,7 @@ from tidegate_alarms.limit_units import conversion_to, converted, differ
 from tidegate_alarms.memory import RuleMemory, key_of
 from tidegate_alarms.mixing import Mixing
 from tidegate_alarms.plan import NULL, Plan, Sample, storable
-from tidegate_alarms.repeats import Contents, Sent, compare
+from tidegate_alarms.repeats import Contents, Sent
 from tidegate_alarms.rises import Rise
 from tidegate_alarms.rules import GuardRule, Rule
 from tidegate_alarms.sensor_field import SensorField
@@ -171,11 +171,10 @@ class Series(SensorField):
 
     def note_contents(self, values: Sequence[Value], arrival: Arrival) -> bool:
         """Take the values of a whole message that has times of its own, and return whether the message is a repeat."""
-        if arrival.after(self.position, self.arrived_ms) is None:
+        if arrival.position[1] <= self.position[1] and arrival.after(self.position, self.arrived_ms) is None:
             return True
-        heard_ms = self.retired_ms or self.heard_ms
-        is_new, self.contents = compare(self.contents or {}, values, arrival.position[0], heard_ms)
-        return not (is_new or self.is_passing or not heard_ms)
+        self.contents, heard_ms = self.contents or Contents(), self.retired_ms or self.heard_ms
+        return not (self.contents.take(values, arrival.position[0], heard_ms) or self.is_passing or not heard_ms)
 
     def miss(self, others: Sequence[Value], arrival: Arrival) -> Iterator[Change]:
         """Take a message of the sensor that lacks this field."""

@@ -4,6 +4,7 @@ import heapq
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from math import inf
+from operator import itemgetter
 from typing import Any, Final
 
 from tidegate import Event
@@ -15,7 +16,6 @@ from tidegate_alarms.gaps import SILENT_MS_MIN, has_only_changes
 from tidegate_alarms.memory import ROOM_MIN, RuleMemory
 from tidegate_alarms.mixing import Mixing
 from tidegate_alarms.mutes import Retirement
-from tidegate_alarms.repeats import has_own_time
 from tidegate_alarms.rule_set import RuleIndex, RuleSet
 from tidegate_alarms.sensor_field import CLIENT_SEPARATOR
 from tidegate_alarms.series import Series
@@ -37,6 +37,7 @@ _SPARE_NAMES: Final = 256
 """A site's advisor remembers only a few more names than its series have, because random client ids have no end."""
 _MISSED_FIELDS_MAX: Final = 64
 """A message that lacks more of its sensor's fields is from a device that sends them in turns."""
+_TIME: Final = itemgetter(2)
 _EDITED: Final = "its rule or its site's labels have changed"
 _MERGED: Final = "its sensor has turned out to be one that has its own alarm, or no rule"
 _FORGOTTEN: Final = "its sensor has been silent for longer than forget_after"
@@ -119,6 +120,7 @@ class SiteWatch:
         fields = held.by_sensor.get(sensor[1:3], {})
         if has_message := (rules.watches_messages or "" in fields) and not arrival.is_will:
             values = [*values, new(Value, ("", 0.0, arrival.position[0], "good", 0, None, None))]
+        may_repeat = self.is_resent or (has_message and len(set(map(_TIME, values))) > 1)
         grouped: dict[Series, list[Value]] = {}
         unwatched = rules.unwatched
         for value in values:
@@ -130,7 +132,7 @@ class SiteWatch:
                 fields = held.by_sensor.get(sensor[1:3], {})
             if series is not None:
                 grouped.setdefault(series, []).append(value)
-        if is_repeat := (self.is_resent or has_message) and self._drop_repeated(grouped, fields.get(""), values):
+        if is_repeat := may_repeat and self._drop_repeated(grouped, fields.get(""), values):
             has_message = False
         if len(grouped) < (count := len(fields)) or count < rules.series_min or rules.required:
             is_repeat = all(one.is_repeat(own, arrival) for one, own in grouped.items()) if grouped else is_repeat
@@ -145,14 +147,14 @@ class SiteWatch:
     def _drop_repeated(self, grouped: dict[Series, list[Value]], whole: Series | None, values: Sequence[Value]) -> bool:
         """Return whether a whole message is a repeat, and remove the series that must not get it.
 
-        A resent message counts only for a series that knows nothing better. Otherwise, the last of the values stands
-        for the message, and each field's series decides for itself.
+        A resent message counts only for a series that knows nothing better. Any other one has times of its own, and
+        each field's series decides for itself.
         """
         if self.is_resent:
             for series in [one for one in grouped if one.arrived_ms or one.retired_ms]:
                 del grouped[series]
             return True
-        if whole and has_own_time(values, self.arrival.position[0]) and whole.note_contents(values[:-1], self.arrival):
+        if whole and whole.note_contents(values, self.arrival):
             grouped.pop(whole, None)
             return True
         return False

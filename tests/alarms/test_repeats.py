@@ -224,3 +224,15 @@ def test_a_resent_old_value_neither_clears_nor_raises(retained, live, alarms):
         rig.send(minute, retained, headers=RESENT)
         rig.advance(minute + 20)
     assert rig.alarms() == alarms
+
+
+@pytest.mark.parametrize(
+    "odd", [r'"\ud800": 1', r'"a": "5 \ud800"', r'"a": "\ud800"', '"a": NaN', '"a": 1e999', f'"a": {10**400}']
+)
+def test_any_message_can_be_saved(odd):
+    rig = Rig(SILENT)
+    for minute in (0, 20):
+        rig.send(minute, f'{{"time": {at(-0.01)}, "celsius": 4, {odd}}}')
+        rig.restart()
+    rig.advance(100)
+    assert len(rig.alarms()) == 1
