@@ -66,6 +66,7 @@ class Evaluation:
         self._save_at_s = 0.0
         self._saved = asyncio.Event()
         self._lag = Lag()
+        self._missed_events, self._has_lost_state = 0, False
 
     @property
     def lag_s(self) -> float | None:
@@ -166,9 +167,13 @@ class Evaluation:
         if (mappings := self._consumer.mappings) and mappings.unknown:
             text = f"No rule judges the topics {', '.join(mappings.unknown)[:TEXT_CHARS_MAX]}"
             yield Problem("alarms: mappings", f"{text}, because {self._consumer.mappings_problem}.")
-        if missed := self._consumer.expired_events + self._consumer.skipped_events:
-            text = f"The alarm service has missed {missed:,} expired or damaged events. Restart it to dismiss this."
-            yield Problem("alarms: missed events", text, rules=self.engine.rules_at())
+        hint, rules = "Alarms may be missing. Restart the service to dismiss this.", self.engine.rules_at()
+        if self._missed_events:
+            text = f"The alarm service has not judged {self._missed_events:,} expired or damaged events."
+            yield Problem("alarms: missed events", text, rules=rules, hint=hint, has_lasted=True)
+        if self._has_lost_state:
+            text = "The alarm service could not read its saved state, and has not judged the time since its last run."
+            yield Problem("alarms: lost state", text, rules=rules, hint=hint, has_lasted=True)
 
     async def _resume(self, streams: tuple[str, ...]) -> None:
         """Load the snapshot. New rules learn their sensors from recent events, and raise only what is still wrong."""
@@ -176,11 +181,12 @@ class Evaluation:
         self.engine.retire(self._journal.retirements)
         with suppress(TidegateError):  # the consumer reports that
             self.engine.use(await read_mappings(self._cluster.core, self._cluster.login) or None)
-        if saved := await asyncio.to_thread(decode_snapshot, whole_in(self._journal.state, SNAPSHOT_KEY)):
+        content = whole_in(self._journal.state, SNAPSHOT_KEY)
+        if saved := await asyncio.to_thread(decode_snapshot, content):
             await asyncio.to_thread(self.engine.load, saved.sites)  # it takes seconds, and must delay no request
             self._offsets = {partition: offset for partition, offset, _ in saved.positions}
             self._checkpoints = {partition: checkpoint for partition, _, checkpoint in saved.positions}
-        self._digest = self._digest_of_rules()
+        self._digest, self._has_lost_state = self._digest_of_rules(), bool(content and not saved)
         if saved is None or saved.rules != self._digest:
             await self._replay(streams, self._offsets if saved else None)
         else:
@@ -228,6 +234,7 @@ class Evaluation:
                     continue
                 self._sites.advance(await consumer.complete_up_to())
                 feed.check()
+                self._missed_events += sum(one.last_offset - one.first_offset + 1 for one in consumer.take_gaps())
                 self.engine.retire(self._journal.retirements)
                 await self._publish()
                 if (ticks := ticks + 1) % 5 == 0 or self.engine.dropped:

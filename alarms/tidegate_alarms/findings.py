@@ -105,6 +105,8 @@ def with_unwatched(alarm: Alarm, table: Table) -> Alarm:
     ):
         return alarm.model_copy(update=unwatched((), 0, table.engine.rules_at()))
     kind = alarm.field.removeprefix(f"edge:{alarm.site} ")
+    if alarm.state == "raised" and kind.startswith(causes.LOSSES.kind):  # no rule has judged those events
+        return alarm.model_copy(update=unwatched((), 0, table.watched(alarm.site)[1]))
     if alarm.state != "raised" or kind not in (causes.OFFLINE.kind, causes.HEARS_NO_BRIDGE.kind, STALLED):
         return alarm
     sensors, rules = table.watched(alarm.site)

@@ -47,7 +47,7 @@ class Wording:
         word = "ALARM" if alarm.state == "raised" else "Closed" if alarm.ended_ms is None else "Cleared"
         if alarm.reason == REPLACED:
             word = "ALARM, raised again"
-        elif self.is_new and alarm.ended_ms is not None:
+        elif (self.is_new or is_not_judged(alarm)) and alarm.ended_ms is not None:
             word = "ALARM, now over"
         elif self.is_new and word == "Closed" and alarm.rule == STATUS_RULE and alarm.topic:
             word = "ALARM, now closed"  # as when a dead sensor is forgotten, which must not read like good news
@@ -126,7 +126,7 @@ class Wording:
             text = f"{with_topic(alarm)}: {text}"
         if alarm.rule == STATUS_RULE:
             first = text if self.is_about_sensor else text.partition(". ")[0]
-            if alarm.state == "raised" or is_restore_notice(alarm):
+            if alarm.state == "raised" or is_restore_notice(alarm) or is_not_judged(alarm):
                 return text
             return first if alarm.ended_ms is None else f"No longer true: {first}"
         figures = (
@@ -185,6 +185,11 @@ def distinct_names(alarms: Sequence[Alarm]) -> list[str]:
     for one in alarms:
         topics[one.site, one.sensor_name].add(one.topic)
     return [with_topic(one) if len(topics[one.site, one.sensor_name]) > 1 else one.display_name for one in alarms]
+
+
+def is_not_judged(alarm: Alarm) -> bool:
+    """Whether a record ends the report of a past period that was not judged. That is no good news."""
+    return alarm.rule == STATUS_RULE and alarm.ended_ms is not None and bool(alarm.reason and alarm.topic)
 
 
 def with_unit(value: float | str, unit: str) -> str:

@@ -7,6 +7,7 @@ import pytest
 
 from tests.alarms.rig import SILENT, Rig, at
 from tidegate_alarms import deferred
+from tidegate_alarms.wording import describe
 
 PLAIN = {"name": "plain", "topic": "pumps/+", "field": "flow", "below": 1, "for": "2m"}
 NEAR = PLAIN | {"name": "near", "while": {"field": "on", "state": True}}
@@ -217,3 +218,12 @@ def test_an_edge_that_keeps_restarting_hides_no_dead_sensor():
         rig.engine.note_running("shop", at(minute), at(minute + 0.9))
         rig.advance(minute + 0.9)
     assert rig.open() == ["silent"]
+
+
+def test_a_period_that_was_not_judged_does_not_read_like_good_news():
+    rig = Rig(SILENT)
+    rig.send(0, 1)
+    *_, clear = next(rig.engine.series()).not_judged(["silent"], at(0), at(60), "it rained")
+    assert describe(clear.alarm).startswith(
+        "ALARM, now over: the sensor was not judged at shop. freezers/1: the sensor was not judged, because it rained."
+    )

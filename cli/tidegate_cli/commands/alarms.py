@@ -106,17 +106,16 @@ def _try(call: ComponentCall, *, since: str, as_json: bool) -> None:
     say(f"Read {number_of(events, 'events')}.")
     for rule in settings.alarm:
         counts = f"{number_of(raised[rule.name], 'alarms')} from {number_of(watched[rule.name], 'sensors')}"
-        gaps = f", and {number_of(failed[rule.name], 'periods')} without a usable value" if failed[rule.name] else ""
+        gaps = f", and {number_of(failed[rule.name], 'periods')} not judged" if failed[rule.name] else ""
         say(f"{rule.name}: {counts}{gaps}")
         audiences = (table.routing.of_rule(rule, site) for site in used.get(rule.name, ()))
         if told := sorted({name for one in audiences for name in one.names}):
             say(f"  Its {rule.severity} alarms go to {', '.join(told)}.")
         for line in engine.words.describe(rule) if engine.words else ():
             say(f"  {printable(line)}")
-    for site, from_ms, to_ms, is_online in unjudged:
+    for site, from_ms, to_ms, why in unjudged:
         period = " to ".join(local_time(one, zone) for one in (from_ms, to_ms))
-        reason = "has not confirmed that all of its events have arrived" if is_online else "is offline"
-        say(f"warning: could not judge {site} from {period}, because it {reason}. Alarms may be missing.")
+        say(f"warning: could not judge {site or 'all sites'} from {period}, because {why}. Alarms may be missing.")
     for site, topic, doubt in engine.doubts(recent_only=False):
         say(f"warning: {doubt.about(site, topic)}")
     problems = [f"some sensors of {site} are left out: raise series_max" for site in sorted(engine.full_sites)]
