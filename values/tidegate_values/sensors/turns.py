@@ -173,7 +173,7 @@ class Turns:
     ) -> Sequence[Mix | Turn]:
         """Take an event of a sensor. `names` are those of its first `VALUES_MAX` values."""
         extra: dict[str, str] = doubts.fields_in(found.doubt) if found.doubt else {}
-        if sensor.is_named and WHOLE_PAYLOAD in names:
+        if WHOLE_PAYLOAD in names and sensor.is_named:
             extra[TOPIC] = event.topic
         if event.mappings is not self._mappings:
             self._mappings, self._plans = event.mappings, {}
