@@ -1,11 +1,16 @@
 """Converts the times of sites and devices to the bridge's time, in which rules count. It does no I/O.
 
-A late sample comes from a buffer or from a slow clock, and only the next message tells which. A buffer is emptied at
-once and has no holes. A slow clock keeps pace with the edge's, until it is corrected in one step.
+A late sample comes from a buffer or from a slow clock, and only the next message tells which. A buffer is emptied
+faster than it was filled. A slow clock keeps pace with the edge's, until it is corrected in one step.
+
+The same holds for a sample that is older than the one before. If it is from a buffer, holes.py gets it. If the clock
+has been set back, the sample is the current value.
 """
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from enum import IntEnum
+from operator import itemgetter
 from typing import Final, NamedTuple
 
 from tidegate import Event
@@ -17,7 +22,7 @@ TOLERANCE_MS: Final = CLOCK_OFFSET_MS_MAX
 """Clocks that differ by no more than this agree."""
 BACKFILL_MS: Final = 300_000
 """A device uploads old samples within this time after a live one."""
-_ZONE_MS_MAX: Final = 86_400_000
+ZONE_MS_MAX: Final = 86_400_000
 """A change of the time zone sets a clock back by less than this."""
 _SET_CLOCK_MS_MIN: Final = 1_577_836_800_000
 """The start of 2020."""
@@ -69,6 +74,20 @@ class Arrival:
         return earliest_ms or (self.alive_ms if self.alive_ms > _SET_CLOCK_MS_MIN else self.now_ms)
 
 
+class Expected(IntEnum):
+    """Why a sample that is older than the one before may be from a buffer. Each reason is stronger than the last."""
+
+    NO = 0
+    HOLE = 1
+    """The series has no sample from around that time."""
+    UPLOAD = 2
+    """Also, other old samples have just come."""
+    TRICKLE = 3
+    """Also, new samples have come between those."""
+    HISTORY = 4
+    """The device has marked it as historical."""
+
+
 class Placed(NamedTuple):
     """The new samples of a message in the bridge's time."""
 
@@ -76,6 +95,8 @@ class Placed(NamedTuple):
     shift_ms: int = 0
     after_ms: int = 0
     """What seemed to happen after this time has turned out to be `shift_ms` later."""
+    old: Sequence[Sample] = ()
+    """The samples that are older than one that came before, oldest first."""
 
 
 @dataclass(slots=True)
@@ -95,7 +116,9 @@ class DeviceClock:
     skipped: tuple[Sample, int] | None = None
     """The last message's sample if it seemed to be an old one, and when it arrived."""
     is_backfilling: bool = False
-    """Whether the skipped sample is surely an old one: it is very old, or the message before was skipped too."""
+    """Whether the skipped sample has been taken for an old one, without waiting for the next message."""
+    is_paced: bool = False
+    """Whether it has followed the old one before it as the samples of a running clock do."""
 
     @classmethod
     def after(cls, time_ms: int, lag_ms: int) -> DeviceClock:
@@ -112,26 +135,51 @@ class DeviceClock:
     def _lag_ms(self) -> int:
         return self.heard_ms - self.time_ms - self.offset_ms
 
-    def place(self, samples: Sequence[Sample], heard_ms: int) -> Placed:
-        """Take the samples of one message, oldest first. Those that an earlier message had are left out."""
+    def place(self, samples: Sequence[Sample], heard_ms: int, expected: Expected) -> Placed:
+        """Take the samples of one message, oldest first."""
         last = samples[-1]
-        if last.time_ms > self.time_ms and not self._has_stepped_back(last, heard_ms):
-            return self._go_on(samples, heard_ms)
+        if last.time_ms > self.time_ms and (self.is_backfilling or not self._has_stepped_back(last, heard_ms)):
+            old = self.old([one for one in samples if one.time_ms <= self.time_ms])
+            return self._go_on(samples, heard_ms)._replace(old=old)
         if last.time_ms == self.time_ms:  # a duplicate, or a clock that stands still
-            if len(samples) > 1 or heard_ms - self.heard_ms <= TOLERANCE_MS:
-                return Placed([last._replace(time_ms=heard_ms - self._lag_ms)])
-        elif self.skipped and (self._has_stepped_back(last, heard_ms) or self._stands(last, heard_ms, *self.skipped)):
+            if len(samples) > 1 or heard_ms - self.heard_ms <= TOLERANCE_MS or expected is Expected.HISTORY:
+                return Placed([last._replace(time_ms=heard_ms - self._lag_ms)], old=self.corrected(samples[:-1]))
+            return self.restart([(last, heard_ms)])
+        if self.skipped and self._is_set_back(last, heard_ms, expected):
             return self.restart([self.skipped, (last, heard_ms)])
-        elif (age_ms := min(heard_ms, self.time_ms) - last.time_ms) > TOLERANCE_MS:
-            self.is_backfilling, self.skipped = self.skipped is not None or age_ms > _ZONE_MS_MAX, (last, heard_ms)
-            return Placed([])
-        return self.restart([(last, heard_ms)])
+        if not expected and heard_ms - TOLERANCE_MS <= last.time_ms < self.time_ms - TOLERANCE_MS:  # it was ahead
+            return self.restart([(last, heard_ms)])
+        is_typical = len(samples) > 1 or heard_ms - self.heard_ms <= TOLERANCE_MS
+        is_sure = self.skipped is not None or expected > Expected.HOLE or (bool(expected) and is_typical)
+        old = self.old(samples if is_sure or len(samples) > 1 else ())
+        self.skipped, self.is_backfilling = (last, heard_ms), is_sure
+        return Placed([], old=old)
+
+    def corrected(self, samples: Sequence[Sample]) -> list[Sample]:
+        """Return samples in the bridge's time."""
+        return [one._replace(time_ms=one.time_ms + self.offset_ms) for one in samples]
+
+    def old(self, samples: Sequence[Sample]) -> list[Sample]:
+        """Return old samples, with the skipped one if it has only now turned out to be old too."""
+        lone = [self.skipped[0]] if self.skipped and not self.is_backfilling else []
+        return self.corrected(sorted([*lone, *samples], key=itemgetter(0)))
+
+    def _is_set_back(self, last: Sample, heard_ms: int, expected: Expected) -> bool:
+        """Whether old times come in place of new ones. An upload that pauses can look like that for one message."""
+        assert self.skipped is not None
+        is_paced = self._has_stepped_back(last, heard_ms) or self._stands(last, heard_ms, *self.skipped)
+        was_paced, self.is_paced = self.is_paced, is_paced
+        if not (is_paced and expected and self.is_backfilling):
+            return is_paced and expected is not Expected.HISTORY
+        is_overdue = expected is Expected.TRICKLE and heard_ms - self.heard_ms >= BACKFILL_MS
+        return was_paced and (expected < Expected.TRICKLE or is_overdue)
 
     def restart(self, live: Sequence[tuple[Sample, int]]) -> Placed:
         """Take samples that were measured as they arrived, each with that time."""
         placed = Placed([one._replace(time_ms=heard_ms) for one, heard_ms in live], self._lag_ms, self.sure_ms)
         self.time_ms, self.heard_ms = live[-1][0].time_ms, live[-1][1]
         self.sure_ms, self.keeps_pace, self.skipped = self.heard_ms, True, None
+        self.is_backfilling = self.is_paced = False
         self._set_right()
         return placed
 
@@ -153,7 +201,7 @@ class DeviceClock:
         is_first = self.time_ms < 0
         self.keeps_pace = not is_first and _is_same_pace(new[-1].time_ms - self.time_ms, heard_ms - self.heard_ms)
         self.time_ms, self.heard_ms, self.skipped = new[-1].time_ms, heard_ms, None
-        self.spacing_ms = 0 if is_first else spacing_ms
+        self.spacing_ms, self.is_backfilling, self.is_paced = 0 if is_first else spacing_ms, False, False
         lag_ms, shift_ms, sure_ms = self._lag_ms, 0, self.sure_ms
         if may_be_step and lag_ms < min(before_ms - TOLERANCE_MS, listed_ms + TOLERANCE_MS):  # it was set forward
             shift_ms = before_ms - max(0, lag_ms)
@@ -164,7 +212,7 @@ class DeviceClock:
             self._set_right()
         if abs(self._lag_ms) <= TOLERANCE_MS:
             self.sure_ms = self.time_ms + self.offset_ms
-        return Placed([one._replace(time_ms=one.time_ms + self.offset_ms) for one in new], shift_ms, sure_ms)
+        return Placed(self.corrected(new), shift_ms, sure_ms)
 
     def _set_right(self) -> None:
         offset_ms = self.heard_ms - self.time_ms

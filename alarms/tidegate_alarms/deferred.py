@@ -25,6 +25,7 @@ from math import inf
 from typing import Final
 
 from tidegate_alarms.episodes import Change, Episode, Step, follow, reach
+from tidegate_alarms.holes import AWAITED_MS
 from tidegate_alarms.memory import ROOM_MIN, RuleMemory, index_at, key_of
 from tidegate_alarms.rules import Rule
 from tidegate_alarms.series import Series
@@ -77,6 +78,11 @@ class Deferred:
         found = [one for one in found if not one.retired_ms]
         return [one for one in found if one.key[1] == series.key[1]] or found
 
+    def guarded_by(self, guard: Series) -> list[tuple[Series, Rule]]:
+        """Return the series and rules whose guard this one is."""
+        pairs = _pairs(self.series) if guard.plan.guards else ()
+        return [(series, rule) for series, rule in pairs if rule.guard and self.guards_of(series, rule) == [guard]]
+
     def guard_steps(self, series: Series, rule: Rule) -> Sequence[Step]:
         """Return when a rule applies to a series. Before the first step, that is unknown."""
         if rule.guard_rule is None:
@@ -87,16 +93,20 @@ class Deferred:
 
     def settle(self, complete_ms: int, uptime: Uptime) -> Iterator[Change]:
         """Raise and clear what the site's progress decides."""
+        needed_ms: dict[int, int] = {}  # by the identity of a guard's steps
         for series, rule in _pairs(self.series):
             yield from self._settle(series, rule, complete_ms, uptime)
+            key = id(self.guard_steps(series, rule))
+            needed_ms[key] = min(_awaited_from_ms(series, complete_ms), needed_ms.get(key, complete_ms))
         for series in self.series:
-            for own in series.plan.guards:
-                series.remember(own).trim(complete_ms)
+            for memory in map(series.remember, series.plan.guards):
+                memory.trim(complete_ms, needed_ms.get(id(memory.steps), complete_ms - AWAITED_MS))
         self._due_ms = None
 
     def relieve(self, fields: Collection[Series], uptime: Uptime) -> Iterator[Change]:
         """Reduce the steps of one sensor's series, after all of them have taken a message."""
         passed_ms: dict[str, float] = {}
+        needed_ms = min(_awaited_from_ms(one, one.arrived_ms) for one in fields)
         for series, rule in _pairs(fields):
             known_ms = self._known_ms(series, rule, uptime)
             yield from self._settle(series, rule, known_ms, uptime)
@@ -105,7 +115,7 @@ class Deferred:
                 passed_ms[rule.name] = min(known_ms, passed_ms.get(rule.name, inf))
         for series in fields:
             for guard in series.plan.guards:
-                series.remember(guard).trim(passed_ms.get(guard.name, 0))
+                series.remember(guard).trim(passed_ms.get(guard.name, 0), needed_ms)
                 self._limit(series, guard, uptime)
 
     def keep_guards(self, due: Collection[Series]) -> None:
@@ -207,7 +217,16 @@ def _pairs(fields: Iterable[Series]) -> Iterator[tuple[Series, Rule]]:
 
 
 def _unsettled_ms(memory: RuleMemory) -> int:
-    return max(memory.settled_ms, memory.steps[0].time_ms if memory.steps else 0)
+    """While a value is normal, its guard decides nothing. So the next value may be a buffered one of any age."""
+    steps = memory.steps
+    if len(steps) > 1 and steps[0].holds is False:
+        return max(steps[0].time_ms, min(memory.settled_ms, steps[1].time_ms))
+    return max(memory.settled_ms, steps[0].time_ms if steps else 0)
+
+
+def _awaited_from_ms(series: Series, now_ms: int) -> int:
+    """Return the earliest time for which a series may still get buffered samples, which then need their guard."""
+    return series.holes.awaited_from_ms(series.time_ms) if series.holes else now_ms
 
 
 def _thinned(steps: Sequence[Step], rule: Rule, cuts_ms: Sequence[int]) -> list[Step]:

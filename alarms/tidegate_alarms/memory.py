@@ -3,6 +3,7 @@
 from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from math import inf
 from operator import itemgetter
 from typing import Annotated, Final
 
@@ -13,6 +14,8 @@ from tidegate_alarms.rises import Rise
 from tidegate_alarms.rules import GuardRule, Rule
 from tidegate_alarms.states import Raw
 
+_PAST_STEPS_MAX: Final = 2_000
+"""A guard remembers at most so many of its changes for the buffers of the sensors that it guards."""
 ROOM_MIN: Final = 64
 """So many steps or silences simply wait for the site's progress. deferred.py explains what happens to more."""
 
@@ -93,9 +96,10 @@ class RuleMemory:
         if self.rise:
             self.rise.shift(moved)
 
-    def trim(self, until_ms: float) -> None:
-        """Forget the steps that another one has replaced by this time."""
-        del self.steps[: index_at(self.steps, until_ms)]
+    def trim(self, until_ms: float, needed_ms: float = inf) -> None:
+        """Forget the steps that another one has replaced by this time. A guard keeps some from `needed_ms` on."""
+        count = index_at(self.steps, until_ms)
+        del self.steps[: max(count - _PAST_STEPS_MAX, min(count, index_at(self.steps, needed_ms)))]
         self.room = min(self.room, ROOM_MIN + 2 * len(self.steps))
 
     def skip(self, count: int) -> None:

@@ -14,9 +14,19 @@ from typing import Annotated, Final
 from pydantic import Field
 
 from tidegate.alarms import STATUS_RULE, Alarm
-from tidegate_alarms.clocks import BACKFILL_MS, TOLERANCE_MS, Arrival, DeviceClock, Placed, Position
+from tidegate_alarms.clocks import (
+    BACKFILL_MS,
+    TOLERANCE_MS,
+    ZONE_MS_MAX,
+    Arrival,
+    DeviceClock,
+    Expected,
+    Placed,
+    Position,
+)
 from tidegate_alarms.episodes import REPLACED, Change, Episode, Step, alarm_id, follow, instant, reach
 from tidegate_alarms.gaps import FORGOTTEN, HABIT_MAX, MISSING, REGULAR, SILENT, SILENT_MS_MIN, Gap, habit_after
+from tidegate_alarms.holes import Holes
 from tidegate_alarms.limit_units import conversion_to, converted, differ
 from tidegate_alarms.memory import RuleMemory, key_of
 from tidegate_alarms.mixing import Mixing
@@ -61,6 +71,8 @@ class Series(SensorField):
     pause_ms: int = 0
     """The longest time between two messages."""
     clock: DeviceClock | None = None
+    holes: Holes | None = None
+    """It has these once a sample has had a time of its own."""
     sent: Sent | None = None
     contents: Contents | None = None
     """What repeats.py compares a field's samples with, and whole messages. The usual case in `take` leaves `sent`."""
@@ -92,6 +104,8 @@ class Series(SensorField):
     plan: Annotated[Plan, Field(exclude=True)] = field(default=Plan())
     wake_ms: Annotated[float, Field(exclude=True)] = inf
     """The time of its timer."""
+    usual_ms: Annotated[float, Field(exclude=True)] = 0
+    """After a shorter pause, a value that no rule minds changes nothing, and leaves no hole."""
     has_new_steps: Annotated[bool, Field(exclude=True)] = False
     """Whether a deferred rule may be due earlier than before. The caller resets it."""
 
@@ -104,6 +118,11 @@ class Series(SensorField):
     def has_switched_unit(self) -> bool:
         """Whether its last value has another unit than it had at first."""
         return self.first_unit is not None and differ(self.first_unit, self.unit)
+
+    @property
+    def last(self) -> Sample | None:
+        """Its last usable value, with the time of its last sample."""
+        return Sample(self.time_ms, self.raw, self.number, "", self.unit) if self.time_ms >= 0 else None
 
     @property
     def needed_ms(self) -> int:
@@ -130,7 +149,7 @@ class Series(SensorField):
             plan, pause_ms, is_repeat = self.plan, heard_ms - self.arrived_ms, raw == self.raw
             low, high = plan.calm.get(unit) or plan.calm_in(unit)
             if (  # the usual case: a normal value that is on time
-                0 < pause_ms < plan.usual_ms
+                0 < pause_ms < self.usual_ms
                 and arrival.complete_ms <= heard_ms <= arrival.now_ms
                 and position > self.position
                 and time_ms > self.time_ms >= 0
@@ -155,6 +174,11 @@ class Series(SensorField):
             return None
         self.sent = sent
         return list(self._take(values, arrival, interval_ms))
+
+    def replay(self, sample: Sample, meaning: Meaning | None) -> Iterator[Change]:
+        """Take a sample as if it had arrived when it was measured."""
+        self.arrived_ms = sample.time_ms
+        return self._apply(Placed([sample]), sample.time_ms, 0, meaning)
 
     def is_repeat(self, values: Sequence[Value], arrival: Arrival) -> bool:
         """Whether it has had these samples of its field before. They then change nothing."""
@@ -216,7 +240,7 @@ class Series(SensorField):
 
     def resume(self, now_ms: int, edited_ms: int = 0) -> Iterator[Change]:
         """Continue under rules that may have changed at `edited_ms`. The site's time has reached `now_ms`."""
-        before, self.episodes, self.arrived_ms = self.episodes, {}, self.arrived_ms or self.heard_ms
+        before, self.episodes, self.arrived_ms, self.usual_ms = self.episodes, {}, self.arrived_ms or self.heard_ms, 0
         if self.past is None:  # the snapshots of version 0.6.0 have only the last usable value
             _, self.past = judge(Value(self.name, self.number, self.time_ms, "good", self.raw), None)
         if self.memory and self.name:
@@ -249,7 +273,7 @@ class Series(SensorField):
         """Drop its alarms and its value, unless it has had a usable one since this time."""
         if self.heard_ms <= time_ms or self.raw is None:
             self.retired_ms, self.episodes, self.silences = max(self.retired_ms, time_ms), {}, ()
-            self.raw = self.gap = self.clock = None
+            self.raw = self.gap = self.clock = self.holes = None
             self.sent = self.sent if self.sent and self.sent.last_ms >= self.time_ms else None
             self.memory = None if self.name else self.memory
 
@@ -266,7 +290,7 @@ class Series(SensorField):
         return interval_ms
 
     def _take(self, values: Sequence[Value], arrival: Arrival, interval_ms: int) -> Iterator[Change]:
-        plan, heard_ms, samples = self.plan, self.arrived_ms, []
+        plan, heard_ms, past, samples = self.plan, self.arrived_ms, self.past, []
         for value in values:
             sample, self.past = plan.sample_of(value, self.past)
             samples.append(sample)
@@ -280,11 +304,12 @@ class Series(SensorField):
             if heard_ms - self.heard_ms < min(plan.silent_ms / _PASSING_PARTS, _PASSING_MS_MAX):
                 return
             self.is_passing, self.heard_ms = heard_ms - self.heard_ms > plan.silent_ms, 0
+        placed = self._place(samples, arrival, values[-1])
+        self.past = self.past if placed.samples else past
+        is_alive &= self._note_holes(placed, values[-1].meaning)
         if (is_alive or not self.heard_ms) and (all_ms := self._all_heard_ms()):
             yield from self._hear(all_ms)
-        metric = values[-1].metric
-        if metric is None or not metric.is_historical or samples[-1].time_ms > self.time_ms:
-            yield from self._apply(self._place(samples, arrival), heard_ms, interval_ms, values[-1].meaning)
+        yield from self._apply(placed, heard_ms, interval_ms, values[-1].meaning)
 
     def _all_heard_ms(self) -> int | None:
         """Return since when each of its sensors has been heard, or None if a silence must not end."""
@@ -296,15 +321,29 @@ class Series(SensorField):
             return None
         return heard_ms or self.arrived_ms
 
-    def _place(self, samples: list[Sample], arrival: Arrival) -> Placed:
+    def _place(self, samples: list[Sample], arrival: Arrival, value: Value) -> Placed:
         last, heard_ms = samples[-1], self.arrived_ms
         clock = self.clock or DeviceClock.after(self.time_ms, self.lag_ms)
-        if samples[0].time_ms == last.time_ms == arrival.position[0]:  # the device has given no time
+        may_be_own = self.holes and not clock.offset_ms and clock.time_ms < last.time_ms == heard_ms
+        if samples[0].time_ms == last.time_ms == arrival.position[0] and not may_be_own:  # it has been given no time
             self.clock = None
-            return Placed([one._replace(time_ms=heard_ms) for one in samples], self.lag_ms, clock.sure_ms)
-        placed = clock.place(samples, heard_ms)
+            samples = [one._replace(time_ms=heard_ms) for one in samples]
+            return Placed(samples, self.lag_ms, clock.sure_ms, clock.old(()))
+        holes = self.holes = self.holes or Holes.of(self, samples[0].time_ms)
+        is_history, offset_ms = value.metric and value.metric.is_historical, clock.offset_ms
+        placed = clock.place(
+            samples, heard_ms, Expected.HISTORY if is_history else holes.expects(last.time_ms + offset_ms)
+        )
         self.clock = None if clock.is_right else clock
+        if holes.upload and clock.offset_ms != offset_ms:  # it was no upload
+            holes.forget(heard_ms)
         return placed
+
+    def _note_holes(self, placed: Placed, meaning: Meaning | None) -> bool:
+        """Give samples to its holes before they are judged, and return whether they are a sign of life."""
+        is_new = self.holes is None or self.holes.take(placed, self.arrived_ms, self, meaning)
+        self.usual_ms = min(self.plan.usual_ms, self.holes.usual_ms if self.holes else inf)
+        return is_new
 
     def _apply(
         self, placed: Placed, heard_ms: int, interval_ms: int, meaning: Meaning | None = None
@@ -417,6 +456,8 @@ class Series(SensorField):
                     follow(self.episodes, rule, step, partial(self.alarm_id, rule.name, time_ms, self.position))
                 if self.mixing and episode and step.raises is False:
                     self._doubt_end(self.mixing, rule, episode, time_ms)
+                if self.holes and rule.name in self.episodes:
+                    self.holes.note(rule.name, self.episodes[rule.name])
             elif (self.gap and self.gap.has_failed) or (step.raises is None and self._is_held(rule)):
                 continue
             elif rule.unchanged_for:
@@ -499,7 +540,8 @@ class Series(SensorField):
         if self.retired_ms:
             return
         if self.clock and (skipped := self.clock.skipped) and self._believed_at_ms() <= complete_ms:
-            yield from self._apply(self.clock.restart([skipped]), skipped[1], 0)
+            self._note_holes(placed := self.clock.restart([skipped]), None)
+            yield from self._apply(placed, skipped[1], 0)
         if (dead_ms := self._dead_at_ms(uptime)) <= complete_ms:
             self.gap = Gap(Episode(self.alarm_id(STATUS_RULE, self.heard_ms), self.heard_ms, round(dead_ms)), SILENT)
         yield from self._reach(complete_ms - self.lag_ms)
@@ -538,6 +580,8 @@ class Series(SensorField):
         for rule in self.plan.rules if self.episodes else ():
             if (episode := self.episodes.get(rule.name)) and episode.due_ms is not None and not rule.is_deferred:
                 yield episode.due_ms + self.lag_ms
+        if self.holes and self.holes.upload:
+            yield self.holes.upload.due_ms
         yield from (self._believed_at_ms(), self._dead_at_ms(uptime), self.silences[0][2] if self.silences else inf)
         if self.gap and self.gap.episode.due_ms and self._has_condition:
             yield self.gap.episode.due_ms
@@ -552,7 +596,8 @@ class Series(SensorField):
         sample, heard_ms = self.clock.skipped
         wait_ms = 2 * self.pause_ms if self.habit >= REGULAR else min(2 * self.pause_ms, BACKFILL_MS)
         is_wrong = sample.flaw or self.plan.is_alarming(sample, self.name)
-        return heard_ms + max(wait_ms, TOLERANCE_MS) if is_wrong else inf
+        wait_ms = max(wait_ms, BACKFILL_MS if self.holes and self.holes.expects(sample.time_ms) else TOLERANCE_MS)
+        return heard_ms + wait_ms if is_wrong and self.clock.time_ms - sample.time_ms <= ZONE_MS_MAX else inf
 
     def _dead_at_ms(self, uptime: Uptime) -> float:
         """When a sensor that used to send regularly is reported, although no rule has `silent_for`."""
@@ -586,7 +631,9 @@ class Series(SensorField):
         return self.record(rule, episode, episode.peak if is_others else self.reading(rule), is_clear=is_clear)
 
     def record(self, rule: Rule, episode: Episode, value: Raw, *, is_clear: bool) -> Alarm:
-        """Return the raise or the clear of an episode."""
+        """Return the raise or the clear of an episode, which its holes then know as sent."""
+        if self.holes:
+            self.holes.note(rule.name, episode)
         value = None if is_clear and rule.momentary else value  # no word has ended it
         unit = "" if value is None else rule.unit or self.unit_for(rule)
         reason = REPLACED if is_clear and episode.returned_ms is not None else ""

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from tidegate import Event
 from tidegate_alarms import never_sent
+from tidegate_alarms.buffers import Review
 from tidegate_alarms.clocks import Arrival
 from tidegate_alarms.deferred import Deferred
 from tidegate_alarms.episodes import Change
@@ -171,6 +172,8 @@ class SiteWatch:
                 self._catch_up(series, arrival.position[0])
             if reports or series.mixing:
                 self._note_mixes(series, reports)
+            if series.holes and series.holes.upload and series not in self.deferred.series:
+                self._review(series, min(arrival.position[0], arrival.now_ms))
             if series.retired_ms and _is_dead_probe(series, fields.values()):
                 self._shared.changes += series.miss(own, arrival)
             elif (changes := series.take(own, arrival)) is not None:
@@ -197,6 +200,7 @@ class SiteWatch:
         self.arrival.complete_ms = complete_ms
         due: dict[Series, None] = {}
         for series in self._pop_timers(complete_ms):
+            self._review(series, complete_ms)
             self._shared.changes += series.advance(complete_ms, self.uptime)
             if complete_ms < series.needed_ms + self._shared.forget_ms:
                 self._set_timer(series)
@@ -268,6 +272,12 @@ class SiteWatch:
                 self._set_timer(known)
             else:
                 self._resume(series, is_edit=True)
+
+    def _review(self, series: Series, time_ms: int) -> None:
+        """Judge a series' old samples if that is due. It and its guards must have had all events up to this time."""
+        if series.holes and series.holes.upload and series.holes.upload.due_ms <= time_ms:
+            self._shared.changes += Review(self.deferred, self.uptime, time_ms).of(series)
+            self._set_timer(series)
 
     def _is_wanted(self, rules: RuleSet, event: Event, values: Sequence[Value]) -> bool:
         """Whether a message may concern a series. The senders of other messages get no advice."""

@@ -153,7 +153,9 @@ class Sites:
         """Add what the site's reports say about a raise or a clear. A silence is the alarm without a value."""
         alarm = change.alarm
         doubt = _FILTERED if alarm.value is None and not alarm.unapplied_rules and alarm.site in self._filtering else ""
-        return alarm.model_copy(update={"late": self._is_late(change, now_ms), "text": alarm.text + doubt})
+        return alarm.model_copy(
+            update={"late": alarm.late or self._is_late(change, now_ms), "text": alarm.text + doubt}
+        )
 
     def _is_late(self, change: Change, now_ms: int) -> bool:
         """Whether a raise or a clear has happened long ago, or while its site was offline."""
