@@ -35,8 +35,8 @@ class Rise:
     top: float | None = None
     """A snapshot of 0.6.0 has these in place of the state: the last readings, and the total before a fall."""
 
-    def take(self, time_ms: int, number: float, meaning: Meaning | None, within_ms: int) -> None:
-        """Take the next reading. `meaning` is what a mapping declares about its field."""
+    def take(self, time_ms: int, number: float, meaning: Meaning | None, within_ms: int) -> Step:
+        """Take the next reading, and return its step. `meaning` is what a mapping declares about its field."""
         counter, state, totals = counter_of(meaning) or _UNDECLARED, self.state, self.totals
         if self.readings:
             last_ms, last = self.readings[-1]
@@ -44,8 +44,8 @@ class Rise:
         self.state, steps = count(state, [(time_ms, number, counter)], needs_rate=False)
         runs = tuple(run._replace(readings=min(run.readings, 2)) for run in self.state.waiting)  # more add nothing
         waiting = provisional(self.state._replace(waiting=runs)) if runs else []
-        is_unexplained = (waiting or steps)[-1].outcome == "unexplained"
-        self.is_too_fast = is_unexplained and number > state.total and counter.rate_per_ms is not None
+        own = (waiting or steps)[-1]
+        self.is_too_fast = own.outcome == "unexplained" and number > state.total and counter.rate_per_ms is not None
         for point in _added(totals, steps):
             if len(totals) > 2 and _POINTS_MAX * (totals[-1][0] - totals[-3][0]) < 2 * within_ms:
                 del totals[-2]
@@ -53,6 +53,7 @@ class Rise:
         while len(totals) > 1 and totals[1][0] <= totals[-1][0] - within_ms:
             del totals[0]
         self.unsettled = _added(totals, _before_fall(waiting))
+        return own
 
     def within(self, span_ms: int) -> float | None:
         """Return the rise in this time before the last reading, or None if that is unknown."""

@@ -368,9 +368,7 @@ class Series(SensorField):
                     self._change_unit(unit, meaning)
                 for rule in self.plan.limits:
                     if rule.within_ms and number is not None and not flaw:
-                        memory = self.remember(rule)
-                        memory.rise = memory.rise or Rise()
-                        memory.rise.take(time_ms, number, meaning, rule.within_ms)
+                        yield from self._count(rule, time_ms, number, meaning)
                 if self.plan.states:
                     yield from self._take_instants(time_ms, was_idle=was_idle)
                 yield from self._judge(time_ms)
@@ -389,6 +387,16 @@ class Series(SensorField):
             else:
                 follow(self.episodes, rule, step, partial(self.alarm_id, rule.name, time_ms, self.position))
         yield from self._reach(time_ms)
+
+    def _count(self, rule: Rule, time_ms: int, number: float, meaning: Meaning | None) -> Iterator[Change]:
+        """Take a counter's reading. A rise that is spread over a long run of false readings may have been a burst."""
+        memory = self.remember(rule)
+        memory.rise = memory.rise or Rise()
+        step = memory.rise.take(time_ms, number, meaning, rule.within_ms)
+        if step.span_ms and not self.step(rule, time_ms).raises:
+            rise = converted(step.increase, self.unit, self.name, rule.unit, is_rise=True)
+            if rule.is_alarming(rise, rise, is_raised=False):
+                yield from self.not_judged([rule.name], *step.span_ms, "it rose while it sent false readings")
 
     def _change_unit(self, unit: str | None, meaning: Meaning | None) -> None:
         """A unit that a mapping declares is the operator's choice. Totals in two units have no difference."""

@@ -248,7 +248,7 @@ def test_what_is_no_fast_rise(readings):
     rig = Rig(BURST)
     for minute, number in readings:
         rig.send(minute, number)
-    assert rig.alarms() == []
+    assert rig.alarms(rule="burst") == []
 
 
 @pytest.mark.parametrize(("declared", "expected"), [({}, []), ({"kind": "counter", "wraps_at": 65536}, [(2, 2, None)])])

@@ -23,14 +23,13 @@ def test_a_guarded_alarm_has_the_last_value_and_the_peak():
 
 
 def test_a_guard_that_is_read_late_finds_the_readings_of_its_time():
-    rig = fan()
+    rig = fan(NO_AIR | {"while": GUARD | {"off": "off"}})
     for minute in range(1, 500):
         rig.send(minute, {"flow": (500 - minute) / 1000}, topic="air")
-    rig.send(200.5, {"mode": "high"}, topic="motor")
-    rig.send(250.5, {"mode": None}, topic="motor")
-    rig.advance(250.6)
-    assert rig.alarms() == [(1, 11, None)]
-    assert (rig.records()[0].value, next(rig.engine.troubled()).episodes["no air"].peak) == (0.49, 0.25)
+    rig.send(250.5, {"mode": "off"}, topic="motor")
+    rig.advance(500)
+    assert rig.alarms() == [(1, 11, 250.5)]
+    assert [(one.value, one.peak) for one in rig.records()] == [(0.49, 0.49), (0.25, 0.25)]
 
 
 def test_a_guard_that_is_null_is_unknown_at_once():

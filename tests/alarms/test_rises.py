@@ -100,6 +100,14 @@ def test_zeros_keep_an_alarm_open_for_as_long_as_they_last(declared):
     assert alarms_of(readings, mappings=mappings) == [(10, 10, 270)]
 
 
+@pytest.mark.parametrize(("total", "expected"), [(5090, []), (5300, [(5, 305, 305)])])
+def test_a_rise_that_may_have_been_a_burst_during_long_false_zeros_is_reported(total, expected):
+    rig = Rig(BURST)
+    for number, reading in enumerate([5000, *[0] * 60, total, total]):
+        rig.send(5 * number, reading)
+    assert rig.alarms() == rig.alarms(unapplied_rules=("burst",)) == expected
+
+
 def test_a_burst_of_one_step_counts_after_a_daily_counter_has_counted_on():
     assert alarms_of([78, 80, *[0] * 60, 5, 10, 140]) == [(320, 320, None)]
 
