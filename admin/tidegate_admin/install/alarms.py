@@ -59,7 +59,7 @@ def install(
     notices = []
     if check:
         drafted = service.settings_with({**given, **_ANY_CLUSTER, "client_properties": ""}, {}, replacement=text)
-        values = (before if text is None else tomllib.loads(text)) | dict(given)
+        values = {**(before if text is None else tomllib.loads(text)), **given}
         source = {name: values[name] for name in ("core", "stream", *LOGIN_OPTIONS) if values.get(name)}
         notices += check(dict(service.parse(drafted))["alarm"], before.get("alarm"), source)
     notices += install_reader(service, given, text)
