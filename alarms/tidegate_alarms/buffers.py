@@ -52,19 +52,18 @@ class Review:
         over_ms = _over_at_ms(upload, changed, holes.spacing_ms)
         is_over = over_ms <= self.complete_ms
         for hole in changed:
-            gaps = [] if is_over else upload.open_gaps(hole, holes.spacing_ms)
-            yield from self._judge(series, hole, gaps, is_over=is_over)
-        upload.due_ms, upload.unjudged_ms = over_ms, None
-        if not is_over:
-            return
-        holes.upload = None
-        if upload.lost:
+            is_left = is_over or not hole.overlaps(upload.span[0], upload.span[1] + 1)  # some uploads never end
+            gaps = [] if is_left else upload.open_gaps(hole, holes.spacing_ms)
+            yield from self._judge(series, hole, gaps, is_over=is_left)
+            if is_left:
+                yield from self._pass_on(series, hole)
+                hole.is_changed = False
+                hole.is_recording &= bool(hole.long_gaps(holes.spacing_ms))
+                hole.thin(series, at_once=True)
+        if upload.lost and (is_over or upload.span[0] > upload.lost[1]):
             yield from series.not_judged([one.name for one in series.plan.judging], *upload.lost, _LOST)
-        for hole in changed:
-            yield from self._pass_on(series, hole)
-            hole.is_changed = False
-            hole.is_recording &= bool(Upload(0, 0, 0, 0).open_gaps(hole, holes.spacing_ms))
-            hole.thin(series, at_once=True)
+            upload.lost = None
+        holes.upload, upload.due_ms, upload.unjudged_ms = None if is_over else upload, over_ms, None
 
     def _pass_on(self, guard: Series, hole: Hole) -> Iterator[Change]:
         """Judge again what another sensor's buffer guards. An upload that is not over will do that by itself."""

@@ -112,6 +112,10 @@ class Hole:
         at = bisect_left(self.pauses, time_ms, key=_TIME)
         return at > 0 and time_ms < self.pauses[at - 1][1]
 
+    def long_gaps(self, spacing_ms: int) -> list[Period]:
+        """Return the gaps that have room for a sample."""
+        return [(a, b) for a, b in self.gaps if b - a > _PAUSE_FACTOR * spacing_ms]
+
     def record(self, samples: Sequence[Sample], series: Watched) -> None:
         """Add the series' newest samples."""
         for sample in samples:
@@ -163,11 +167,11 @@ class Upload:
     live_spacing_ms: int
     """The series' spacing before the upload, if it was known. An upload may pause from one live sample to the next."""
     arrived_ms: int
-    due_ms: int
+    span: Period
+    """The times in the last message."""
+    due_ms: int = 0
     unjudged_ms: int | None = None
     """When the first message has arrived that has not been judged."""
-    span: Period | None = None
-    """The times in the last message."""
     direction: int = 0
     """1 while it sends the oldest samples first, and -1 while it sends the newest first."""
     has_live: bool = False
@@ -177,8 +181,8 @@ class Upload:
 
     def open_gaps(self, hole: Hole, spacing_ms: int) -> list[Period]:
         """Return the gaps in which samples may still come: those that are long enough, and that it has not passed."""
-        gaps = [(a, b) for a, b in hole.gaps if b - a > _PAUSE_FACTOR * spacing_ms]
-        if not (self.span and self.direction):
+        gaps = hole.long_gaps(spacing_ms)
+        if not self.direction:
             return gaps
         return [(a, b) for a, b in gaps if (b > self.span[1] if self.direction > 0 else a < self.span[0])]
 
@@ -255,6 +259,8 @@ class Holes:
                 pauses += [(before_ms, time_ms)] if distance_ms > self._pause_ms else []
                 self.spacing_ms = min(distance_ms, self.spacing_ms + self.spacing_ms // 4 or distance_ms)
             before_ms = time_ms
+        for hole in self.holes[-1:] if pauses else ():  # a logger that always has pauses needs a new hole at times
+            hole.is_recording &= pauses[0][0] - hole.pauses[0][1] < AWAITED_MS
         if pauses and not (self.holes and self.holes[-1].is_recording):
             self._make_room()
             episodes = {name: one for name, one in series.episodes.items() if not one.is_silence}
@@ -270,8 +276,8 @@ class Holes:
         return True
 
     def _take_old(self, samples: Sequence[Sample], heard_ms: int, series: Watched) -> None:
-        live_spacing_ms, is_news = self.spacing_ms, False
-        upload = self.upload or Upload(0, live_spacing_ms, heard_ms, heard_ms)
+        span, is_news = (samples[0].time_ms, samples[-1].time_ms), False
+        upload = self.upload or Upload(0, self.spacing_ms, heard_ms, span)
         for sample in samples:
             time_ms = sample.time_ms
             hole = next((one for one in self.holes if one.awaits(time_ms)), None)
@@ -286,7 +292,7 @@ class Holes:
                 from_ms, to_ms = upload.lost or (time_ms, time_ms)
                 is_news, upload.lost = True, (min(from_ms, time_ms), max(to_ms, time_ms))
         if is_news:
-            self._go_on(upload, (samples[0].time_ms, samples[-1].time_ms), heard_ms)
+            self._go_on(upload, span, heard_ms)
 
     def _may_lack(self, time_ms: int) -> bool:
         return time_ms < self.sure_ms and not any(one.overlaps(time_ms, time_ms + 1) for one in self.holes)
@@ -294,7 +300,7 @@ class Holes:
     def _go_on(self, upload: Upload, span: Period, heard_ms: int) -> None:
         """Note a message of an upload. Nothing is missing between it and the last one, unless the upload has turned."""
         covered = span
-        if upload.span and upload.span != span:
+        if upload.span != span:
             direction = 1 if span > upload.span else -1
             if direction != -upload.direction:
                 covered = min(span[0], upload.span[0]), max(span[1], upload.span[1])
@@ -332,7 +338,7 @@ class Holes:
         if len(idle) + 1 >= _HOLES_MAX:
             hole = min(idle, key=_missing_ms)
             self.holes = [one for one in self.holes if one is not hole]
-            self.sure_ms = max([self.sure_ms, *(b for a, b in hole.gaps if b - a > self._pause_ms)])
+            self.sure_ms = max([self.sure_ms, *(to_ms for _, to_ms in hole.long_gaps(self.spacing_ms))])
 
 
 def calm_since(since_ms: int | None, before: Sample | None, sample: Sample, series: Watched) -> int | None:

@@ -217,6 +217,17 @@ def test_a_logger_may_always_send_its_last_hour_after_its_present_reading(has_pr
     assert times(rig) == [(one, one + 10, one + 30) for one in range(100, 1440, 170)]
 
 
+@pytest.mark.parametrize("kind", ["for", "rises_by", "own guard"])
+@pytest.mark.parametrize("step", [1, -1])
+def test_a_logger_that_always_uploads_takes_no_more_room_over_time(kind, step):
+    rig, sizes, readings = Rig(RULES[kind]), [], life(random.Random(1), 5 * 1440, ())
+    for end in range(120, len(readings), 120):
+        upload(rig, end, [[readings[end]], *map(list, batched(readings[end - 115 : end : 5][::step], 6, strict=False))])
+        rig.advance(end + 0.5)
+        sizes.append(len(rig.save()))
+    assert max(sizes[48:]) < 1.3 * max(sizes[:48])
+
+
 @pytest.mark.parametrize("step", [1, -1])
 def test_a_buffer_of_days_takes_little_room(step):
     rig, end = logger(WARM), 7 * 1440
