@@ -21,8 +21,8 @@ from tidegate.alarms import Alarm
 from tidegate_alarms.clocks import BACKFILL_MS, TOLERANCE_MS
 from tidegate_alarms.deferred import Deferred, settle_rule
 from tidegate_alarms.episodes import Change, Episode, Step
-from tidegate_alarms.holes import Hole, Incident, Period, Upload, calm_since, has_settled, may_raise
-from tidegate_alarms.plan import Sample
+from tidegate_alarms.holes import Hole, Holes, Incident, Period, Upload, calm_since, has_settled, may_raise
+from tidegate_alarms.plan import Plan, Sample
 from tidegate_alarms.rules import Rule
 from tidegate_alarms.sensor_field import SensorField
 from tidegate_alarms.series import Series
@@ -36,18 +36,28 @@ _NO_GUARD: Final = "its device has sent old samples, and the guard's value at th
 _LATE_GUARD: Final = "its guard's values for that time have come later"
 
 
+def needs_progress(plan: Plan) -> bool:
+    """Whether an upload must wait for the site's progress. Otherwise, the sensor's next message does as well."""
+    return bool(plan.guards) or any(one.unchanged_for or (one.guard and one.guard.topic) for one in plan.rules)
+
+
+def review(series: Series, deferred: Deferred, uptime: Uptime) -> Iterator[Change]:
+    """Judge an upload that is due. It counts from the due time, so that a replay with other progress does the same."""
+    if (holes := series.holes) and (upload := holes.upload):
+        time_ms = max([upload.due_ms, *(one.settled_ms for one in (series.memory or {}).values())])
+        yield from _Review(deferred, uptime, time_ms).of(series, holes, upload)
+
+
 @dataclass(frozen=True, slots=True)
-class Review:
-    """One look at the uploads of a site, whose events have all been taken up to `complete_ms`."""
+class _Review:
+    """One look at an upload. The series and its guards have had all events up to `complete_ms`."""
 
     deferred: Deferred
     uptime: Uptime
     complete_ms: int
 
-    def of(self, series: Series) -> Iterator[Change]:
+    def of(self, series: Series, holes: Holes, upload: Upload) -> Iterator[Change]:
         """Judge the upload of a series, and set the time of the next look."""
-        if not (holes := series.holes) or not (upload := holes.upload):
-            return
         changed = [hole for hole in holes.holes if hole.is_changed]
         over_ms = _over_at_ms(upload, changed, holes.spacing_ms)
         is_over = over_ms <= self.complete_ms
@@ -97,13 +107,16 @@ class Review:
                 continue
             scratch, changes = _replay(series, hole if from_ms < 0 else Hole(), samples)
             is_present = to_ms == inf and hole.is_recording
+            is_ahead = to_ms == inf and samples[-1].time_ms > self.complete_ms  # a deferred rule has yet to get there
             until_ms = self.complete_ms if is_present else min(self.complete_ms, samples[-1].time_ms)
             sure_ms = -inf if from_ms < 0 else _settled_at_ms(samples, series)
             for rule in rules:
                 if rule.is_deferred:
                     changes += settle_rule(scratch, rule, guards[rule.name], until_ms, self.uptime)
                 yield from _send_past(series, hole, rule, changes, sure_ms)
-                if is_present:
+                if is_present or (is_ahead and rule.is_deferred):
+                    if memory := scratch.memory_of(rule):  # the real guard lacks its buffer's steps
+                        memory.settled_ms = max(memory.settled_ms, min(until_ms, hole.pauses[-1][1]))
                     yield from _join(series, scratch, hole, rule, is_whole=from_ms < 0)
                 if is_over:
                     yield from _report_rest(series, scratch, hole, rule, guards.get(rule.name, ()))
@@ -199,7 +212,12 @@ def _join(series: Series, scratch: Series, hole: Hole, rule: Rule, *, is_whole: 
     live, own = series.episodes.get(rule.name), scratch.episodes.get(rule.name)
     known = own and _known_as(hole, Incident(own.id, rule.name, own.began_ms, own.ended_ms, is_sent=False))
     memory, is_whole = scratch.memory_of(rule), is_whole and not series.mixing
-    if memory and memory.rise and (is_whole or memory.since_ms + rule.within_ms <= series.time_ms):
+    if (
+        memory
+        and memory.rise
+        and hole.is_recording
+        and (is_whole or memory.since_ms + rule.within_ms <= series.time_ms)
+    ):
         series.remember(rule).rise = memory.rise
     if live and live.raised_ms is not None:
         if own and known and known.id == live.id:
@@ -208,8 +226,9 @@ def _join(series: Series, scratch: Series, hole: Hole, rule: Rule, *, is_whole: 
         return  # it has been cleared, so what follows is an alarm of its own
     elif is_whole or (own and (own.began_ms < live.began_ms if live else own.raised_ms)):
         if rule.is_deferred and memory:
-            series.remember(rule).steps, series.remember(rule).settled_ms = memory.steps, memory.settled_ms
-            series.has_new_steps = True
+            real = series.remember(rule)
+            real.steps = memory.steps + [one for one in real.steps if one.time_ms > hole.period[1]]
+            real.settled_ms, series.has_new_steps = memory.settled_ms, True
         series.episodes.pop(rule.name, None)
         if own:
             series.episodes[rule.name], own.id = own, known.id if known else own.id
@@ -230,7 +249,7 @@ def _correct(live: Episode, rule: Rule, true: Episode | Alarm) -> None:
 def _report_rest(series: Series, scratch: Series, hole: Hole, rule: Rule, guard: Sequence[Step]) -> Iterator[Change]:
     """Report what the end of an upload leaves undecided."""
     own = None if hole.is_recording else scratch.episodes.get(rule.name)
-    if own and own.raised_ms is not None:
+    if own and own.raised_ms is not None and own is not series.episodes.get(rule.name):
         known = _known_as(hole, Incident(own.id, rule.name, own.began_ms, None, is_sent=False))
         if not (known and known.is_sent):
             yield from series.not_judged([rule.name], own.began_ms, hole.period[1], _LOST)

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from tidegate import Event
 from tidegate_alarms import never_sent
-from tidegate_alarms.buffers import Review
+from tidegate_alarms.buffers import needs_progress, review
 from tidegate_alarms.clocks import Arrival
 from tidegate_alarms.deferred import Deferred
 from tidegate_alarms.episodes import Change
@@ -172,7 +172,7 @@ class SiteWatch:
                 self._catch_up(series, arrival.position[0])
             if reports or series.mixing:
                 self._note_mixes(series, reports)
-            if series.holes and series.holes.upload and series not in self.deferred.series:
+            if series.holes and series.holes.upload and not needs_progress(series.plan):
                 self._review(series, min(arrival.position[0], arrival.now_ms))
             if series.retired_ms and _is_dead_probe(series, fields.values()):
                 self._shared.changes += series.miss(own, arrival)
@@ -276,7 +276,7 @@ class SiteWatch:
     def _review(self, series: Series, time_ms: int) -> None:
         """Judge a series' old samples if that is due. It and its guards must have had all events up to this time."""
         if series.holes and series.holes.upload and series.holes.upload.due_ms <= time_ms:
-            self._shared.changes += Review(self.deferred, self.uptime, time_ms).of(series)
+            self._shared.changes += review(series, self.deferred, self.uptime)
             self._set_timer(series)
 
     def _is_wanted(self, rules: RuleSet, event: Event, values: Sequence[Value]) -> bool:

@@ -335,6 +335,25 @@ def test_a_guard_on_another_topic_may_have_a_buffer_too(is_guard_first, delay):
     assert times(rig) == [(50, 60, 80)]
 
 
+@pytest.mark.parametrize("progress", [0.1, 25, 500])
+@pytest.mark.parametrize(("stop", "warm", "expected"), [(100, 200, (30, 40, 100)), (999, 130, (30, 40, 130))])
+def test_a_guarded_incident_has_its_true_times_however_late_the_progress_comes(stop, warm, expected, progress):
+    def measure(minute):
+        return reading(minute, celsius=-5 if 30 <= minute < warm else -18, mode="run" if minute < stop else "stop")
+
+    rig = Rig(RULES["own guard"])
+    for minute in range(10):
+        rig.send(minute, measure(minute))
+    upload(rig, 120, map(measure, [120, *range(10, 120)]))
+    for minute in range(121, 300):
+        if minute > 120 + progress:
+            rig.advance(minute - 0.5)
+        rig.send(minute, measure(minute))
+    rig.advance(300)
+    assert [(one.began_ms, one.raised_ms) for one in rig.records()] == [(at(30) - 1, at(40) - 1)] * 2
+    assert times(rig) == [expected]
+
+
 def test_a_guards_buffer_that_follows_the_values_is_reported():
     rig = Rig(RULES["other guard"])
     for minute in range(121):
