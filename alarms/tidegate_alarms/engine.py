@@ -16,7 +16,7 @@ from tidegate_alarms.site_watch import Shared, SiteState, SiteWatch
 from tidegate_values.event import has_optional_headers, origin_and_position
 from tidegate_values.mapping_fields import ALWAYS_MS
 from tidegate_values.mappings import TopicMappings
-from tidegate_values.payloads import Value, read_values
+from tidegate_values.payloads import PayloadValues, Value, read_values
 from tidegate_values.quality import with_doubts
 from tidegate_values.sensors import Doubt
 from tidegate_values.sensors.sender import runs_of
@@ -65,12 +65,12 @@ class Engine(Shared):
             if rules is None and not (rules := site.rules_of(data_topic(event.topic))).rules:
                 continue
             found = read_values(event)
-            values = with_doubts(found) if found.problems else found.values
+            whole = PayloadValues(with_doubts(found)) if found.problems else found
             if found.is_mapped:
-                for (device, since_ms), own in _by_sensor(event, values):
-                    site.route(rules, (event, found, device, since_ms), origin, own)
+                for (device, since_ms), own in _by_sensor(event, whole.values):
+                    site.route(rules, (event, found, device, since_ms), origin, PayloadValues(own))
             else:
-                site.route(rules, (event, found, None, ALWAYS_MS), origin, values)
+                site.route(rules, (event, found, None, ALWAYS_MS), origin, whole)
 
     def use(self, mappings: TopicMappings | None) -> None:
         """Take the gateway's mappings. A sensor that has got a name keeps its alarms, also if it sends no more."""

@@ -253,8 +253,8 @@ class Series(SensorField):
                 self.remember(rule).edited_ms = max(now_ms, self.arrived_ms)
         for rule in self.plan.rules:
             is_undecided = rule.is_deferred or self.is_suspect or (self.gap and self.gap.has_cancelled_clear)
-            is_undecided = is_undecided or self.mixing or self._lacks_unit(rule)
-            last = (None, None) if is_undecided else (self.raw, self._number_for(rule))
+            is_doubted = is_undecided or self.mixing or self._lacks_unit(rule)
+            last = (None, None) if is_doubted else (self.raw, self._number_for(rule))
             reached_ms = now_ms if rule.silent_ms else max(self.time_ms, now_ms - self.lag_ms)
             open_until_ms = edited_ms if rule.silent_ms else edited_ms - self.lag_ms
             if rule.name in before and (episode := before[rule.name].under(rule, *last, reached_ms, open_until_ms)):

@@ -108,41 +108,39 @@ class SiteWatch:
         """Return the rules for one of its topics."""
         return self.topics[topic] if topic in self.topics else self._shared.index.of_topic(self.rules, topic)
 
-    def route(self, rules: RuleSet, message: _Message, origin: object, values: Sequence[Value]) -> None:
+    def route(self, rules: RuleSet, message: _Message, origin: object, part: PayloadValues) -> None:
         """Give one device's values to their series, and tell its other series that they have got none."""
         held, arrival, (event, found, device, since_ms) = self.series, self.arrival, message
         key = origin, found.source_fields[0], device, since_ms, found.display_name
         known = held.sensors.cached(event, key)
-        if (sensor := known or self._identify(rules, message, key, values)) is None:
+        if (sensor := known or self._identify(rules, message, key, part.values)) is None:
             return
         reports = held.sensors.note(sensor, event, found, arrival.position)
         if not known:
             self._advise_predecessor(sensor, event)
         fields = held.by_sensor.get(sensor[1:3], {})
+        watched, as_whole, may_repeat = part.without(rules.unwatched, fields), [], self.is_resent
         if has_message := (rules.watches_messages or "" in fields) and not arrival.is_will:
-            values = [*values, new(Value, ("", 0.0, arrival.position[0], "good", 0, None, None))]
-        may_repeat = self.is_resent or (has_message and len(set(map(_TIME, values))) > 1)
+            watched += (as_whole := [new(Value, ("", 0.0, arrival.position[0], "good", 0, None, None))])
+            may_repeat = may_repeat or len({arrival.position[0], *map(_TIME, part.elements())}) > 1
         grouped: dict[Series, list[Value]] = {}
-        unwatched = rules.unwatched
-        for value in values:
-            if (name := value[0]) in unwatched and name not in fields:
-                continue
-            series = fields.get(name)
+        for value in watched:
+            series = fields.get(name := value[0])
             if series is None or series.sensor is not sensor:
                 series = self._meet(event, found, sensor, name) if series or rules.may_watch(value) else None
                 fields = held.by_sensor.get(sensor[1:3], {})
             if series is not None:
                 grouped.setdefault(series, []).append(value)
-        if is_repeat := may_repeat and self._drop_repeated(grouped, fields.get(""), values):
+        if is_repeat := may_repeat and self._drop_repeated(grouped, fields.get(""), part.values + as_whole):
             has_message = False
         if len(grouped) < (count := len(fields)) or count < rules.series_min or rules.required:
             is_repeat = all(one.is_repeat(own, arrival) for one, own in grouped.items()) if grouped else is_repeat
-            self._note_missing(rules, message, sensor, values, is_repeat=is_repeat)
+            self._note_missing(rules, message, sensor, part.values + as_whole, is_repeat=is_repeat)
         elif not known:  # its series may be those of other rules
-            self._note_never_sent(rules, message, sensor, values)
+            self._note_never_sent(rules, message, sensor, part.values + as_whole)
         # A message that names no sensor, such as a hub's greeting, stands for the whole topic.
         if has_message and sensor.parts[1] and (whole := held.get((sensor.topic, sensor.parts[0], ""))):
-            grouped[whole] = [values[-1]]
+            grouped[whole] = as_whole
         self._hand_out(grouped, fields, reports)
 
     def _drop_repeated(self, grouped: dict[Series, list[Value]], whole: Series | None, values: Sequence[Value]) -> bool:

@@ -4,7 +4,7 @@ This is only a shortcut. It gives exactly what `Reader` gives, or else leaves th
 `tests/values/test_values_flat.py` compares the two.
 """
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from functools import cached_property
 from itertools import repeat
 from typing import Any, Final
@@ -38,10 +38,15 @@ class FlatValues(PayloadValues):
     @cached_property
     def values(self) -> list[Value]:  # type: ignore[override] # it can be set too
         """The values, which are built on first use."""
-        time_ms = self.time_ms
+        return self.without((), ())
+
+    def without(self, names: Container[str], kept: Container[str]) -> list[Value]:
+        """Build only the values that a reader needs."""
+        numbers, time_ms = self.numbers, self.time_ms
         return [
-            new(Value, (name, number, time_ms, "good", raw, None, None))
-            for (name, raw), number in zip(self.members.items(), self.numbers, strict=True)
+            new(Value, (name, numbers[at], time_ms, "good", raw, None, None))
+            for at, (name, raw) in enumerate(self.members.items())
+            if name not in names or name in kept
         ]
 
     def raw_items(self) -> Iterable[tuple[str, Any]]:

@@ -1,6 +1,6 @@
 """What is read from a payload, and the limits on it."""
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from operator import itemgetter
 from typing import Any, Final, Literal, NamedTuple
 
@@ -135,6 +135,10 @@ class PayloadValues:
 
     def __init__(self, values: list[Value]) -> None:
         self.values = values
+
+    def without(self, names: Container[str], kept: Container[str]) -> list[Value]:
+        """Return the values, except those whose names are in `names` and not in `kept`."""
+        return [one for one in self.values if one[0] not in names or one[0] in kept]
 
     def raw_items(self) -> Iterable[tuple[str, Any]]:
         """Return the name and the raw value of each value."""
