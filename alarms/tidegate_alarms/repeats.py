@@ -57,7 +57,7 @@ class Contents:
 
         Beside values with their own times, one without describes the message, and counts only if it has changed.
         """
-        times_ms = set(map(_TIME, values))
+        times_ms: set[int] = set(map(_TIME, values))
         times_ms.discard(received_ms)
         time_ms = max(times_ms)
         if len(times_ms) > 1 or len(values) > _FIELDS_MAX:
