@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from tidegate import Event
 from tidegate_alarms.plan import Sample
-from tidegate_wire.uplink.device_time import SKEW_MS_MAX
+from tidegate_wire.uplink.device_time import AGE_MS_MAX, SKEW_MS_MAX
 from tidegate_wire.uplink.event import CLOCK_OFFSET_MS_MAX, HEADER_CLOCK, HEADER_RECEIVED
 
 TOLERANCE_MS: Final = CLOCK_OFFSET_MS_MAX
@@ -165,14 +165,15 @@ class DeviceClock:
         return self.corrected(sorted([*lone, *samples], key=itemgetter(0)))
 
     def _is_set_back(self, last: Sample, heard_ms: int, expected: Expected) -> bool:
-        """Whether old times come in place of new ones. An upload that pauses can look like that for one message."""
+        """Whether old times come in place of new ones. An upload or a stale cache may look like that once."""
         assert self.skipped is not None
-        is_paced = self._has_stepped_back(last, heard_ms) or self._stands(last, heard_ms, *self.skipped)
-        was_paced, self.is_paced = self.is_paced, is_paced
-        if not (is_paced and expected and self.is_backfilling):
-            return is_paced and expected is not Expected.HISTORY
-        is_overdue = expected is Expected.TRICKLE and heard_ms - self.heard_ms >= BACKFILL_MS
-        return was_paced and (expected < Expected.TRICKLE or is_overdue)
+        has_stepped, was_paced = self._has_stepped_back(last, heard_ms), self.is_paced
+        self.is_paced = has_stepped or self._stands(last, heard_ms, *self.skipped)
+        is_early = expected is Expected.TRICKLE and heard_ms - self.heard_ms < BACKFILL_MS
+        if not self.is_paced or is_early or expected is Expected.HISTORY:
+            return False
+        may_be_cached = not has_stepped and self.time_ms - last.time_ms <= AGE_MS_MAX
+        return was_paced or not (may_be_cached or (expected and self.is_backfilling))
 
     def restart(self, live: Sequence[tuple[Sample, int]]) -> Placed:
         """Take samples that were measured as they arrived, each with that time."""

@@ -238,14 +238,15 @@ class Holes:
     def take(self, placed: Placed, heard_ms: int, series: Watched, meaning: Meaning | None) -> bool:
         """Take the samples of a message before the series judges the new ones, and return whether any may be new.
 
-        An old sample may be new if it comes when the next one is due, because the clock may have been set back.
+        An old sample may be from a clock that was set back, which the next one will show. If that would be too late
+        for a rule with `silent_for`, an old sample that comes on schedule counts as new.
         """
         if placed.old:
             self.declared = meaning.entries if meaning else ()
             self._take_old(placed.old, heard_ms, series)
         has_recorded = self._take_new(placed.samples, series) if placed.samples else True
         self.usual_ms = 0 if has_recorded or self.upload or not self.spacing_ms else self._pause_ms
-        is_due = series.last and heard_ms - series.last.time_ms <= self._pause_ms
+        is_due = series.last and max(heard_ms - series.last.time_ms, series.plan.silent_ms / 2) <= self._pause_ms
         return bool(placed.samples or is_due or (self.upload and self.upload.arrived_ms == heard_ms))
 
     def _take_new(self, samples: Sequence[Sample], series: Watched) -> bool:

@@ -279,9 +279,18 @@ def test_a_clock_that_is_set_back_into_a_hole_is_no_buffer():
 def test_an_old_sample_that_was_judged_ends_no_silence():
     rig = logger(SILENT | {"field": "celsius"})
     rig.advance(60)
-    rig.send(70, warm_hour(3))
-    rig.advance(80)
+    rig.send(70, warm_hour(4))
+    rig.send(100, warm_hour(3))
+    rig.advance(110)
     assert times(rig) == [(9, 39, None)]
+
+
+def test_a_clock_that_is_set_back_makes_no_silence():
+    rig = Rig(SILENT | {"field": "celsius"})
+    for minute in range(0, 400, 20):
+        rig.advance(minute - 1)
+        rig.send(minute, reading(minute - 60 * (minute >= 200), celsius=-18))
+    assert times(rig) == []
 
 
 def not_judged(rig):
