@@ -5,7 +5,6 @@
 
 import re
 from array import array
-from collections.abc import Sequence
 from math import inf
 from typing import Final, Literal
 
@@ -112,7 +111,7 @@ def is_placeholder(raw: Raw) -> bool:
     return raw is None or (isinstance(raw, str) and _PLACEHOLDER.fullmatch(raw.strip().lower()) is not None)
 
 
-def with_doubts(found: PayloadValues) -> Sequence[Value]:
+def with_doubts(found: PayloadValues) -> list[Value]:
     """Return the values for a reader that must not rely on a number beside `"quality": "bad"`.
 
     That word may describe a workpiece or the probe. So the number is stored with a hint, but it clears no alarm.
