@@ -11,6 +11,7 @@ from math import inf
 from operator import itemgetter
 from typing import NamedTuple
 
+from tests.alarms.year.equipment import RULES
 from tests.alarms.year.freezer_life import STATUS_AFTER, after_restarts, downtimes
 from tests.alarms.year.world import DAY, HOUR, Period
 
@@ -56,15 +57,18 @@ def _periods(samples):
 
 
 def rises(readings, within):
-    """Replace each reading of a counter by its rise. What a return adds is spread over the time since the fall."""
-    totals, last, falls, changes = [], None, [], 0
+    """Replace each reading of a counter by its rise. What a return adds is spread over the time since the fall.
+
+    After a fall, the last rise holds until the counter returns or counts on.
+    """
+    totals, last, falls, changes, rise, has_fallen = [], None, [], 0, 0, False
     for time, number in readings:
         if number is None:
             yield time, None
             continue
         increase = 0
         if last not in (None, number):
-            changes, increase = changes + 1, max(0, number - last)
+            changes, increase, has_fallen = changes + 1, max(0, number - last), number < last
             falls = [fall for fall in falls if changes - fall[0] <= 48]
             for index, (_, top, count, highest) in enumerate(falls):
                 if number >= max(top, 2 * max(highest)):
@@ -79,7 +83,8 @@ def rises(readings, within):
         if at:
             (a, low), (b, high) = totals[at - 1 : at + 1]
             start = low + (high - low) * (time - within - a) / (b - a)
-        yield time, round(totals[-1][1] - start, 6)
+        rise = rise if has_fallen else round(totals[-1][1] - start, 6)
+        yield time, rise
 
 
 class EquipmentLife:
@@ -184,7 +189,16 @@ class EquipmentLife:
             for name in messages[-1].reading
             for span in _periods((one.received, one.reading.get(name, "absent") is None) for one in messages)
         ]
-        return [[(began, began + wait, ended) for began, ended in spans] for wait in (HOUR, STATUS_AFTER)]
+        must, may = ([(began, began + wait, ended) for began, ended in spans] for wait in (HOUR, STATUS_AFTER))
+        return must, may + list(self._hidden_rises())
+
+    def _hidden_rises(self):
+        """Yield the runs of false zeros in which a meter rose beyond its limit. They may be reported as not judged."""
+        totals = [(one.received, one.reading.get("litres")) for one in self.sensor.messages]
+        zeros = [time for time, total in totals if total == 0]
+        for (began, before), (ended, after) in pairwise(one for one in totals if one[1]):
+            if after - before > RULES["burst"]["rises_by"] and bisect_right(zeros, began) < bisect_right(zeros, ended):
+                yield began, ended, ended
 
     def wrong_values(self, rule, raised, clear):
         """Yield what is wrong with "the last usable value" and "the one furthest beyond the limit" in the records."""

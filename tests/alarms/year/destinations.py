@@ -3,6 +3,7 @@
 import re
 from fnmatch import fnmatchcase
 
+from tests.alarms.year import depot
 from tests.alarms.year.world import during
 
 FREEZERS = ["warm", "thawing", "silent"]
@@ -15,6 +16,7 @@ RECIPIENTS = {
     "manager": {"sites": ["shop-1"]},
     "technician": {"rules": ["warm"]},
     "plumber": {"sites": ["shop-2", "shop-3"], "rules": ["overflow", "dry*"]},
+    "depot": {"labels": {"region": "west"}, "rules": [*depot.RULES]},
 }
 """Nobody asks for most of the equipment's alarms, and only the north and one shop have a destination for `status`."""
 OTHER_SETTINGS = (
@@ -69,7 +71,7 @@ def wrong_messages(oracle, inboxes):
         for name, inbox in inboxes.items():
             arrivals = [inbox.get((alarm.id, state)) for state in ("raised", "cleared")]
             found = [one and oracle.tick(one[0]) for one in arrivals]
-            if found != (due := _due(oracle, name, span, mutes) if name in names else [None, None]):
+            if found not in (due := list(_due(oracle, name, span, mutes)) if name in names else [[None, None]]):
                 yield name, alarm.site, alarm.rule, alarm.field, span, "arrived at", found, "and was due at", due
         if not any((alarm.id, "raised") in inbox for inbox in inboxes.values()):
             mute = during(mutes, span.raised)
@@ -87,16 +89,24 @@ def _end_of(oracle, span):
 
 
 def _due(oracle, name, span, mutes):
-    """Return the first ticks at which the raise and the clear can reach a recipient."""
-    refusals, times = oracle.world.refusals.get(name, []), oracle.times
+    """Yield the first ticks at which the raise and the clear can reach a recipient.
+
+    An alarm that turns out to have ended within its mute is dropped, unless a failed attempt may have delivered it.
+    """
+    refusals, times, may_be_tried = oracle.world.refusals.get(name, []), oracle.times, False
     if mute := during(mutes, span.raised):
         oracle.counts["muted"] += 1
     for first in range(span.ticks.start, len(times)):
         time, is_over = times[first], first >= span.ticks.stop
         if is_over and mute and _end_of(oracle, span) < mute.end:
-            break
-        if not during(refusals, time) and (is_over or not during(mutes, time)):
+            yield [None, None]
+            if not may_be_tried:
+                return
+        is_due = is_over or not during(mutes, time)
+        may_be_tried |= is_due
+        if is_due and not during(refusals, time):
             oracle.counts["sent after a mute"] += bool(mute)
             later = range(max(first, span.ticks.stop), len(times))
-            return [first, next((one for one in later if not during(refusals, times[one])), None)]
-    return [None, None]
+            yield [first, next((one for one in later if not during(refusals, times[one])), None)]
+            return
+    yield [None, None]

@@ -31,7 +31,7 @@ def wrong_notices(oracle, open_notices):
             yield from ((*key, *fault) for fault in faults)
         if sensor.died < inf:
             yield from ((sensor.shop.name, sensor.name, fault) for fault in _wrong_death(oracle, sensor))
-    yield from ((*key, "is in a notice, but fits") for key in (*listed, *reported))
+    yield from ((*key, "is in a notice, but fits") for key in (*listed, *reported) if key[0] in oracle.shops)
     yield from _wrong_gaps_in_routing(oracle, open_notices[oracle.tick(START + DAY)])
 
 

@@ -62,6 +62,8 @@ def rules_of(sensor):
 class Oracle:
     def __init__(self, world, records):
         self.world, self.counts, self.times = world, Counter(), [tick.time for tick in world.ticks]
+        self.shops = {one.shop.name for one in world.sensors}
+        """incidents.py judges the depot."""
         self.raises = [one for one in records if one.state == "raised"]
         self.clears = {one.id: one for one in records if one.state == "cleared"}
         self.lives = {
@@ -77,7 +79,7 @@ class Oracle:
     def wrong_alarms(self):
         """Yield each alarm that is missed, false or a duplicate, or that is open or closed at the wrong time."""
         written = defaultdict(list)
-        for one in (one for one in self.raises if one.topic):
+        for one in (one for one in self.raises if one.topic and one.site in self.shops):
             written[one.site, one.sensor, one.rule].append(one)
             self.counts[f"alarms of {one.rule}"] += 1
         for sensor in self.world.sensors:

@@ -30,7 +30,7 @@ RECENT = 5 * DAY // 4
 def payload_of(sensor, message, number):
     own_id = {"sensor": sensor.device} if sensor.has_id else {}
     if sensor.kind == "equipment":
-        return json.dumps(own_id | message.reading), {}
+        return json.dumps(own_id | message.reading), dict(message.headers or {})
     if message.reading in ("will", "deletion"):
         return (b"offline", {"mqtt-will": "1"}) if message.reading == "will" else (b"", {"mqtt-retain": "1"})
     members = [f'"watts": {100 + number % 50}', *(f'"{key}": "{one}"' for key, one in own_id.items())]
@@ -52,7 +52,7 @@ def events_of(world):
             yield time, message.received, sensor, message, number
 
     times = [tick.time for tick in world.ticks]
-    merged = merge(*map(sent_by, world.sensors), key=itemgetter(0, 1))
+    merged = merge(*(sent_by(one) for shop in world.shops for one in shop.sensors), key=itemgetter(0, 1))
     for sequence, (forwarded, received, sensor, message, number) in enumerate(merged, 1):
         payload, headers = payload_of(sensor, message, number)
         if wrong := during(sensor.shop.wrong_clocks, received):
@@ -125,8 +125,8 @@ class Service:
         tick, open_alarms = self._tick, self.ledger.open
         offline = {name: "its site is offline" for name, time in self._complete.items() if time < tick.time}
         table = Table(self._engine, self._routing, offline)
-        keys = {one.field for one in open_alarms.values() if one.rule == "status"}
-        found = [*about_rules(table, keys), *about_destinations(table, tick.labels)]
+        notices = {one.field: one for one in open_alarms.values() if one.rule == "status" and not one.topic}
+        found = [*about_rules(table, notices, notices.values()), *about_destinations(table, tick.labels)]
         self._publish(self._problems.update(found, open_alarms.values(), tick.time, lambda one: one.site in offline))
         summaries = {one.key: one.details() for one in found if one.sites}
         for key, one in open_alarms.items():

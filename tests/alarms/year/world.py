@@ -42,6 +42,7 @@ class Message(NamedTuple):
     reading: float | str | dict
     """A temperature, a key of `UNUSABLE`, "no field", "unchanged", "will" or "deletion". Equipment has its payload."""
     clock_error: int = 0
+    headers: dict | None = None
 
 
 class Tick(NamedTuple):
@@ -102,9 +103,10 @@ class World:
         self.chance, self.end, self.calm = chance, START + days * DAY, calm
         self.forget_after = min(30, days // 4) * DAY
         self.counts, self._decks = Counter(), defaultdict(list)
-        self.shops = [self._shop(f"shop-{number}", interval) for number, interval in enumerate(intervals)]
+        self.shops = [self.new_shop(f"shop-{number}", interval) for number, interval in enumerate(intervals)]
         self.ticks = list(self._ticks())
-        self.sensors = []
+        self.sensors, self.devices, self.completed = [], [], inf
+        """The sensors of the shops. depot.py adds its devices, and when their incomplete rules are completed."""
         for place, shop in enumerate(self.shops):
             self._add_freezers(shop, [one for one in enumerate(TROUBLES) if one[0] != place % 3])
         self.mutes = {shop.name: list(self._mutes()) for shop in self.shops}
@@ -144,7 +146,7 @@ class World:
                 return
             yield Period(start, end, self.draw(kinds), self.chance.choice(CLOCK_ERRORS))
 
-    def _shop(self, name, interval):
+    def new_shop(self, name, interval):
         shop = Shop(name, interval)
         for period in self.periods(SITE_TROUBLES, 16 * HOUR):
             (shop.wrong_clocks if period.kind == "site clock" else shop.outages).append(period)
