@@ -11,6 +11,7 @@ These modules do no I/O:
     rule_set.py plan.py     the rules of a topic and of a field, and which values they can use
     limit_units.py          brings a value into the unit of a limit
     series.py episodes.py   when one sensor's field raises and clears alarms, with memory.py and rises.py
+    held_value.py           what each rule makes of a series' last value, and the records of its alarms
     deferred.py             the rules with `while` or `unchanged_for`, which wait for the site's progress
     gaps.py never_sent.py   when a field has lacked a usable value for too long, or has never come
     repeats.py              which samples have been sent before, and so are no sign of life

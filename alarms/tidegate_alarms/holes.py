@@ -57,6 +57,10 @@ class Watched(Protocol):
     memory: dict[str, RuleMemory] | None
 
     @property
+    def quantity(self) -> str:
+        """The name that may suggest its unit."""
+
+    @property
     def last(self) -> Sample | None:
         """The last usable value, with the time of the last sample."""
 
@@ -350,7 +354,7 @@ def calm_since(since_ms: int | None, before: Sample | None, sample: Sample, seri
         if rule.unchanged_for:
             is_calm = before is not None and before.raw != sample.raw
         else:
-            number = converted(sample.number, sample.unit, series.name, rule.unit)
+            number = converted(sample.number, sample.unit, series.quantity, rule.unit)
             verdict = rule.is_alarming(sample.raw, number, is_raised=True)
             is_calm = verdict is False or (rule.momentary and not verdict)
         if not is_calm:
@@ -374,7 +378,7 @@ def _kind_of(sample: Sample, series: Watched) -> list[Hashable]:
         elif rule.momentary:
             kind.append(may_raise(rule, sample, series) and sample.time_ms)
         else:
-            number = converted(sample.number, sample.unit, series.name, rule.unit)
+            number = converted(sample.number, sample.unit, series.quantity, rule.unit)
             kind += [rule.is_alarming(sample.raw, number, is_raised=one) for one in (False, True)]
     return kind
 
@@ -383,7 +387,7 @@ def may_raise(rule: Rule, sample: Sample, series: Watched) -> bool:
     """Whether a sample could raise a rule's alarm, with the right samples around it."""
     if rule.silent_ms or rule.within_ms or rule.unchanged_for:
         return not rule.silent_ms
-    number = converted(sample.number, sample.unit, series.name, rule.unit)
+    number = converted(sample.number, sample.unit, series.quantity, rule.unit)
     return bool(rule.is_alarming(sample.raw, number, is_raised=False))
 
 

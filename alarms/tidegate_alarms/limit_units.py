@@ -12,7 +12,8 @@ from typing import Final
 from tidegate_values.units import UNCHANGED, Conversion, conversion, is_unit
 
 _ENDING: Final = re.compile(r"(?:[_. /-]|^(?=..))([^_. /-]+)$")
-_ENDING_IN_CAMEL_CASE: Final = re.compile(r"(?:[a-z0-9](?=[A-Z])|temp(?:in|[0-9]*)(?=[cf]$))([A-Z][a-z]*|[cf])$")
+_ENDING_IN_CAMEL_CASE: Final = re.compile(r"[a-z0-9]([A-Z][a-z]*)$")
+_TEMPERATURE: Final = re.compile(r"(?i:temp(?:erature|in|[0-9]*))_?([CFcf])(?![a-z])")
 _CACHED_MAX: Final = 4096
 
 
@@ -42,9 +43,16 @@ def conversion_to(target: str | None, unit: str | None, name: str) -> Conversion
 
 @lru_cache(maxsize=_CACHED_MAX)
 def unit_in_name(name: str) -> str | None:
-    """Return the unit with which a field's name ends, as in `energy_kwh`, `tempF` or `tempf`."""
-    endings = (found[1] for pattern in (_ENDING, _ENDING_IN_CAMEL_CASE) if (found := pattern.search(name[-100:])))
+    """Return the unit that a field's name suggests, as in `energy_kwh`, `tF`, `tempf` or `TempF_SHT`."""
+    endings = (
+        found[1] for pattern in (_TEMPERATURE, _ENDING, _ENDING_IN_CAMEL_CASE) if (found := pattern.search(name[-100:]))
+    )
     return next(filter(is_unit, endings), None)
+
+
+def quantity_in(topic: str) -> str:
+    """Return the part of a topic that suggests the unit of a bare payload. A level such as `f` may name a freezer."""
+    return found[0] if (found := _TEMPERATURE.search(topic)) else ""
 
 
 @lru_cache(maxsize=_CACHED_MAX)

@@ -51,6 +51,10 @@ def about_rules(table: Table, open_keys: Container[str] = (), alarms: Iterable[A
     used = table.rules_in_use()
     for name, why in _why_unused(table, [rule for rule in table.engine.rules if rule.name not in used]):
         yield Problem(f"rule:{name} matches nothing", f"The rule {name!r} matches nothing: {why}.", rules=(name,))
+    for name, topics in (one for one in table.unmatched_topics().items() if one[0] in used):
+        text = f"The rule {name!r} has found no sensor on {listing(topics[:_EXAMPLES_MAX], len(topics))}."
+        hint = "Correct or remove that in its list of topics. A topic filter's wildcards are + and #."
+        yield Problem(f"rule:{name} has a topic that matches nothing", text, rules=(name,), hint=hint)
     notices: defaultdict[tuple[str, str], list[Row]] = defaultdict(list)
     lacking: defaultdict[tuple[str, str], list[Row]] = defaultdict(list)
     for row in (_until_normal(table, one) for one in table.mismatches()):

@@ -25,6 +25,7 @@ from tidegate_alarms.series import Series
 from tidegate_alarms.site_watch import SiteWatch
 from tidegate_alarms.states import Raw
 from tidegate_alarms.wording import distinct_names, listing, shortened
+from tidegate_wire.mqtt.topics import filter_matches
 
 State = Literal["normal", "pending", "alarm", "off", "not judged"]
 _SENDERS_MAX: Final = 3
@@ -121,7 +122,7 @@ class Table:
         """The keys of the rules and guards that lack a `unit`, and compare their limits with values in several."""
         fields: defaultdict[str, set[tuple[str | None, str]]] = defaultdict(set)
         sent = {
-            (one.plan, one.unit, one.name)
+            (one.plan, one.unit, one.quantity)
             for one in self.engine.series()
             if one.number is not None and not one.retired_ms
         }
@@ -156,6 +157,17 @@ class Table:
             for name in names.union(*(one.memory for one in site.series if one.memory and not one.name)):
                 found.setdefault(name, set()).add(site.name)
         return found
+
+    def unmatched_topics(self) -> dict[str, list[str]]:
+        """Return the entries of the rules' lists of topics that no sensor has, by the rule's name."""
+        left = {rule.name: list(rule.topics) for rule in self.engine.rules if rule.topics[1:]}
+        for site in self.engine.sites().values():
+            for topic, rules in site.topics.items() if left else ():
+                for name in left.keys() & map(key_of, rules.rules):
+                    levels = f"/{topic}".split("/")  # the slash lets a wildcard match `$SYS`
+                    left[name] = [one for one in left[name] if not filter_matches(f"/{one}".split("/"), levels)]
+            left = {name: own for name, own in left.items() if own}
+        return left
 
     def watched(self, name: str) -> tuple[list[str], list[str]]:
         """Return the names of the sensors that a site's outage hides, and those of their rules."""
@@ -253,11 +265,11 @@ def _row(site: SiteWatch, rule: Rule, series: Series, mixed: Container[str]) -> 
 
 def _unit_trouble(rule: Rule, series: Series, mixed: Container[str]) -> tuple[str, Mismatch] | None:
     """Say why the limits of a rule or a guard may not fit the unit of a series."""
-    unit = series.unit or unit_in_name(series.name)
+    unit = series.unit or unit_in_name(series.quantity)
     if unit is None or series.number is None or not rule.has_limit:
         return None
     sent = f"its unit is {quoted(unit)}" if series.unit else f"its name suggests the unit {quoted(unit)}"
-    if conversion_to(rule.unit, series.unit, series.name) is None:
+    if conversion_to(rule.unit, series.unit, series.quantity) is None:
         return f"{sent}, which {"can't be" if series.unit else 'is not'} converted to {rule.unit}", Mismatch.UNIT
     if rule.unit is None and series.has_switched_unit:
         return f"{sent} and was {quoted(series.first_unit)}, and the limit has no unit", Mismatch.UNITS

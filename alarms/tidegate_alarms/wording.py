@@ -197,6 +197,8 @@ def with_unit(value: float | str, unit: str) -> str:
     if isinstance(value, bool):
         return str(value).lower()
     text = f"{value:.10g}" if isinstance(value, float) else str(value) or '""'
+    if isinstance(value, float) and float(text) != value:  # such as 30.1 °F in °C
+        text = f"{value:.{min(10, max(4, len(f'{abs(value):.0f}') + 2))}g}"
     return f"{text} {unit}" if unit and not isinstance(value, str) else text
 
 

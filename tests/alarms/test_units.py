@@ -1,6 +1,7 @@
 """A limit's unit, and one rule for several kinds of device."""
 
 import random
+import re
 
 import pytest
 from pydantic import ValidationError
@@ -8,6 +9,7 @@ from pydantic import ValidationError
 from tests.alarms.rig import Rig
 from tidegate_alarms.limit_units import are_mixed, unit_in_name
 from tidegate_alarms.rules import Rule
+from tidegate_alarms.wording import with_unit
 
 BARE = {"name": "frost", "topic": "tele/+/SENSOR", "field": "*Temperature", "below": 2}
 FROST = BARE | {"unit": "°C"}
@@ -88,7 +90,16 @@ def test_a_unit_in_a_name_converts_nothing_and_is_reported():
 
 @pytest.mark.parametrize(
     ("name", "unit"),
-    [("tempf", "f"), ("temp1f", "f"), ("tmp.tF", "F"), ("energy_kWh", "kWh"), ("celsius", "celsius"), ("diff", None)],
+    [
+        ("tempf", "f"),
+        ("temp1f", "f"),
+        ("tmp.tF", "F"),
+        ("energy_kWh", "kWh"),
+        ("TempF_SHT", "F"),
+        ("celsius", "celsius"),
+        ("diff", None),
+        ("temp_floor", None),
+    ],
 )
 def test_the_unit_in_a_name(name, unit):
     assert unit_in_name(name) == unit
@@ -144,6 +155,30 @@ def test_one_rule_covers_five_kinds_of_device():
     assert not rig.notices()
     rig.send(1, {"temp": -1.5}, topic="zigbee2mqtt/south")
     assert "(zigbee2mqtt/south) at shop: it has never sent a value for *Temperature or" in str(rig.notices())
+
+
+def test_a_mistyped_topic_in_a_list_is_reported_until_a_sensor_has_it():
+    rig = Rig(FROST | {"topic": ["tele/west/SENSOR", "tele/seedling/SENSOR", "tele/*/SENSOR"]})
+    tasmota(rig, 0, 8)
+    tasmota(rig, 0, -1.5, name="seedlings")
+    rig.restart()
+    (text,) = rig.notices().values()
+    assert re.fullmatch(r"The rule 'frost' has found no sensor on tele/seedling/SENSOR.* tele/\*/SENSOR\.", text)
+    rig.restart(FROST | {"topic": ["tele/west/SENSOR", "tele/+/SENSOR"]})
+    assert not rig.notices()
+
+
+def test_the_topic_of_a_bare_payload_can_suggest_fahrenheit():
+    rig = Rig(FROST | {"topic": "#", "field": "value"})
+    for topic in ("shellies/1/ext_temperature_f/0", "shellies/1/ext_temperature/0", "freezers/f"):
+        rig.send(0, "1.5", topic=topic)
+    assert [one.topic for one in rig.records()] == ["shellies/1/ext_temperature/0", "freezers/f"]
+    assert "ext_temperature_f/0) at shop: its name suggests the unit 'f'" in str(rig.notices())
+
+
+@pytest.mark.parametrize(("value", "text"), [(-19 / 18, "-1.056"), (1e6 / 3, "333333.33"), (1234.5678, "1234.5678")])
+def test_a_converted_value_is_shown_rounded(value, text):
+    assert with_unit(value, "°C") == f"{text} °C"
 
 
 def test_a_guard_repeats_the_levels_of_the_filter_that_has_matched():
