@@ -112,6 +112,28 @@ def test_a_burst_of_one_step_counts_after_a_daily_counter_has_counted_on():
     assert alarms_of([78, 80, *[0] * 60, 5, 10, 140]) == [(320, 320, None)]
 
 
+@pytest.mark.parametrize(
+    ("readings", "is_raised"),
+    [
+        ([100, 100.1, 100.2, 0, 0.01, 100.3], False),
+        ([100, 100, 100, 0, 0.01, 0.02, 0.03, 100], False),
+        ([100, 100.1, 0, 0, 0.01, 0.01, 0.02, 100.3, 0, 0.01, 100.4], False),
+        ([100, *(hundredths / 100 for hundredths in range(45)), 100.5], False),
+        ([100, 0, 0.01, 110], True),
+        ([100, 0, 0.01, 200], True),
+        ([100, 0, 0.01, 50], True),
+        ([6, 0, 0.01, 2, 4, 6.1], True),
+    ],
+)
+def test_a_counter_may_count_from_zero_before_it_returns(readings, is_raised):
+    rig = Rig(BURST | {"rises_by": 5, "within": "1m"})
+    for number, reading in enumerate([*readings, readings[-1]]):
+        rig.send(number / 20, reading)
+        rig.restart()
+    assert rig.open() == ["burst"] * is_raised
+    assert len(rig.alarms()) == is_raised
+
+
 def test_a_first_zero_looks_like_the_start_of_a_burst_only_once():
     assert alarms_of([0 if number % 2 == 0 else 500 + number / 100 for number in range(100)]) == [(5, 5, 65)]
 

@@ -122,6 +122,8 @@ def test_a_field_has_increases_only_while_it_is_a_counter_with_a_rate():
         ([500, 9000, 501], 1),
         ([50_000, 2000, 2005], 5),
         ([5, 0, 1, 2, 3, 4, 6], 6),
+        ([500, 0, 0.25, 0.5, 501], 1),
+        ([500, 0, 0.25, 200, 400, 501], 501),
     ],
 )
 def test_without_a_rate_every_rise_counts_but_a_return(numbers, rise):

@@ -231,7 +231,8 @@ def _look_ahead(state: State, runs: list[Run], steps: list[Step], *, is_due: boo
             strangers.add(run.number)
         else:
             level, moves = _take(level, run, onward, "rise", []), moves + (onward > 0)
-            is_expected |= bool(moves) and first.number == state.counter.zero  # False zeros don't count up.
+            # False zeros don't count up. Without a rate, every return would also pass for a rise from such a zero.
+            is_expected |= has_rate and bool(moves) and first.number == state.counter.zero
         if (has_rate and moves >= _MOVES) or len(strangers) >= _STRANGERS_MAX:
             break
     else:
