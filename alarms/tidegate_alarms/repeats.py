@@ -2,14 +2,18 @@
 
 A sample is a repeat if it has a time of its own, and both that time and its value are unchanged. The same value without
 such a time is a new measurement. So is another value with the same time, because a device's clock may stand still.
+
+A time that can't date the values, such as one without a zone, still identifies a message. But it may as well be the
+date of a calibration, or come from a clock that stands. So it counts only once it has advanced from message to message.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
+from itertools import islice
 from operator import itemgetter
 from typing import Final, NamedTuple
 
-from tidegate_alarms.clocks import TOLERANCE_MS
+from tidegate_alarms.clocks import TOLERANCE_MS, Arrival, Position
 from tidegate_alarms.plan import storable
 from tidegate_alarms.states import Raw
 from tidegate_values.payloads import Value
@@ -17,6 +21,7 @@ from tidegate_values.payloads import Value
 _FIELDS_MAX: Final = 256
 """A change in a further field does not show that a sensor is alive if its clock stands still."""
 _TIME: Final = itemgetter(2)
+_EVIDENCE_MIN: Final = 2
 
 
 class Sent(NamedTuple):
@@ -90,6 +95,36 @@ class Contents:
                 return True
         self.older, pause_ms = (time_ms, raws, received_ms), received_ms - heard_ms
         return bool(self.time_ms) and min(pause_ms, abs(pause_ms - self.spacing_ms)) <= TOLERANCE_MS
+
+
+@dataclass(slots=True)
+class Dial:
+    """What is known of a sensor's messages, if they have a time that can't date their values."""
+
+    time_ms: int
+    heard_ms: int
+    """What the device's clock last showed, and when that was received."""
+    raws: dict[str, Raw] = field(default_factory=dict)
+    position: Position = (-1, -1)
+    evidence: int = 0
+    """An advance that agrees with the edge's clock counts twice, and any other that is not much slower counts once."""
+
+    def is_repeat(self, time_ms: int, items: Iterable[tuple[str, Raw]], arrival: Arrival) -> bool:
+        """Take a message's time and values, and return whether it has been sent before."""
+        if arrival.position[1] <= self.position[1] and arrival.after(self.position, self.heard_ms) is None:
+            return True
+        raws, self.position = {name: storable(raw) for name, raw in islice(items, _FIELDS_MAX)}, arrival.position
+        device_ms, edge_ms = time_ms - self.time_ms, self.position[0] - self.heard_ms
+        if self.evidence >= _EVIDENCE_MIN and not device_ms and not _differ(raws, self.raws):
+            return True
+        if device_ms > 0 and 2 * device_ms >= edge_ms:
+            self.evidence += 2 if abs(device_ms - edge_ms) <= TOLERANCE_MS else 1
+        elif self.evidence < _EVIDENCE_MIN or device_ms < 0 or edge_ms > TOLERANCE_MS:  # not just a burst of messages
+            self.evidence = 0
+        if device_ms or not self.evidence:
+            self.time_ms, self.heard_ms = time_ms, self.position[0]
+        self.raws = raws
+        return False
 
 
 def _differ(raws: dict[str, Raw], before: dict[str, Raw]) -> bool:

@@ -31,7 +31,7 @@ from tidegate_alarms.limit_units import converted, differ
 from tidegate_alarms.memory import key_of
 from tidegate_alarms.mixing import Mixing
 from tidegate_alarms.plan import NULL, Sample
-from tidegate_alarms.repeats import Contents, Sent
+from tidegate_alarms.repeats import Contents, Dial, Sent
 from tidegate_alarms.rises import Rise
 from tidegate_alarms.rules import GuardRule, Rule
 from tidegate_alarms.states import Raw
@@ -59,6 +59,8 @@ class Series(HeldValue):
     sent: Sent | None = None
     contents: Contents | None = None
     """What repeats.py compares a field's samples with, and whole messages. The usual case in `take` leaves `sent`."""
+    dial: Dial | None = None
+    """The same for messages with an unusable time. One series of a sensor keeps it for all."""
     habit: int = 0
     skips: int = 0
     """gaps.py explains these two."""

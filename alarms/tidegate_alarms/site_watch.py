@@ -17,6 +17,7 @@ from tidegate_alarms.gaps import SILENT_MS_MIN, has_only_changes
 from tidegate_alarms.memory import ROOM_MIN, RuleMemory
 from tidegate_alarms.mixing import Mixing
 from tidegate_alarms.mutes import Retirement
+from tidegate_alarms.repeats import Dial
 from tidegate_alarms.rule_set import RuleIndex, RuleSet
 from tidegate_alarms.sensor_field import CLIENT_SEPARATOR
 from tidegate_alarms.series import Series
@@ -26,6 +27,7 @@ from tidegate_alarms.words_seen import WordsSeen
 from tidegate_values.mapping_fields import ALWAYS_MS
 from tidegate_values.mappings import TopicMappings
 from tidegate_values.payloads import PayloadValues, Value
+from tidegate_values.payloads.clocks import dial_ms
 from tidegate_values.payloads.collector import new
 from tidegate_values.sensors import Sensor
 from tidegate_values.sensors.advisor import Report
@@ -119,10 +121,10 @@ class SiteWatch:
         if not known:
             self._advise_predecessor(sensor, event)
         fields = held.by_sensor.get(sensor[1:3], {})
-        watched, as_whole, may_repeat = part.without(rules.unwatched, fields), [], self.is_resent
+        watched, as_whole, may_repeat = part.without(rules.unwatched, fields), [], False
         if has_message := (rules.watches_messages or "" in fields) and not arrival.is_will:
             watched += (as_whole := [new(Value, ("", 0.0, arrival.position[0], "good", 0, None, None))])
-            may_repeat = may_repeat or len({arrival.position[0], *map(_TIME, part.elements())}) > 1
+            may_repeat = len({arrival.position[0], *map(_TIME, part.elements())}) > 1
         grouped: dict[Series, list[Value]] = {}
         for value in watched:
             series = fields.get(name := value[0])
@@ -131,32 +133,40 @@ class SiteWatch:
                 fields = held.by_sensor.get(sensor[1:3], {})
             if series is not None:
                 grouped.setdefault(series, []).append(value)
-        if is_repeat := may_repeat and self._drop_repeated(grouped, fields.get(""), part.values + as_whole):
-            has_message = False
+        if is_repeated := self.is_resent or bool(found.unused_times and self._has_same_dial(message, part, grouped)):
+            # It counts only for a series that knows nothing better.
+            grouped = {one: own for one, own in grouped.items() if not (one.arrived_ms or one.retired_ms)}
+        elif may_repeat and (whole := fields.get("")) and whole.note_contents(part.values + as_whole, arrival):
+            is_repeated = True  # each field's series decides for itself
+            grouped.pop(whole, None)
         if len(grouped) < (count := len(fields)) or count < rules.series_min or rules.required:
-            is_repeat = all(one.is_repeat(own, arrival) for one, own in grouped.items()) if grouped else is_repeat
+            is_repeat = all(one.is_repeat(own, arrival) for one, own in grouped.items()) if grouped else is_repeated
             self._note_missing(rules, message, sensor, part.values + as_whole, is_repeat=is_repeat)
         elif not known:  # its series may be those of other rules
             self._note_never_sent(rules, message, sensor, part.values + as_whole)
         # A message that names no sensor, such as a hub's greeting, stands for the whole topic.
-        if has_message and sensor.parts[1] and (whole := held.get((sensor.topic, sensor.parts[0], ""))):
+        if (
+            has_message
+            and sensor.parts[1]
+            and not is_repeated
+            and (whole := held.get((sensor.topic, sensor.parts[0], "")))
+        ):
             grouped[whole] = as_whole
         self._hand_out(grouped, fields, reports)
 
-    def _drop_repeated(self, grouped: dict[Series, list[Value]], whole: Series | None, values: Sequence[Value]) -> bool:
-        """Return whether a whole message is a repeat, and remove the series that must not get it.
-
-        A resent message counts only for a series that knows nothing better. Any other one has times of its own, and
-        each field's series decides for itself.
-        """
-        if self.is_resent:
-            for series in [one for one in grouped if one.arrived_ms or one.retired_ms]:
-                del grouped[series]
-            return True
-        if whole and whole.note_contents(values, self.arrival):
-            grouped.pop(whole, None)
-            return True
-        return False
+    def _has_same_dial(self, message: _Message, part: PayloadValues, grouped: Collection[Series]) -> bool:
+        """Whether a time that can't date the values shows that their message is a repeat."""
+        (event, found, *_), arrival = message, self.arrival
+        if not (grouped and found.unused_times) or arrival.is_will or (time_ms := dial_ms(event, found)) is None:
+            return False
+        start, received_ms = found.unused_times[0], arrival.position[0]
+        if start and any(one.name and not one.name.startswith(start) for one in grouped):
+            return False
+        if {*map(_TIME, part.elements())} != {received_ms}:  # some have times of their own
+            return False
+        keeper = max(grouped, key=lambda one: one.dial is not None)
+        keeper.dial = keeper.dial or Dial(time_ms, received_ms)
+        return keeper.dial.is_repeat(time_ms, part.raw_items(), arrival)
 
     def _hand_out(
         self, grouped: dict[Series, list[Value]], fields: dict[str, Series], reports: Sequence[Report] = ()

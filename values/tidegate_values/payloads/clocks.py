@@ -6,11 +6,13 @@ A wrong clock advances as fast as the arrival time, so its lag stays the same. W
 import shlex
 from collections import OrderedDict
 from dataclasses import dataclass
+from datetime import UTC
 from typing import Final
 
 from tidegate_values.event import Event
 from tidegate_values.mappings import EVENT_TIME
 from tidegate_values.payloads.model import LAG_MS_MIN, PayloadValues, Problem
+from tidegate_values.payloads.scalars import time_ms_of
 from tidegate_wire.fleet_size import SITES_MAX
 from tidegate_wire.uplink.device_time import SKEW_MS_MAX, hours_off
 
@@ -61,6 +63,15 @@ class Clocks:
         if len(self._runs) > self._runs_max:
             self._runs.popitem(last=False)
         return run.times >= _STEADY_TIMES_MIN and passed_ms >= _STEADY_MS_MIN
+
+
+def dial_ms(event: Event, found: PayloadValues) -> int | None:
+    """Return what a device's clock shows, if that can't date its values. Only the difference of two results counts."""
+    pattern = event.mapping.time_format if event.mapping else None
+    for raw in found.unused_times[1] if found.unused_times else ():
+        if (time_ms := time_ms_of(raw, UTC, pattern)) is not None:
+            return time_ms
+    return None
 
 
 def _problem(event: Event, found: PayloadValues) -> Problem:

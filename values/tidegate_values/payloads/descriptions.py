@@ -73,13 +73,22 @@ def timed(
                 doubt = f"{quoted(key)} in {quoted(name)} may be an old time or a counter. Set `time` in a mapping."
                 return scope if mapping and mapping.time else scope.withholding("ambiguous", doubt)
         return new(Scope, (time_ms, True) + scope[2:])  # noqa: RUF005 # it is faster
-    if implausible is not None and not scope.is_timed:
-        found.report_time(quoted(implausible))
+    if not scope.is_timed:
+        _note_unused(
+            found, name, [] if is_record else [members[key] for key in layout.times + layout.last_seen], implausible
+        )
     for key in layout.headers:
         is_header = spelling_of(key) in {"header", "meta", "metadata"} and isinstance(members[key], dict)
         if is_header and (inner := LAYOUTS[tuple(members[key])]).times and not inner.headers:
             return timed(found, members[key], inner, scope, is_record=is_record, is_sample=is_sample)
     return scope
+
+
+def _note_unused(found: Collector, name: str, times: list[object], implausible: str | None) -> None:
+    if implausible is not None:
+        found.report_time(quoted(implausible))
+    if times and not found.unused_times:
+        found.unused_times = name, times
 
 
 def _has_recent(found: Collector, members: dict[str, Any], layout: Layout) -> bool:

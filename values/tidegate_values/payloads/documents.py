@@ -144,7 +144,7 @@ class Reader(Collector):
 
     def _read_object(self, members: dict[str, Any], layout: Layout, prefix: str, level: int, scope: Scope) -> None:
         value_key, exception = layout.bare_value, None
-        if (layout.times or layout.headers) and members is not self.point_fields:
+        if (layout.times or layout.headers or layout.last_seen) and members is not self.point_fields:
             is_record = level > 1 and value_key is not None
             own = timed(self, members, layout, scope, prefix[:-1], is_record=is_record, is_sample=False)
             # A time that the edge or a mapping was told to take from the payload wins over a guess.

@@ -78,7 +78,8 @@ def read_flat(event: Event, document: Any, values_max: int, time_field: str | No
             numbers.append(number_of(raw))
         else:
             return None
-    for key in (*layout.times, time_field) if time_field in members else layout.times:
+    keys, own_ms = (*layout.times, time_field) if time_field in members else layout.times, None
+    for key in keys:
         if (own_ms := time_ms_of(members[key])) is not None:
             if own_ms != time_ms and not (
                 -SKEW_MS_MAX <= time_ms - own_ms < LAG_MS_MIN and event.receive_time_ms in (None, time_ms)
@@ -87,6 +88,8 @@ def read_flat(event: Event, document: Any, values_max: int, time_field: str | No
             time_ms = own_ms
             break
     found = FlatValues(members, numbers, time_ms)
+    keys = () if own_ms is not None else keys + layout.last_seen
+    found.unused_times = ("", [members[key] for key in keys]) if keys else None
     if layout.has_names:
         found.source_fields, found.doubt = source_and_doubt(members, layout)
     elif layout.bare_value and len(members) > 1:

@@ -28,6 +28,8 @@ _TIME: Final = _ranks(f"""
     sourcetimestamp sourcetime measuredat sampledat observedat recordedat sampletime measurementtime eventtime
     {_PLAIN_TIME} phenomenontime dateobserved date servertimestamp createdat receivedat origin
 """)
+_LAST_SEEN: Final = _ranks("lastseen")
+"""It dates the values only under a mapping, because a tracker may state when it last saw something else."""
 _RELATIVE_TIME: Final = _ranks("dt timeoffset offsetms deltat uptime millis age")
 _STEP: Final = _ranks("""
     interval intervalms intervals intervalsec intervalseconds sampleinterval samplinginterval samplerate samplingrate
@@ -87,6 +89,7 @@ _LAST_WORD: Final = re.compile(r"[A-Z]?[a-z]+$")
 _SEPARATORS: Final = re.compile(r"[\W_]+")
 
 _ALL_WORDS: Final = frozenset().union(
+    _LAST_SEEN,
     _VALUE, _TIME, _RELATIVE_TIME, _STEP, _QUALITY, _STATUS, _PROPERTIES, _UNIT, _TAGS, _HEADER, _COLUMNS, _DEVICE,
     _NAME, _PLACE, _REMARK, _RADIO, ("p", "pf", "i", "a", "from"),
 )  # fmt: skip
@@ -169,7 +172,7 @@ class Layout:
         self.times, self.plain_times = having(_TIME), having(_ranks(_PLAIN_TIME))
         self.sure_times = tuple(key for key in self.times if spelled[key] != "createdat")
         """What was created may be the reading, or a job or a device that is much older."""
-        self.relative_times = having(_RELATIVE_TIME)
+        self.relative_times, self.last_seen = having(_RELATIVE_TIME), having(_LAST_SEEN)
         self.steps = having(_STEP)
         self.has_time_as_key = any(map(_TIME_START.match, spelled))
         self.columns = having(_COLUMNS)

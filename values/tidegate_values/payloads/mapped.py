@@ -306,6 +306,8 @@ class _Record:
         if mapping.time is None or mapping.time == EVENT_TIME:
             return scope
         written = self._one(mapping.time)
+        if not self._place.keys:  # it may turn out to be usable
+            found.unused_times = "", [written]
         if (time_ms := found.time_in(written)) is not None:
             return scope._replace(time_ms=found.declared_time_ms(time_ms), is_timed=True)
         what = "time_zone for the time" if is_local_time(written) else "time"

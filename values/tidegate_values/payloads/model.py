@@ -130,6 +130,8 @@ class PayloadValues:
     """The key whose content the built-in rules have taken for a quality that is not good."""
     lag_ms: int = 0
     """If all times in the payload are far off, how far the nearest one lies before the event's. `Clocks` judges it."""
+    unused_times: tuple[str, list[object]] | None = None
+    """The name of the first object whose fields for a time don't date its values, and the contents of those fields."""
     is_json: bool = False
     """True if the whole payload is strict JSON, without NaN or a trailing NUL. False may also mean "not checked"."""
 
