@@ -81,7 +81,7 @@ class HeldValue(SensorField):
         self.memory = self.memory or {}
         return self.memory_of(rule) or self.memory.setdefault(key_of(rule), RuleMemory(self.arrived_ms))
 
-    def _is_held(self, rule: Rule) -> bool:
+    def is_held(self, rule: Rule) -> bool:
         """Whether a rule's condition holds, or has held, for what may be another sensor than that of the last value."""
         if (mixing := self.mixing) is None:
             return False
@@ -96,10 +96,10 @@ class HeldValue(SensorField):
         if self.is_suspect and not rule.heeds(self.raw, self._number_for(rule)):
             return Step(time_ms, None, None, self.reading(rule))
         if rule.unchanged_for:
-            verdict = None if self._is_held(rule) else True
+            verdict = None if self.is_held(rule) else True
             return Step(time_ms, verdict, verdict, self.reading(rule))
         raises = holds = rule.is_alarming(self.raw, number := self._number_for(rule), is_raised=False)
-        if not raises and self._is_held(rule):
+        if not raises and self.is_held(rule):
             raises = holds = None
         elif rule.momentary:  # it is over, and `_take_instants` has raised the alarm
             raises = holds = False
@@ -153,7 +153,7 @@ class HeldValue(SensorField):
             yield self._gap_record(self.gap)
 
     def _record(self, rule: Rule, episode: Episode, *, is_clear: bool = False) -> Alarm:
-        is_others = self._is_held(rule) and not (rule.silent_ms or self.step(rule, self.time_ms).raises)
+        is_others = self.is_held(rule) and not (rule.silent_ms or self.step(rule, self.time_ms).raises)
         return self.record(rule, episode, episode.peak if is_others else self.reading(rule), is_clear=is_clear)
 
     def record(self, rule: Rule, episode: Episode, value: Raw, *, is_clear: bool) -> Alarm:

@@ -284,6 +284,8 @@ def _misfit(rule: Rule, series: Series) -> tuple[str, Mismatch | None]:
     sent = f"it sends {quoted(series.raw)}"
     if series.is_suspect:
         return f"{sent}, which is probably no measurement", None
+    if series.is_held(rule):  # the doubt has a notice of its own
+        return f"{sent}, which may come from another sensor, because its topic seems to mix several", None
     if rule.within_ms and series.number is not None:
         return "it rises faster than the max_rate of its mapping", Mismatch.RATE
     if rule.state is None:

@@ -200,7 +200,7 @@ class Series(HeldValue):
             keys = set(map(key_of, self.plan.judging))
             self.memory = {key: one for key, one in self.memory.items() if key in keys} or None
         for rule in self.plan.judging if self.raw is not None else ():
-            if (memory := self.memory_of(rule)) and not self._is_held(rule):
+            if (memory := self.memory_of(rule)) and not self.is_held(rule):
                 memory.revise(self.step(rule, self.time_ms))
             elif not memory and rule.is_deferred and rule.name in before:
                 self.remember(rule).edited_ms = max(now_ms, self.arrived_ms)
@@ -419,7 +419,7 @@ class Series(HeldValue):
                     self._doubt_end(self.mixing, rule, episode, time_ms)
                 if self.holes and rule.name in self.episodes:
                     self.holes.note(rule.name, self.episodes[rule.name])
-            elif (self.gap and self.gap.has_failed) or (step.raises is None and self._is_held(rule)):
+            elif (self.gap and self.gap.has_failed) or (step.raises is None and self.is_held(rule)):
                 continue
             elif rule.unchanged_for:
                 memory, is_raised = self.remember(rule), episode is not None and episode.raised_ms is not None

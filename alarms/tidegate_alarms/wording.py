@@ -19,6 +19,8 @@ _UTC_TIME: Final = re.compile(
     r"(?: UTC|(?= and \S+ \S+ UTC))"
 )
 """The forms in which `tidegate status` writes a time."""
+_DOUBT: Final = re.compile(r"alarms:(.+) (ambiguous|client_ids|source|records)", re.DOTALL)
+"""The key of a doubt about a topic's sensors. It can't be reworded, because it identifies the open alarm."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +60,10 @@ class Wording:
         """The rule's name, or the kind of a `status` alarm."""
         alarm = self.alarm
         name = alarm.field if alarm.rule == STATUS_RULE else alarm.rule
+        if alarm.rule == STATUS_RULE and (doubt := _DOUBT.fullmatch(name)):
+            return (
+                f"{'field names keep changing' if doubt[2] == 'records' else 'sensors may be mixed up'} on {doubt[1]}"
+            )
         for subject in (f"edge:{alarm.site} ", f"alarms:{alarm.site} ", f"group:{ALARMS_GROUP} "):
             name = name.removeprefix(subject)
         return name.replace("rule:", "the rule ", 1) if alarm.rule == STATUS_RULE else name

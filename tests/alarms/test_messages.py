@@ -70,6 +70,12 @@ def test_a_closed_alarm_does_not_claim_that_the_probe_works():
     assert message.body.endswith("No end was seen: its sensor was retired.")
 
 
+@pytest.mark.parametrize("kind", ["ambiguous", "client_ids", "source"])
+def test_a_doubt_about_a_topic_has_a_plain_title(kind):
+    doubt = warm(rule="status", topic="", value=None, field=f"alarms:tele/shift/SENSOR {kind}")
+    assert compose([doubt], 2000).title == "ALARM: sensors may be mixed up on tele/shift/SENSOR at shop-1"
+
+
 def test_a_reminder_does_not_pass_for_news():
     title = compose([warm()], 2000, reminded={warm().id}).title
     assert title == "ALARM, still open (reminder): warm at shop-1, freezers/1: was -3.5 °C"

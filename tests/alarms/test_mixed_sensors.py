@@ -55,6 +55,16 @@ def test_a_second_probe_does_not_clear_an_open_alarm_before_the_doubt_is_certain
     assert rig.alarms() == [(0, 0, None)]
 
 
+def test_a_normal_number_that_may_be_another_sensors_is_not_called_a_misfit():
+    rig = Rig(WARM)
+    take_turns(rig, range(20))
+    assert rig.rows() == {
+        ("warm", "freezers/1"): "alarm: it sends -18, which may come from another sensor, "
+        "because its topic seems to mix several"
+    }
+    assert rig.notices() == {}
+
+
 def test_a_reading_that_raises_one_rule_does_not_clear_another():
     rig = Rig(WARM, COLD | {"for": "10m"})
     take_turns(rig, range(20))
