@@ -16,13 +16,14 @@ from tidegate_admin.units import number_of
 from tidegate_alarms.episodes import REPLACED
 from tidegate_alarms.severities import LEVELS
 from tidegate_alarms.storms import kind_of, summaries
-from tidegate_alarms.wording import Wording, one_line, printable
+from tidegate_alarms.wording import Wording, listing, one_line, printable, shortened
 
 BODY_BYTES_MAX: Final = 1800
 """Nobody reads more on a phone, whatever the destination takes."""
 ADVICE: Final = "What to do"
 """A line that begins so has only the operator's own text."""
 _TITLE_BYTES_MAX: Final = 250
+_TITLE_NAMES_MAX: Final = 20
 _COUNT_BYTES: Final = len(", and 99,999 more\n")
 _STORM_MIN: Final = 5
 _PARAGRAPHS_MAX: Final = 40
@@ -70,7 +71,7 @@ def compose(records: Sequence[Alarm], bytes_max: int, *, zone: tzinfo = UTC, rem
     if hint := next(filter(None, hints), ""):
         with_hint = f"{body}\nFor the operator: {_inert(hint)}"
         body = with_hint if _size(with_hint) <= bytes_max else body
-    return Message(_truncated(_inert(_title(groups[0], alarms)), _TITLE_BYTES_MAX), body, has_raise)
+    return Message(_truncated(_inert(_title(groups, alarms)), _TITLE_BYTES_MAX), body, has_raise)
 
 
 def _advice(groups: Sequence[Sequence[Wording]]) -> str:
@@ -131,13 +132,29 @@ def _rank(one: Wording) -> tuple[bool, bool, int]:
     return not one.is_new, one.alarm.state != "raised", -LEVELS[one.alarm.severity]
 
 
-def _title(first: Sequence[Wording], alarms: Sequence[Wording]) -> str:
+def _title(groups: Sequence[Sequence[Wording]], alarms: Sequence[Wording]) -> str:
+    first = groups[0]
     sites = {one.alarm.site for one in first}
     if len(sites) > 1 and not first[0].is_about_sensor:
         title, others = f"{kind_of(first[0])} at {len(sites):,} sites", len(alarms) - len(first)
     else:
         title, others = min(first, key=_mildness).subject(), len(alarms) - 1
-    return f"{title}, and {number_of(others, 'more alarms')}" if others else title
+    title += f", and {number_of(others, 'more alarms')}" if others else ""
+    names = _other_problems(groups)
+    for count in range(min(len(names), _TITLE_NAMES_MAX), 0, -1):
+        if _size(_inert(longer := f"{title}, including {listing(names[:count], len(names))}")) <= _TITLE_BYTES_MAX:
+            return longer
+    return title
+
+
+def _other_problems(groups: Sequence[Sequence[Wording]]) -> list[str]:
+    """Name the problems other than the first, in the order of the body. One that is over must not pass for open."""
+    leaders = [group[0] for group in groups]
+    has_open = {one.problem for one in leaders if one.alarm.state == "raised"}
+    return [
+        shortened(problem) + (" (no longer open)" if has_open and problem not in has_open else "")
+        for problem in list(dict.fromkeys(one.problem for one in leaders))[1:]
+    ]
 
 
 def _body(groups: Sequence[Sequence[Wording]], bytes_max: int) -> str:

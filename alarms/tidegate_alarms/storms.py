@@ -43,8 +43,7 @@ def _summaries(storm: Sequence[Wording]) -> Iterator[list[str]]:
     first, *others = by_site.values()
     sites = [first, *sorted(others, key=len)]  # a site with one alarm probably has a cause of its own
     heading = _heading(storm, len(sites))
-    for details in (_topic_and_values, _values):
-        yield [heading, *_site_lines(sites, _SITES_MAX, _NAMES_MAX[0], details)]
+    yield [heading, *_site_lines(sites, _SITES_MAX, _NAMES_MAX[0], _values)]
     for names_max in _NAMES_MAX:
         yield [heading, *_site_lines(sites, _SITES_MAX, names_max)]
     for sites_max in _NAMES_MAX:
@@ -111,12 +110,6 @@ def _of_site(alarms: Sequence[_Named], names_max: int, details: _Details) -> str
         names[name] += 1
     entries = [name if count == 1 else f"{name} ({count:,} times)" for name, count in names.items()]
     return listing(entries, len(entries) + len(alarms) - names.total())
-
-
-def _topic_and_values(named: _Named) -> list[str]:
-    alarm = named.wording.alarm
-    is_missing = alarm.sensor_name and not named.name.endswith(f"({alarm.topic})")
-    return [*([alarm.topic] if is_missing else []), *_values(named)]
 
 
 def _values(named: _Named) -> list[str]:

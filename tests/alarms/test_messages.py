@@ -76,6 +76,16 @@ def test_a_doubt_about_a_topic_has_a_plain_title(kind):
     assert compose([doubt], 2000).title == "ALARM: sensors may be mixed up on tele/shift/SENSOR at shop-1"
 
 
+def test_the_title_names_the_other_rules_as_far_as_they_fit():
+    frost = [warm(number, rule="frost") for number in range(13)]
+    door = warm("door", rule="door", state="cleared", ended_ms=NOW_MS)
+    title = compose([*frost, door, warm("pump", rule="pump dry")], 2000).title
+    assert title.endswith("freezers/pump: -3.5 °C, and 14 more alarms, including frost, door (no longer open)")
+    assert compose(frost, 2000).title.endswith("and 12 more alarms")
+    title = compose([warm(number, rule=f"a rule with the number {number}") for number in range(30)], 2000).title
+    assert re.search(r"and 29 more alarms, including (a rule with the number \d+,? ){5}and 24 more$", title)
+
+
 def test_a_reminder_does_not_pass_for_news():
     title = compose([warm()], 2000, reminded={warm().id}).title
     assert title == "ALARM, still open (reminder): warm at shop-1, freezers/1: was -3.5 °C"
@@ -86,7 +96,7 @@ def test_a_reminder_does_not_pass_for_news():
 def test_a_storm_buries_neither_the_rare_alarm_nor_the_newest(bytes_max):
     storm = [warm(number, f"shop-{number % 70}") for number in range(5000)]
     message = compose([warm("hall", rule="fire"), *storm, warm("later", "shop-33")], bytes_max)
-    assert message.title == "ALARM: fire at shop-1, freezers/hall: -3.5 °C, and 5,001 more alarms"
+    assert message.title == "ALARM: fire at shop-1, freezers/hall: -3.5 °C, and 5,001 more alarms, including warm"
     assert {"freezers/hall", "freezers/later"} <= words(message.body)
     assert len(message.body.encode()) <= min(bytes_max, BODY_BYTES_MAX)
 

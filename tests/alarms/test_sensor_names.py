@@ -108,11 +108,11 @@ def test_two_sensors_on_one_topic_have_two_names():
     assert shown == ["tasmota DVES_1", "tasmota DVES_2", "hall", "hall TH,58"]
 
 
-def test_a_storm_tells_probes_and_namesakes_apart_and_has_the_topics_while_there_is_room():
+def test_a_storm_tells_probes_and_namesakes_apart_and_has_no_other_topics():
     storm = [raised(f"t{n}", topic="tele/a/SENSOR", sensor_name="a", field=f"probe-{n}") for n in (1, 2)]
     storm += [raised(f"l{n}", topic=f"lora/{n}", sensor_name="gate" if n > 1 else "wall") for n in (1, 2, 3)]
     body = compose(storm, 2000).body
-    assert all(one.topic in body for one in storm)
+    assert {one.topic for one in storm if one.topic in body} == {"lora/2", "lora/3"}
     short = compose(storm, 190).body
     assert {"a probe-1", "a probe-2", "wall", "gate (lora/2)", "gate (lora/3)"} == {
         *short.partition("shop: ")[2].split(", ")
