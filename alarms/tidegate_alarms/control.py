@@ -77,8 +77,10 @@ class Control:
         covered = [one for one in alarms if one.sensor and target.covers(one)]
         if target.sensor and not covered:
             names = sorted({printable(one.display_name) for one in alarms if one.sensor and one.site == target.site})
+            longer = [name for name in names if target.sensor.casefold() in name.casefold()]
+            guess = f" (did you mean {' or '.join(longer[:3])}?)" if longer else nearest(target.sensor, names)
             raise RefusedError(
-                f"the alarm service knows no sensor {target.sensor!r} at {target.site}{nearest(target.sensor, names)}",
+                f"the alarm service knows no sensor {target.sensor!r} at {target.site}{guess}",
                 hint=f"it knows {listing(names[:10], len(names)) or 'none there'}; for a new sensor, add --force",
             )
         return covered

@@ -150,9 +150,12 @@ async def test_the_journal_has_a_mute_before_the_next_alarm_and_marks_the_open_a
         await until_marked(None)
         await asyncio.to_thread(run, gateway, "alarms", "retire", "a", "ovens/1")
         await until(lambda: journal.retirements and journal.retirements[0].covers(probe))
+        await journal.publish([probe.model_copy(update={"id": "2", "rule": "warm", "topic": "ovens/2"})])
         following.cancel()
     gateway.start("bridge")
-    assert "can't be applied to 1 sensor: 'ovens/1' at a." in run(gateway, "status")
+    status = run(gateway, "status")
+    assert "Your rules have 1 open alarm." in status
+    assert "can't be applied to 1 sensor: 'ovens/1' at a." in status
 
 
 @pytest.mark.slow
@@ -184,6 +187,7 @@ def test_the_commands_know_the_services_sensors_and_zone_also_while_it_is_down(g
         assert service.terminate() == 0
     assert "did you mean edge-1?" in alarms("mute egde-1 --until 1h", 4)
     assert "did you mean freezers/cold?" in alarms("retire edge-1 freezer/cold", 4)
+    assert "did you mean freezers/cold?" in alarms("mute edge-1 Cold --until 1h", 4)
     assert "did you mean freezers/warm?" in alarms("unmute edge-1 freezer/warm", 4)
     assert "is empty" in run(gateway, "alarms", "mute", "edge-1", "", "--until=1h", code=2)
     assert "18:00:00 JST" in alarms("mute edge-1 freezers/cold --until 18:00")

@@ -62,11 +62,11 @@ def status(
     async def read(admin: KafkaAdmin) -> tuple[Snapshot, ReturnedStreams, list[str], Tenancy]:
         snapshot = await take_snapshot(admin, core=core, login=login.resolve(), ca_dir=ca_dir)
         returned = await read_returned(admin, snapshot.now_ms)
-        return snapshot, returned, [*returned.notes, *await alarm_notes(admin)], await read_tenancy(admin)
+        return snapshot, returned, await alarm_notes(admin), await read_tenancy(admin)
 
     try:
         with paced_collections(young_objects_min=_OBJECTS_PER_SITE * fleet_size.SITES_MAX):
-            snapshot, returned, notes, tenancy = ask_core(core, login, read, _ANSWER_S)
+            snapshot, returned, of_alarms, tenancy = ask_core(core, login, read, _ANSWER_S)
     except TidegateError as error:
         if lost := diagnose(core, answers=False):
             raise UnreachableError(str(lost), hint=lost.hint) from error
@@ -76,11 +76,12 @@ def status(
         own = (*setup_alerts(snapshot.now_ms), *backup.alerts(snapshot.now_ms))
         snapshot = replace(snapshot, alerts=(*snapshot.alerts, *own))
     if as_json:
-        said = {"notes": [*tenancy.notes, *notes], "weakened": tenancy.weakened}
+        said = {"notes": [*tenancy.notes, *returned.notes, *of_alarms], "weakened": tenancy.weakened}
         typer.echo(json.dumps(status_report.to_fields(snapshot, backup) | said))
     else:
         name = cluster_name(core, login)
-        rows = [*(("weakened", text) for text in tenancy.weakened), *(("note", text) for text in tenancy.notes)]
+        rows, notes = [("weakened", text) for text in tenancy.weakened], returned.notes
+        rows += [("note", text) for text in (*tenancy.notes, *of_alarms)]
         typer.echo(status_report.to_text(snapshot, name, backup, everything=everything, notes=notes, of_cluster=rows))
     if check and snapshot.alerts:
         raise typer.Exit(UnreachableError.exit_code)

@@ -13,6 +13,8 @@ from tidegate_runtime.hints import as_root, read_log, settings_folder, where_ser
 
 SERVICE_STUCK: Final = "alarm service stuck"
 _SUBJECT: Final = f"group:{ALARMS_GROUP}"
+_WITHOUT_SENSORS: Final = (" matches nothing", " matches no site", " too many series")
+"""The ends of the notices for which `tidegate alarms sensors` has no row."""
 
 
 def alarm_service(snapshot: Snapshot) -> Iterator[Finding]:
@@ -28,7 +30,10 @@ def alarm_service(snapshot: Snapshot) -> Iterator[Finding]:
 
 def _of_notice(notice: SinkNotice) -> Finding:
     if notice.kind == NOT_WATCHED_NOTICE:
-        hint = f"{where_tidegate_runs()}, run `{as_root('tidegate alarms sensors --problems')}`."
+        advice = f"run `{as_root('tidegate alarms sensors --problems')}`"
+        if notice.topic.endswith(_WITHOUT_SENSORS):
+            advice = f"check {settings_folder()}/alarms.toml"
+        hint = f"{where_tidegate_runs()}, {advice}."
         return Finding(causes.NOT_WATCHED, _SUBJECT, notice.detail, hint, word=notice.topic)
     text = f"The alarm service can't notify {notice.kind}, and keeps trying. {notice.detail}"
     command = as_root(f"tidegate alarms test --config {settings_folder()}/alarms.toml")
