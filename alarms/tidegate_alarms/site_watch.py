@@ -133,7 +133,8 @@ class SiteWatch:
                 fields = held.by_sensor.get(sensor[1:3], {})
             if series is not None:
                 grouped.setdefault(series, []).append(value)
-        if is_repeated := self.is_resent or bool(found.unused_times and self._has_same_dial(message, part, grouped)):
+        is_repeated = self.is_resent or (found.unused_times is not None and self._has_same_dial(message, part, grouped))
+        if is_repeated:
             # It counts only for a series that knows nothing better.
             grouped = {one: own for one, own in grouped.items() if not (one.arrived_ms or one.retired_ms)}
         elif may_repeat and (whole := fields.get("")) and whole.note_contents(part.values + as_whole, arrival):

@@ -59,7 +59,7 @@ class FlatValues(PayloadValues):
         return zip(members, self.numbers, repeat(self.time_ms), _ALL_GOOD, members.values(), none, none, strict=False)
 
 
-def read_flat(event: Event, document: Any, values_max: int, time_field: str | None = None) -> FlatValues | None:
+def read_flat(event: Event, document: Any, values_max: int, time_field: str | None = None) -> FlatValues | None:  # noqa: C901, PLR0912 # calls are slower
     """Return the values of a strict JSON payload that no mapping changes, or None if it needs the general rules."""
     members = document if document.__class__ is dict else {WHOLE_PAYLOAD: document}
     layout, time_ms = LAYOUTS[tuple(members)], event.event_time_ms
@@ -88,8 +88,8 @@ def read_flat(event: Event, document: Any, values_max: int, time_field: str | No
             time_ms = own_ms
             break
     found = FlatValues(members, numbers, time_ms)
-    keys = () if own_ms is not None else keys + layout.last_seen
-    found.unused_times = ("", [members[key] for key in keys]) if keys else None
+    if (keys or layout.last_seen) and own_ms is None:
+        found.unused_times = "", [members[key] for key in keys + layout.last_seen]
     if layout.has_names:
         found.source_fields, found.doubt = source_and_doubt(members, layout)
     elif layout.bare_value and len(members) > 1:
