@@ -8,7 +8,16 @@ from tidegate_alarms.limit_units import converted
 from tidegate_alarms.rules import GuardRule, Rule
 from tidegate_alarms.states import Raw
 from tidegate_values.payloads import Value
-from tidegate_values.quality import Past, Suspect, has_numbers, is_about_link, is_placeholder, is_stray_link_word, judge
+from tidegate_values.quality import (
+    Past,
+    Suspect,
+    has_numbers,
+    is_about_link,
+    is_placeholder,
+    is_stray_link_word,
+    judge_strictly,
+    thermometer_codes,
+)
 from tidegate_values.units import conversion
 
 TEXT_CHARS_MAX: Final = 256
@@ -60,6 +69,8 @@ class Plan:
     reports_silence: bool = False
     """Whether a limit, a guard or a required field has no `silent_for` beside it, which would report a dead sensor."""
     status_after_ms: int = 0
+    unit: str | None = None
+    """The first unit among the limits. A value that states none is checked for the error codes of this one."""
 
     @classmethod
     def of(cls, rules: tuple[Rule, ...], status_after_ms: int, *, watches_messages: bool) -> Plan:
@@ -85,6 +96,7 @@ class Plan:
             is_required=is_required,
             reports_silence=must_send and silent_ms == inf and not watches_messages,
             status_after_ms=status_after_ms,
+            unit=next((rule.unit for rule in limits if rule.unit), None),
         )
 
     @property
@@ -93,8 +105,9 @@ class Plan:
         return bool(self.rules or self.guards)
 
     def calm_in(self, unit: str | None) -> tuple[float, float]:
-        """Return the two numbers between which no rule minds a value in this unit."""
-        low, high = inf if self.minds_changes else -inf, inf
+        """Return the two numbers between which no rule minds a value in this unit, and no thermometer has a code."""
+        codes, _ = thermometer_codes(unit or self.unit)
+        low, high = inf if self.minds_changes else -inf, min(codes, default=inf) - 1
         for rule in self.limits:
             back = conversion(rule.unit, unit) if rule.unit and unit else None
             below, above = (one if one is None or back is None else back.of(one) for one in (rule.below, rule.above))
@@ -103,7 +116,7 @@ class Plan:
 
     def sample_of(self, given: Value, past: Past) -> tuple[Sample, Past]:
         """Return what the rules can make of a value, and the field's next past."""
-        value, past = judge(given, past)
+        value, past = judge_strictly(given, past, self.unit)
         raw, is_suspect = storable(value.raw), isinstance(value, Suspect)
         number = value.read_as if isinstance(value, Suspect) else given.number
         if value.quality != "good" and not is_suspect:

@@ -5,7 +5,8 @@
 
 import re
 from array import array
-from math import inf
+from functools import lru_cache
+from math import floor, inf
 from typing import Final, Literal
 
 from tidegate_values.payloads import PayloadValues, Value
@@ -35,6 +36,11 @@ _ERROR_CODES: Final = frozenset({-127, -196.6, -327.68, -999, -999.9, -3276.8, -
 _ABOVE_CODES: Final = max(_ERROR_CODES) + 1.0
 _STEP_MAX: Final = 40
 """Such a number is a measurement if the measurement just before it was at most this far away."""
+_POWER_ON_CELSIUS: Final = 85
+"""A DS18B20 sends this after a loss of power."""
+_THERMOMETER_CODES: Final = (*_HIGH_CODES, 999, 999.9, 9999)
+_THERMOMETER_STEP_MAX: Final = 10
+"""A thermometer's code is a measurement if the measurement just before it was at most so many kelvin away."""
 _IS_CODE: Final = "It is a known error code. If it is a reading, declare the field's {}."
 _LINK_WORDS: Final = frozenset({"online", "offline", "connected", "disconnected"})
 _PLACEHOLDER: Final = re.compile(
@@ -72,6 +78,34 @@ def judge(value: Value, past: Past) -> tuple[Value, Past]:
     if is_stray_link_word(raw, past) or (number is None and past):
         return _suspect(value, "It is neither on nor off. If it is a further state, declare kind=state."), past
     return value, past if number is None else _after_word(raw, number, past)
+
+
+def judge_strictly(value: Value, past: Past, assumed_unit: str | None) -> tuple[Value, Past]:
+    """Like `judge`, for a reader that needs evidence. `assumed_unit` is the unit of a value that states none.
+
+    A thermometer's code may be a true temperature, so a reader that stores values keeps it. Here it counts only if the
+    field has come close to it before. A first value has no such past, and neither has a code that repeats.
+    """
+    value, after = judge(value, past)
+    unit, number = value.unit or assumed_unit, value.number
+    if unit and number is not None and value.kind == "measurement":
+        codes, step = thermometer_codes(unit)
+        if round(number, 2) in codes and not (isinstance(past, float) and abs(number - past) <= step):
+            return _suspect(value, ""), ENDED
+    return value, after
+
+
+@lru_cache(maxsize=1_000)
+def thermometer_codes(unit: str | None) -> tuple[frozenset[float], float]:
+    """Return the high codes and the largest plausible step in this unit. Only a temperature's unit has codes.
+
+    A device may send a code as it is, or convert it from Celsius. It may also round or truncate it to tenths.
+    """
+    if not (into := conversion("°C", unit or "")):
+        return frozenset(), inf
+    exact = (*_THERMOMETER_CODES, *map(into.of, (_POWER_ON_CELSIUS, *_THERMOMETER_CODES)))
+    codes = frozenset(one for code in exact for one in (round(code, 2), round(code, 1), floor(code * 10) / 10))
+    return codes, float(into.scale * _THERMOMETER_STEP_MAX)
 
 
 def is_plain(raw: Raw, number: float | None) -> bool:
