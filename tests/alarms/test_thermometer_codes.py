@@ -66,3 +66,13 @@ def test_a_code_still_raises_an_upper_limit():
 )
 def test_85_is_a_code_only_in_a_measurement_in_celsius(unit, meaning, is_cleared):
     assert rig_after([1, 85], FROST | {"unit": unit}, **meaning).open() == ([] if is_cleared else ["frost"])
+
+
+@pytest.mark.parametrize("code", ["-99.5", "-100", "999"])
+@pytest.mark.parametrize(("before", "expected"), [("12.5", []), ("-1.5", ["frost"])])
+def test_the_codes_of_a_shelly_ht_neither_raise_nor_clear(before, code, expected):
+    rig = Rig(FROST | {"topic": "shellies/+/sensor/temperature", "field": None})
+    for minute, payload in enumerate([before, code]):
+        rig.send(minute, payload, topic="shellies/shellyht-1/sensor/temperature")
+    assert rig.open() == expected
+    assert [one.sensor_name for one in rig.records()] == ["shellyht-1/temperature"] * len(expected)

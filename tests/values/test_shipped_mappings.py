@@ -60,8 +60,16 @@ def test_a_vendors_messages_are_one_sensor_without_a_doubt_or_a_problem_and_keep
     assert sensors_and_doubts(events_of(topic, make)) == (1, [])
     for here, elsewhere in zip(events_of(topic, make), events_of("other", make), strict=True):
         found, plain = read_values(here), read_values(elsewhere)
-        assert (found.problems, found.source, type(found)) == ((), plain.source, type(plain))
+        assert (found.problems, found.source) == ((), plain.source)
         assert [one._replace(time_ms=0) for one in found.values] == [one._replace(time_ms=0) for one in plain.values]
+
+
+@pytest.mark.parametrize("vendor", MESSAGES)
+def test_a_topic_without_error_codes_keeps_the_fast_reader_of_flat_payloads(vendor):
+    topic, make = MESSAGES[vendor]
+    topic = topic.replace("/sensor/temperature", "/sensor/battery")
+    for here, elsewhere in zip(events_of(topic, make), events_of("other", make), strict=True):
+        assert type(read_values(here)) is type(read_values(elsewhere))
 
 
 @pytest.mark.parametrize("vendor", HUBS)
@@ -298,6 +306,16 @@ def test_a_weak_lora_signal_is_a_reading_and_a_probe_beside_it_has_still_failed(
 def test_a_failed_probe_on_a_shellys_add_on_has_no_number(topic, payload):
     assert judged(f"shellies/shelly1-F3DA41/{topic}", payload) == [None]
     assert judged("shellies/shelly1-F3DA41/relay/0/power", 999) == [999]
+
+
+@pytest.mark.parametrize(
+    ("quantity", "code"), [("temperature", -99.5), ("temperature", -100), ("temperature", 999), ("humidity", 999)]
+)
+def test_the_codes_of_a_shelly_ht_have_no_number(quantity, code):
+    def number(level, payload):
+        return read(f"shellies/shellyht-F3DA41/sensor/{level}", payload).values[0].number
+
+    assert (number(quantity, code), number(quantity, 12.5), number("lux", code)) == (None, 12.5, code)
 
 
 def test_mapping_try_warns_only_of_the_operators_entries():

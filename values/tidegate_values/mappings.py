@@ -455,6 +455,10 @@ class _Combined(TopicMapping):
         return b"".join(one._digest for one in self.layers)
 
 
+class _CombinedShipped(_Combined):
+    is_shipped = True
+
+
 def _givers(layers: Iterable[TopicMapping], setting: str) -> list[TopicMapping]:
     givers = []
     for one in layers:
@@ -470,7 +474,8 @@ def _combined(layers: Sequence[TopicMapping]) -> TopicMapping | None:
         return next(iter(layers), None)
     used = {name for one in layers for name in one.settings_used}
     settings = {name: getattr(one, name) for name in used for one in _givers(layers, name)[:1]}
-    return _Combined.model_construct(topic=layers[0].topic, combined=tuple(layers), **settings)
+    kind = _CombinedShipped if all(one.is_shipped for one in layers) else _Combined
+    return kind.model_construct(topic=layers[0].topic, combined=tuple(layers), **settings)
 
 
 def _explained(error: ValidationError, settings: Mapping[str, Any]) -> ConfigError:
