@@ -8,6 +8,7 @@ standards                 SenML and Sparkplug B
 mapped                    the operator's mapping
 documents, tables         the built-in rules for objects and lists
 identity, source          which sensor a record, or a whole payload, is from
+samples                   whether a varying word names records, or is a state
 descriptions              an object's time, unit and quality
 clocks                    devices whose time is steadily off
 clashes                   the repeated autumn hour, and two numbers for one time

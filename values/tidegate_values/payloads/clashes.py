@@ -7,9 +7,9 @@ from math import inf
 from operator import ge, gt
 from typing import Final
 
-from tidegate_values.payloads.collector import RECORD_SKEW_MS_MAX, Collector, quoted
+from tidegate_values.payloads.collector import RECORD_SKEW_MS_MAX, Collector, appended, quoted
 from tidegate_values.payloads.meanings import with_device
-from tidegate_values.payloads.model import Value
+from tidegate_values.payloads.model import Value, Withheld
 from tidegate_wire.uplink.device_time import SKEW_MS_MAX
 
 _HOUR_MS: Final = 3_600_000
@@ -79,3 +79,4 @@ def _retime(found: Collector, times_ms: list[int | None], reason: str) -> None:
         else:
             found.leave_out(value.raw, detail := reason.format(quoted(value.name)))
             found.report("ambiguous", detail)
+            found.withheld = appended(found.withheld, Withheld(value.name, value.time_ms, value.device))

@@ -1,6 +1,7 @@
 """Collects the values of one event, within the limits, and keeps implausible times and numbers out."""
 
 import re
+from collections.abc import Sequence
 from datetime import datetime
 from typing import Any, Final, NamedTuple
 from zoneinfo import ZoneInfo
@@ -20,6 +21,7 @@ from tidegate_values.payloads.model import (
     Problem,
     ProblemKind,
     Value,
+    Withheld,
 )
 from tidegate_values.payloads.scalars import (
     DAMAGED_NUMBER,
@@ -72,7 +74,7 @@ class Scope(NamedTuple):
     device: str | None = None
     metric: Metric | None = None
     withheld: Problem | None = None
-    """Why the numbers are left out."""
+    """Why the values are left out."""
     rates_only_numbers: bool = False
     """Whether booleans and texts stay good. A tracker without a valid position can still send `"sos": true`."""
 
@@ -81,13 +83,20 @@ class Scope(NamedTuple):
         return new(Scope, (*self[:3], unit, *self[4:]))
 
     def withholding(self, kind: ProblemKind, detail: str) -> Scope:
-        """The scope for numbers that must be left out. That is reported only if there are any."""
+        """The scope for values that must be left out. That is reported only if there are any."""
         return self if self.withheld else self._replace(withheld=Problem(kind, detail))
 
 
 def quoted(name: str) -> str:
     """A name from a payload, for a problem's detail."""
     return repr(name[:TEXT_CHARS_MAX]) if name else "the payload"
+
+
+def appended[T](items: Sequence[T], item: T) -> list[T]:
+    """Extend a list, or begin one in place of the empty tuple that most payloads share."""
+    own = items if isinstance(items, list) else []
+    own.append(item)
+    return own
 
 
 def last_key(name: str) -> str:
@@ -179,8 +188,9 @@ class Collector(PayloadValues):
         number, unit, problem = self._number_and_unit(name, raw, scope)
         if scope.withheld is not None and not (scope.withheld.kind == "ambiguous" and self.is_one_sensor(name)):
             self.leave_out(raw, scope.withheld.detail)
-            if number is not None:
+            if number is not None or (raw and scope.withheld.kind == "ambiguous"):
                 self.report(*scope.withheld)
+                self.withheld = appended(self.withheld, Withheld(name, scope.time_ms, scope.device))
         elif len(name) > NAME_CHARS_MAX:
             self.leave_out(raw, f"Its name has more than {NAME_CHARS_MAX} characters.")
             if number is not None:

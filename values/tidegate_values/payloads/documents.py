@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 from pydantic_core import from_json
 
 from tidegate_values.payloads import tables
-from tidegate_values.payloads.collector import JSON_STARTS, Collector, Scope, new, quoted
+from tidegate_values.payloads.collector import JSON_STARTS, Collector, Scope, appended, new, quoted
 from tidegate_values.payloads.descriptions import rated, timed, unit_in, with_field_units
 from tidegate_values.payloads.identity import (
     Label,
@@ -35,7 +35,8 @@ from tidegate_values.payloads.keys import (
     with_time,
 )
 from tidegate_values.payloads.line_protocol import is_point
-from tidegate_values.payloads.model import LEVELS_MAX, NAME_CHARS_MAX, WHOLE_PAYLOAD, Value
+from tidegate_values.payloads.model import LEVELS_MAX, NAME_CHARS_MAX, WHOLE_PAYLOAD, SampleList, Value
+from tidegate_values.payloads.samples import is_state
 from tidegate_values.payloads.scalars import (
     NOT_FINITE,
     NUMBER_END,
@@ -46,6 +47,7 @@ from tidegate_values.payloads.scalars import (
     time_ms_of,
 )
 from tidegate_values.payloads.source import doubt_of, enveloped_source, source_and_doubt
+from tidegate_wire.uplink.device_time import SKEW_MS_MAX
 
 WAVEFORM_ITEMS_MIN: Final = 128
 """A shorter array may be the cells of a battery, or the 125 registers of a Modbus request."""
@@ -79,6 +81,8 @@ class Reader(Collector):
     deep_fields = 0
     """How many fields look like those of a document."""
     levels_max = LEVELS_MAX
+    _beside: Collection[str] = ()
+    """The keys of the object around the container that is read next."""
 
     def read_payload(self, document: Any, scope: Scope) -> None:
         """Add the values of a whole payload."""
@@ -241,6 +245,7 @@ class Reader(Collector):
             own = exception[1] if exception and key == special else scope
             if kind is dict or kind is list or kind is tuple:
                 own = self._unless_stepped(members, layout, prefix + key, raw, own) if layout.steps else own
+                self._beside = members
                 self.read(prefix + key, raw, level, own)
             elif kind is str and raw.startswith(JSON_STARTS):
                 self.read(prefix + key, self.embedded(raw), level, own)
@@ -323,7 +328,8 @@ class Reader(Collector):
             return
         if _may_count_rows(records.values()):
             scope = scope.withholding("ambiguous", f"The ids in {quoted(name)} may name sensors or count rows.")
-        scopes = {label: _unless_names_differ(name, group, scope) for label, group in groups.items()}
+        scopes = {label: _unless_names_differ(name, group, scope, self._beside) for label, group in groups.items()}
+        self._note_samples(name, groups.get("", ()))
         alike = {label for label, group in groups.items() if not scopes[label].withheld and _are_alike(name, group)}
         if alike:
             self.hint(name, "has several records of one kind, so their positions name them", "name")
@@ -339,6 +345,14 @@ class Reader(Collector):
                 own = own.withholding("ambiguous", problem)
             full_name = f"{name}.{label}" if name and label else name or label
             self.read_record(full_name, record.members, record.label.keys, level, own, separator="/" if label else ".")
+
+    def _note_samples(self, name: str, records: Sequence[_Record]) -> None:
+        if records:
+            members, layout = records[0][:2]
+            wrapper = next((key for key in layout.values if isinstance(members[key], dict)), "")
+            times_ms = (one.scope.time_ms if one.has_time else self.time_in(_stamp(one)) or 0 for one in records)
+            is_ahead = max(times_ms) > self.arrival_ms + SKEW_MS_MAX
+            self.lists = appended(self.lists, SampleList(name, wrapper, any(one.has_time for one in records), is_ahead))
 
     def _lacks_time(self, name: str, record: _Record, count: int) -> str | None:
         """Return why a record without a usable time can't take that of its surroundings."""
@@ -494,14 +508,34 @@ def _may_count_rows(records: Collection[_Record]) -> bool:
     return all(b[0] == a[0] + 1 and b[1] > a[1] for a, b in pairwise(sorted(ids)))  # type: ignore[operator]
 
 
-def _unless_names_differ(name: str, records: Collection[_Record], scope: Scope) -> Scope:
+def _unless_names_differ(name: str, records: Collection[_Record], scope: Scope, beside: Collection[str] = ()) -> Scope:
     """Records that would share a series, or be told apart only by position, must not differ in a field like a name."""
     seen: dict[str, object] = {}
+    states: set[str] = set()
     for record in records if len(records) > 1 else ():
         for key, text in possible_names(record.members, record.layout).items():
-            if seen.setdefault(key, text) != text and not (_CHANNELS_NAME.search(name) and ends_in_remark(key)):
+            if key in states or seen.setdefault(key, text) == text:
+                continue
+            if not ((_CHANNELS_NAME.search(name) and ends_in_remark(key)) or _is_sampled(key, records, beside)):
                 return scope.withholding("ambiguous", f"{quoted(key)} may name the records in {quoted(name)}.")
+            states.add(key)
     return scope
+
+
+def _is_sampled(key: str, records: Collection[_Record], beside: Collection[str]) -> bool:
+    """Whether the records are samples of one sensor, whose state is under this key."""
+    if len({one.scope.time_ms for one in records if one.has_time}) < len(records):
+        return False
+    readings = [
+        {name: raw for name, raw in members.items() if name not in label.keys and not _dates(name, raw, layout)}
+        for members, layout, label, *_ in records
+    ]
+    return is_state(key, readings, beside)
+
+
+def _dates(key: str, raw: object, layout: Layout) -> bool:
+    """A `t` beside a `ts` may be a temperature."""
+    return key in layout.times and (isinstance(raw, str) or time_ms_of(raw) is not None)
 
 
 def _count(items: Sequence[Any]) -> int:

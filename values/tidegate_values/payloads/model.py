@@ -1,6 +1,6 @@
 """What is read from a payload, and the limits on it."""
 
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Sequence
 from operator import itemgetter
 from typing import Any, Final, Literal, NamedTuple
 
@@ -108,6 +108,26 @@ class Source(NamedTuple):
         return (self.text, self.id, WITH_ADDRESS + self.id) if self.is_address else (self.text, self.id)
 
 
+class SampleList(NamedTuple):
+    """A list whose records have times."""
+
+    name: str
+    wrapper: str
+    """A key such as `values` that holds the records' fields, and is not in their names. It may be empty."""
+    has_times: bool
+    """Whether any of the times is usable."""
+    is_ahead: bool
+    """Whether a time lies in the future, as in a forecast."""
+
+
+class Withheld(NamedTuple):
+    """A value that is left out because nothing tells its sensor or its moment. Its name and its time are guesses."""
+
+    name: str
+    time_ms: int
+    device: str | None
+
+
 NO_SOURCE: Final = Source("", "")
 _NAME_AND_RAW: Final = itemgetter(0, 4)
 
@@ -132,6 +152,8 @@ class PayloadValues:
     """If all times in the payload are far off, how far the nearest one lies before the event's. `Clocks` judges it."""
     unused_times: tuple[str, list[object]] | None = None
     """The name of the first object whose fields for a time don't date its values, and the contents of those fields."""
+    lists: Sequence[SampleList] = ()
+    withheld: Sequence[Withheld] = ()
     is_json: bool = False
     """True if the whole payload is strict JSON, without NaN or a trailing NUL. False may also mean "not checked"."""
 
