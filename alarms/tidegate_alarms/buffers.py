@@ -18,7 +18,7 @@ from operator import itemgetter
 from typing import Final
 
 from tidegate.alarms import Alarm
-from tidegate_alarms.clocks import BACKFILL_MS, TOLERANCE_MS
+from tidegate_alarms.clocks import TOLERANCE_MS
 from tidegate_alarms.deferred import Deferred, settle_rule
 from tidegate_alarms.episodes import Change, Episode, Step
 from tidegate_alarms.holes import Hole, Holes, Incident, Period, Upload, calm_since, has_settled, may_raise
@@ -31,6 +31,8 @@ from tidegate_values.mapping_fields import Meaning
 
 _SMALL_GAP_FACTOR: Final = 2.5
 """A gap of so many times the spacing may be all that a logger has missed while it reconnected."""
+_RESUMED_MS: Final = 600_000
+"""An upload that has left a larger gap may go on after this long, whatever its pace has been."""
 _LOST: Final = "its device has sent old samples that the service can no longer place among the others"
 _NO_GUARD: Final = "its device has sent old samples, and the guard's value at that time is not known"
 _LATE_GUARD: Final = "its guard's values for that time have come later"
@@ -48,6 +50,13 @@ def review(series: Series, deferred: Deferred, uptime: Uptime) -> Iterator[Chang
         yield from _Review(deferred, uptime, time_ms).of(series, holes, upload)
 
 
+def finish(series: Series, deferred: Deferred, uptime: Uptime, complete_ms: int) -> Iterator[Change]:
+    """Judge an upload as if nothing more came."""
+    if (holes := series.holes) and (upload := holes.upload):
+        look = _Review(deferred, uptime, max(complete_ms, upload.arrived_ms))
+        yield from look.of(series, holes, upload, is_last=True)
+
+
 @dataclass(frozen=True, slots=True)
 class _Review:
     """One look at an upload. The series and its guards have had all events up to `complete_ms`."""
@@ -56,19 +65,20 @@ class _Review:
     uptime: Uptime
     complete_ms: int
 
-    def of(self, series: Series, holes: Holes, upload: Upload) -> Iterator[Change]:
+    def of(self, series: Series, holes: Holes, upload: Upload, *, is_last: bool = False) -> Iterator[Change]:
         """Judge the upload of a series, and set the time of the next look."""
         changed = [hole for hole in holes.holes if hole.is_changed]
-        over_ms = _over_at_ms(upload, changed, holes.spacing_ms)
-        is_over = over_ms <= self.complete_ms
+        spacing_ms = holes.buffer_spacing_ms
+        over_ms = _over_at_ms(upload, changed, spacing_ms)
+        is_over = is_last or over_ms <= self.complete_ms
         for hole in changed:
             is_left = is_over or not hole.overlaps(upload.span[0], upload.span[1] + 1)  # some uploads never end
-            gaps = [] if is_left else upload.open_gaps(hole, holes.spacing_ms)
+            gaps = hole.heard_gaps(spacing_ms) if is_left else upload.open_gaps(hole, spacing_ms)
             yield from self._judge(series, hole, gaps, is_over=is_left)
             if is_left:
                 yield from self._pass_on(series, hole)
                 hole.is_changed = False
-                hole.is_recording &= bool(hole.long_gaps(holes.spacing_ms))
+                hole.is_recording &= bool(hole.long_gaps(spacing_ms))
                 hole.thin(series, at_once=True)
         if upload.lost and (is_over or upload.span[0] > upload.lost[1]):
             yield from series.not_judged([one.name for one in series.plan.judging], *upload.lost, _LOST)
@@ -90,13 +100,11 @@ class _Review:
                 yield from series.not_judged([rule.name], from_ms, to_ms, _LATE_GUARD)
 
     def _judge(self, series: Series, hole: Hole, gaps: Sequence[Period], *, is_over: bool) -> Iterator[Change]:
-        guards = {}
-        for rule in series.plan.rules:
-            if rule.is_deferred and series.memory_of(rule):  # the series' own incidents must be known
-                live = self.deferred.guard_steps(series, rule)
-                yield from settle_rule(series, rule, live, self.complete_ms, self.uptime)
-                if is_over or not self._awaits_guard(series, rule, hole):
-                    guards[rule.name] = self._guard_steps(series, rule, hole.period)
+        deferred = [one for one in series.plan.rules if one.is_deferred and series.memory_of(one)]
+        for rule in deferred:  # the series' own incidents must be known
+            yield from settle_rule(series, rule, self.deferred.guard_steps(series, rule), self.complete_ms, self.uptime)
+        ready = [one for one in deferred if is_over or not self._awaits_guard(series, one, hole)]
+        guards = {one.name: self._guard_steps(series, one, hole.period) for one in ready}
         rules = [one for one in series.plan.rules if one.name in guards or not (one.silent_ms or one.is_deferred)]
         assert series.holes is not None
         for name, episode in series.episodes.items():
@@ -109,7 +117,7 @@ class _Review:
             is_present = to_ms == inf and hole.is_recording
             is_ahead = to_ms == inf and samples[-1].time_ms > self.complete_ms  # a deferred rule has yet to get there
             until_ms = self.complete_ms if is_present else min(self.complete_ms, samples[-1].time_ms)
-            sure_ms = -inf if from_ms < 0 else _settled_at_ms(samples, series)
+            sure_ms = -inf if from_ms < 0 or is_over else _settled_at_ms(samples, series)
             for rule in rules:
                 if rule.is_deferred:
                     changes += settle_rule(scratch, rule, guards[rule.name], until_ms, self.uptime)
@@ -118,17 +126,20 @@ class _Review:
                     if memory := scratch.memory_of(rule):  # the real guard lacks its buffer's steps
                         memory.settled_ms = max(memory.settled_ms, min(until_ms, hole.pauses[-1][1]))
                     yield from _join(series, scratch, hole, rule, is_whole=from_ms < 0)
-                if is_over:
+                if is_over and to_ms == inf:
                     yield from _report_rest(series, scratch, hole, rule, guards.get(rule.name, ()))
+                elif is_over and (own := scratch.episodes.get(rule.name)):
+                    yield from series.not_judged([rule.name], own.began_ms, samples[-1].time_ms, _LOST)
 
     def _awaits_guard(self, series: Series, rule: Rule, hole: Hole) -> bool:
-        """Whether the guard is another sensor, whose buffer may still come."""
+        """Whether the guard is another sensor, which still lacks samples from the time of the hole's own."""
         guards = self.deferred.guards_of(series, rule) if rule.guard else []
         return any(
-            one.overlaps(*hole.period)
+            from_ms < hole.pauses[-1][1] and hole.samples[0].time_ms < to_ms
             for guard in guards
-            if guard.key[:2] != series.key[:2]
-            for one in _holes_of(guard)
+            if guard.holes and guard.key[:2] != series.key[:2]
+            for one in guard.holes.holes
+            for from_ms, to_ms in one.long_gaps(guard.holes.buffer_spacing_ms)
         )
 
     def _guard_steps(self, series: Series, rule: Rule, period: Period) -> Sequence[Step]:
@@ -157,7 +168,7 @@ def _over_at_ms(upload: Upload, holes: Sequence[Hole], spacing_ms: int) -> int:
         for from_ms, to_ms in upload.open_gaps(hole, spacing_ms):
             if to_ms - from_ms > _SMALL_GAP_FACTOR * spacing_ms:
                 is_first = hole.last is None and to_ms <= hole.samples[0].time_ms  # nobody knows that any is missing
-                pause_ms = max(pause_ms, upload.live_spacing_ms or (0 if is_first else BACKFILL_MS // 2))
+                pause_ms = max(pause_ms, upload.live_spacing_ms, 0 if is_first else _RESUMED_MS // 2)
     return upload.arrived_ms + max(TOLERANCE_MS, 2 * pause_ms)
 
 

@@ -4,11 +4,12 @@ A late sample comes from a buffer or from a slow clock, and only the next messag
 faster than it was filled. A slow clock keeps pace with the edge's, until it is corrected in one step.
 
 The same holds for a sample that is older than the one before. If it is from a buffer, holes.py gets it. If the clock
-has been set back, the sample is the current value.
+has been set back, the sample is the current value. A buffer may be sent at the pace at which it was filled, so the pace
+alone proves nothing: the new times must also have stayed away for a while. The samples of that wait count afterwards.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from operator import itemgetter
 from typing import Final, NamedTuple
@@ -26,6 +27,7 @@ ZONE_MS_MAX: Final = 86_400_000
 """A change of the time zone sets a clock back by less than this."""
 _SET_CLOCK_MS_MIN: Final = 1_577_836_800_000
 """The start of 2020."""
+_PACED_MAX: Final = 300
 
 Position = tuple[int, int]
 """The receive time and the sequence of an event."""
@@ -82,9 +84,7 @@ class Expected(IntEnum):
     """The series has no sample from around that time."""
     UPLOAD = 2
     """Also, other old samples have just come."""
-    TRICKLE = 3
-    """Also, new samples have come between those."""
-    HISTORY = 4
+    HISTORY = 3
     """The device has marked it as historical."""
 
 
@@ -117,8 +117,8 @@ class DeviceClock:
     """The last message's sample if it seemed to be an old one, and when it arrived."""
     is_backfilling: bool = False
     """Whether the skipped sample has been taken for an old one, without waiting for the next message."""
-    is_paced: bool = False
-    """Whether it has followed the old one before it as the samples of a running clock do."""
+    paced: list[tuple[Sample, int]] = field(default_factory=list)
+    """The old samples that have led up to it as those of a running clock do."""
 
     @classmethod
     def after(cls, time_ms: int, lag_ms: int) -> DeviceClock:
@@ -135,8 +135,8 @@ class DeviceClock:
     def _lag_ms(self) -> int:
         return self.heard_ms - self.time_ms - self.offset_ms
 
-    def place(self, samples: Sequence[Sample], heard_ms: int, expected: Expected) -> Placed:
-        """Take the samples of one message, oldest first."""
+    def place(self, samples: Sequence[Sample], heard_ms: int, expected: Expected, patience_ms: float) -> Placed:
+        """Take the samples of one message, oldest first. Old times stay old for `patience_ms` after a new one."""
         last = samples[-1]
         if last.time_ms > self.time_ms and (self.is_backfilling or not self._has_stepped_back(last, heard_ms)):
             old = self.old([one for one in samples if one.time_ms <= self.time_ms])
@@ -145,8 +145,8 @@ class DeviceClock:
             if len(samples) > 1 or heard_ms - self.heard_ms <= TOLERANCE_MS or expected is Expected.HISTORY:
                 return Placed([last._replace(time_ms=heard_ms - self._lag_ms)], old=self.corrected(samples[:-1]))
             return self.restart([(last, heard_ms)])
-        if self.skipped and self._is_set_back(last, heard_ms, expected):
-            return self.restart([self.skipped, (last, heard_ms)])
+        if self.skipped and self._is_set_back(last, heard_ms, expected, patience_ms):
+            return self.restart([*self.paced, (last, heard_ms)])
         if not expected and heard_ms - TOLERANCE_MS <= last.time_ms < self.time_ms - TOLERANCE_MS:  # it was ahead
             return self.restart([(last, heard_ms)])
         is_typical = len(samples) > 1 or heard_ms - self.heard_ms <= TOLERANCE_MS
@@ -164,13 +164,13 @@ class DeviceClock:
         lone = [self.skipped[0]] if self.skipped and not self.is_backfilling else []
         return self.corrected(sorted([*lone, *samples], key=itemgetter(0)))
 
-    def _is_set_back(self, last: Sample, heard_ms: int, expected: Expected) -> bool:
+    def _is_set_back(self, last: Sample, heard_ms: int, expected: Expected, patience_ms: float) -> bool:
         """Whether old times come in place of new ones. An upload or a stale cache may look like that once."""
         assert self.skipped is not None
-        has_stepped, was_paced = self._has_stepped_back(last, heard_ms), self.is_paced
-        self.is_paced = has_stepped or self._stands(last, heard_ms, *self.skipped)
-        is_early = expected is Expected.TRICKLE and heard_ms - self.heard_ms < BACKFILL_MS
-        if not self.is_paced or is_early or expected is Expected.HISTORY:
+        has_stepped, was_paced = self._has_stepped_back(last, heard_ms), bool(self.paced)
+        is_paced = has_stepped or self._stands(last, heard_ms, self.skipped[0])
+        self.paced = [*self.paced[-_PACED_MAX:], self.skipped] if is_paced else []
+        if not is_paced or heard_ms - self.heard_ms < patience_ms or expected is Expected.HISTORY:
             return False
         may_be_cached = not has_stepped and self.time_ms - last.time_ms <= AGE_MS_MAX
         return was_paced or not (may_be_cached or (expected and self.is_backfilling))
@@ -180,7 +180,7 @@ class DeviceClock:
         placed = Placed([one._replace(time_ms=heard_ms) for one, heard_ms in live], self._lag_ms, self.sure_ms)
         self.time_ms, self.heard_ms = live[-1][0].time_ms, live[-1][1]
         self.sure_ms, self.keeps_pace, self.skipped = self.heard_ms, True, None
-        self.is_backfilling = self.is_paced = False
+        self.is_backfilling, self.paced = False, []
         self._set_right()
         return placed
 
@@ -190,9 +190,9 @@ class DeviceClock:
         before, before_ms = self.skipped
         return _is_same_pace(last.time_ms - before.time_ms, heard_ms - before_ms)
 
-    def _stands(self, last: Sample, heard_ms: int, before: Sample, before_ms: int) -> bool:
+    def _stands(self, last: Sample, heard_ms: int, before: Sample) -> bool:
         """Whether old times keep coming and hardly move, as those of a clock that restarts for each message."""
-        return heard_ms - self.heard_ms >= BACKFILL_MS and abs(last.time_ms - before.time_ms) <= heard_ms - before_ms
+        return heard_ms - self.heard_ms >= BACKFILL_MS and abs(last.time_ms - before.time_ms) <= TOLERANCE_MS
 
     def _go_on(self, samples: Sequence[Sample], heard_ms: int) -> Placed:
         new = [one for one in samples if one.time_ms > self.time_ms]
@@ -202,7 +202,7 @@ class DeviceClock:
         is_first = self.time_ms < 0
         self.keeps_pace = not is_first and _is_same_pace(new[-1].time_ms - self.time_ms, heard_ms - self.heard_ms)
         self.time_ms, self.heard_ms, self.skipped = new[-1].time_ms, heard_ms, None
-        self.spacing_ms, self.is_backfilling, self.is_paced = 0 if is_first else spacing_ms, False, False
+        self.spacing_ms, self.is_backfilling, self.paced = 0 if is_first else spacing_ms, False, []
         lag_ms, shift_ms, sure_ms = self._lag_ms, 0, self.sure_ms
         if may_be_step and lag_ms < min(before_ms - TOLERANCE_MS, listed_ms + TOLERANCE_MS):  # it was set forward
             shift_ms = before_ms - max(0, lag_ms)

@@ -6,6 +6,7 @@ from math import inf
 
 from tidegate import Event
 from tidegate_admin.fleet.sites.labels import Labels
+from tidegate_alarms.buffers import finish
 from tidegate_alarms.clocks import by_bridge_clock
 from tidegate_alarms.mutes import Retirement
 from tidegate_alarms.rule_set import RuleIndex
@@ -160,6 +161,13 @@ class Engine(Shared):
             site.settle(site.uptime.alive_ms)
             for series in site.series:
                 series.silences = ()
+
+    def finish_uploads(self) -> None:
+        """End a trial: judge the buffers whose further samples a running service would wait for."""
+        for site in self._sites.values():
+            for series in site.series:
+                self.changes += finish(series, site.deferred, site.uptime, site.arrival.complete_ms)
+            site.settle(site.arrival.complete_ms)
 
     def doubts(self, *, recent_only: bool) -> Iterator[tuple[str, str, Doubt]]:
         """Yield the site and topic of each doubt about the sensors that the rules cover."""

@@ -12,7 +12,7 @@ from tidegate_alarms.clocks import (
 )
 from tidegate_alarms.episodes import REPLACED, Change, Episode, Step
 from tidegate_alarms.gaps import FORGOTTEN, Gap
-from tidegate_alarms.holes import Holes
+from tidegate_alarms.holes import CLEARED_MAX, Holes, Incident
 from tidegate_alarms.limit_units import conversion_to, converted, differ, quantity_in
 from tidegate_alarms.memory import RuleMemory, key_of
 from tidegate_alarms.mixing import Mixing
@@ -42,7 +42,8 @@ class HeldValue(SensorField):
     position: Position = (-1, -1)
     """When the last message has arrived, with or without a usable value, and its position."""
     holes: Holes | None = None
-    """It has these once a sample has had a time of its own."""
+    cleared: tuple[Incident, ...] = ()
+    """It has holes once a sample has had a time of its own. Until then, it keeps its last alarms for them."""
     gap: Gap | None = None
     episodes: dict[str, Episode] = field(default_factory=dict)
     advice: tuple[Position, str] | None = None
@@ -160,6 +161,8 @@ class HeldValue(SensorField):
         """Return the raise or the clear of an episode, which its holes then know as sent."""
         if self.holes:
             self.holes.note(rule.name, episode)
+        elif is_clear and not rule.silent_ms:
+            self.cleared = (*self.cleared, Incident.of(rule.name, episode))[-CLEARED_MAX:]
         value = None if is_clear and rule.momentary else value  # no word has ended it
         unit = "" if value is None else rule.unit or self.unit_for(rule)
         reason = REPLACED if is_clear and episode.returned_ms is not None else ""

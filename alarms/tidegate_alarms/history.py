@@ -121,6 +121,7 @@ async def try_rules(settings: AlarmSettings, since: datetime) -> Trial:
                     await sites.ask(awaited, wall_ms())
                     ask_at_s = time.monotonic() + _ASK_AGAIN_S
             missed += consumer.expired_events + consumer.skipped_events
+        engine.finish_uploads()
         unjudged = await _expired(cluster, firsts, since_ms) + await _lost(cluster, streams, covered, since)
         if missed:
             unjudged.append(Unjudged("", since_ms, until_ms, f"{number_of(missed, 'events')} could not be read"))

@@ -13,7 +13,7 @@ from bisect import bisect_left
 from collections.abc import Hashable, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field
-from itertools import groupby
+from itertools import batched, chain, groupby, pairwise
 from math import inf
 from operator import itemgetter
 from typing import Annotated, Final, NamedTuple, Protocol
@@ -37,6 +37,12 @@ _EXACT_SAMPLES: Final = 2_000
 _IDLE_SAMPLES_MAX: Final = 128
 """A hole is thinned out beyond the first number during an upload, and otherwise stays within the second."""
 _HOLES_MAX: Final = 4
+_GAPS_MAX: Final = 16
+"""A hole with more gaps takes a buffer's own pauses for silence, as those of a logger that sends only changes."""
+CLEARED_MAX: Final = 8
+"""A series without times of its own remembers so many of its alarms, in case a buffer with times repeats them."""
+_DOUBT_MS: Final = 3_600_000
+"""Where a buffer is likely, old times count as the present only after this long without a new one."""
 _PAUSE_MS_MIN: Final = 2_000
 _PAUSE_FACTOR: Final = 1.5
 """After so many times the usual spacing, a sample is missing."""
@@ -74,6 +80,12 @@ class Incident(NamedTuple):
     ended_ms: int | None
     is_sent: bool
 
+    @classmethod
+    def of(cls, rule: str, episode: Episode) -> Incident:
+        """Reduce a rule's episode."""
+        ended_ms = episode.returned_ms or episode.ended_ms
+        return cls(episode.id, rule, episode.began_ms, ended_ms, is_sent=episode.raised_ms is not None)
+
     def is_same(self, other: Incident) -> bool:
         """Whether another one has this one's beginning or end in it. One that lies strictly inside is a further one."""
         own_ms, other_ms = self.ended_ms or inf, other.ended_ms or inf
@@ -101,6 +113,8 @@ class Hole:
     """Whether the present upload has added samples."""
     thinned: int = 0
     """The number of samples after the last thinning."""
+    silence_ms: int | None = None
+    """If live samples without times have come during its first pause: the longest time between two of them."""
 
     @property
     def period(self) -> Period:
@@ -119,6 +133,12 @@ class Hole:
     def long_gaps(self, spacing_ms: int) -> list[Period]:
         """Return the gaps that have room for a sample."""
         return [(a, b) for a, b in self.gaps if b - a > _PAUSE_FACTOR * spacing_ms]
+
+    def heard_gaps(self, spacing_ms: int) -> list[Period]:
+        """Return the gaps in which live samples must have come. No buffered value holds through them."""
+        gaps = self.long_gaps(spacing_ms) if self.silence_ms is not None else []
+        first_ms, last_ms = self.samples[0].time_ms, self.pauses[0][1]
+        return [(a, b) for a, b in gaps if first_ms < b <= last_ms and b - a > (self.silence_ms or 0) + TOLERANCE_MS]
 
     def record(self, samples: Sequence[Sample], series: Watched) -> None:
         """Add the series' newest samples."""
@@ -178,8 +198,6 @@ class Upload:
     """When the first message has arrived that has not been judged."""
     direction: int = 0
     """1 while it sends the oldest samples first, and -1 while it sends the newest first."""
-    has_live: bool = False
-    """Whether a live sample has come since it began."""
     lost: Period | None = None
     """The times of the samples that can't be judged."""
 
@@ -202,6 +220,14 @@ class Holes:
     """The usual time between two samples. It follows a shorter one at once, and a longer one slowly."""
     old_ms: int = 0
     """The time of the last old sample."""
+    old_spacing_ms: int = 0
+    old_count: int = 0
+    """The shortest time between two samples of the last upload, and their number."""
+    live_spacing_ms: int = 0
+    """Like `spacing_ms`, without regard to old samples."""
+    old_heard_ms: int = 0
+    overtaken_ms: int = 0
+    """When the last old sample has arrived, and the last one that a new sample has followed."""
     upload: Upload | None = None
     declared: tuple[FieldMeaning, ...] = ()
     """What the mappings declared about the field when that sample came."""
@@ -209,18 +235,21 @@ class Holes:
     """`take` need not get a normal sample that comes within this time after the last one."""
 
     @classmethod
-    def of(cls, series: Watched, time_ms: int) -> Holes:
+    def of(cls, series: Watched, time_ms: int, cleared: Sequence[Incident], silence_ms: int) -> Holes:
         """Begin with a series' first sample that has a time of its own.
 
-        All time before a new series is a hole. That is also so if only a device's buffer has times of its own.
+        All time before a new series is a hole. That is also so if only a device's buffer has times of its own. The hole
+        then gets the series' last alarms and its longest silence, and leaves out the time of any earlier alarms.
         """
         last = series.last
         if last and last.time_ms <= time_ms:
             return cls(last.time_ms)
         end_ms = last.time_ms if last else time_ms
-        pause = end_ms - AGE_MS_MAX, end_ms
+        known_ms = (cleared[0].ended_ms or 0) if len(cleared) >= CLEARED_MAX else 0
+        pause = max(end_ms - AGE_MS_MAX, min(known_ms, end_ms)), end_ms
         hole = Hole(pauses=[pause], gaps=[pause], is_recording=True)
         if last:
+            hole.incidents, hole.silence_ms = {one.id: one for one in cleared}, silence_ms
             hole.record([last], series)
         return cls(pause[0], [hole])
 
@@ -228,11 +257,33 @@ class Holes:
     def _pause_ms(self) -> float:
         return max(_PAUSE_MS_MIN, _PAUSE_FACTOR * self.spacing_ms)
 
+    @property
+    def buffer_spacing_ms(self) -> int:
+        """The time between two buffered samples. Live ones may come much more often."""
+        return self.old_spacing_ms if self.old_count > 2 else self.spacing_ms  # two may lie far apart
+
     def expects(self, time_ms: int) -> Expected:
         """Return what speaks for a buffer, if an old sample has this time."""
         if not any(hole.awaits(time_ms) for hole in self.holes):
             return Expected.NO
-        return Expected.HOLE if self.upload is None else Expected.TRICKLE if self.upload.has_live else Expected.UPLOAD
+        return Expected.HOLE if self.upload is None else Expected.UPLOAD
+
+    def patience_ms(self, sample: Sample, offset_ms: int, heard_ms: int, series: Watched) -> float:
+        """Return for how long no new time must have come before an old sample may count as the present.
+
+        A buffer is likely if the sample fits into an outage, or if live samples have come between old ones. The time
+        before a series counts as an outage only until its spacing is known. That includes the pause which the
+        first correction of a slow clock leaves. A new alarm waits less than anything else.
+        """
+        holes = [one for one in self.holes if one.awaits(sample.time_ms + offset_ms)]
+        overdue_ms = _PAUSE_FACTOR * self.live_spacing_ms
+        is_outage = any(
+            one.last or not overdue_ms or (sample.time_ms > one.pauses[0][1] and not offset_ms) for one in holes
+        )
+        if not is_outage and heard_ms - self.overtaken_ms > _DOUBT_MS:
+            return min(overdue_ms, BACKFILL_MS) if holes or series.episodes else 0
+        is_urgent = not series.episodes and (sample.flaw or series.plan.is_alarming(sample, series.quantity))
+        return min(max(overdue_ms, BACKFILL_MS), _DOUBT_MS) if is_urgent else _DOUBT_MS
 
     def awaited_from_ms(self, time_ms: int) -> int:
         """Return the earliest time for which a buffer is likely to come, given that of the series' last sample."""
@@ -246,7 +297,7 @@ class Holes:
         for a rule with `silent_for`, an old sample that comes on schedule counts as new.
         """
         if placed.old:
-            self.declared = meaning.entries if meaning else ()
+            self.declared, self.old_heard_ms = meaning.entries if meaning else (), heard_ms
             self._take_old(placed.old, heard_ms, series)
         has_recorded = self._take_new(placed.samples, series) if placed.samples else True
         self.usual_ms = 0 if has_recorded or self.upload or not self.spacing_ms else self._pause_ms
@@ -262,7 +313,8 @@ class Holes:
         for time_ms in map(_TIME, samples):
             if before_ms is not None and (distance_ms := time_ms - before_ms) > 0:
                 pauses += [(before_ms, time_ms)] if distance_ms > self._pause_ms else []
-                self.spacing_ms = min(distance_ms, self.spacing_ms + self.spacing_ms // 4 or distance_ms)
+                self.spacing_ms = _next_spacing_ms(self.spacing_ms, distance_ms)
+                self.live_spacing_ms = _next_spacing_ms(self.live_spacing_ms, distance_ms)
             before_ms = time_ms
         for hole in self.holes[-1:] if pauses else ():  # a logger that always has pauses needs a new hole at times
             hole.is_recording &= pauses[0][0] - hole.pauses[0][1] < AWAITED_MS
@@ -270,8 +322,7 @@ class Holes:
             self._make_room()
             episodes = {name: one for name, one in series.episodes.items() if not one.is_silence}
             self.holes.append(Hole(last, deepcopy(episodes), deepcopy(series.memory), is_recording=True))
-        if self.upload:
-            self.upload.has_live = True
+        self.overtaken_ms = self.old_heard_ms
         if not (self.holes and (hole := self.holes[-1]).is_recording):
             return False
         hole.pauses += pauses
@@ -283,6 +334,7 @@ class Holes:
     def _take_old(self, samples: Sequence[Sample], heard_ms: int, series: Watched) -> None:
         span, is_news = (samples[0].time_ms, samples[-1].time_ms), False
         upload = self.upload or Upload(0, self.spacing_ms, heard_ms, span)
+        self.old_count *= self.upload is not None
         for sample in samples:
             time_ms = sample.time_ms
             hole = next((one for one in self.holes if one.awaits(time_ms)), None)
@@ -290,28 +342,36 @@ class Holes:
                 if 2 * distance_ms <= self.spacing_ms and series.last:  # so every pause so far has been a hole
                     self.sure_ms = series.last.time_ms
                 self.spacing_ms = min(self.spacing_ms or distance_ms, distance_ms)
-            self.old_ms = time_ms
+                self.old_spacing_ms = min(self.old_spacing_ms, distance_ms) if self.old_count > 1 else distance_ms
+            self.old_ms, self.old_count = time_ms, self.old_count + (time_ms != self.old_ms)
             if hole and hole.insert(sample, series):
                 is_news |= hole.is_changed
             elif hole or (self._may_lack(time_ms) and any(may_raise(one, sample, series) for one in series.plan.rules)):
                 from_ms, to_ms = upload.lost or (time_ms, time_ms)
                 is_news, upload.lost = True, (min(from_ms, time_ms), max(to_ms, time_ms))
         if is_news:
-            self._go_on(upload, span, heard_ms)
+            self._go_on(upload, [*map(_TIME, samples)], heard_ms)
 
     def _may_lack(self, time_ms: int) -> bool:
         return time_ms < self.sure_ms and not any(one.overlaps(time_ms, time_ms + 1) for one in self.holes)
 
-    def _go_on(self, upload: Upload, span: Period, heard_ms: int) -> None:
-        """Note a message of an upload. Nothing is missing between it and the last one, unless the upload has turned."""
-        covered = span
+    def _go_on(self, upload: Upload, times_ms: list[int], heard_ms: int) -> None:
+        """Note a message of an upload. It continues the last one, unless the upload has turned.
+
+        Where a regular buffer has left samples out, a gap stays, because they may come later.
+        """
+        span = times_ms[0], times_ms[-1]
         if upload.span != span:
             direction = 1 if span > upload.span else -1
             if direction != -upload.direction:
-                covered = min(span[0], upload.span[0]), max(span[1], upload.span[1])
+                times_ms = sorted({*times_ms, upload.span[direction > 0]})
             upload.direction = 0 if direction == -upload.direction else direction
+        left_out = [(a, b) for a, b in pairwise(times_ms) if b - a > _PAUSE_FACTOR * self.buffer_spacing_ms]
+        is_regular = 2 * len(left_out) <= len(times_ms)
         for hole in self.holes:
-            hole.cover(*covered)
+            kept = left_out if is_regular and len(hole.gaps) + len(left_out) <= _GAPS_MAX else []
+            for part in batched([times_ms[0], *chain(*kept), times_ms[-1]], 2, strict=True):
+                hole.cover(*part)
         upload.pause_ms, upload.unjudged_ms = (
             max(upload.pause_ms, heard_ms - upload.arrived_ms),
             upload.unjudged_ms or heard_ms,
@@ -329,9 +389,7 @@ class Holes:
             if episode.ended_ms == to_ms > from_ms + BACKFILL_MS and episode.due_ms:
                 episode.due_ms = max(episode.due_ms, to_ms + TOLERANCE_MS)
             if episode.id in hole.incidents or hole.overlaps(episode.began_ms, episode.ended_ms or inf):
-                ended_ms = episode.returned_ms or episode.ended_ms
-                is_sent = episode.raised_ms is not None
-                hole.incidents[episode.id] = Incident(episode.id, rule, episode.began_ms, ended_ms, is_sent)
+                hole.incidents[episode.id] = Incident.of(rule, episode)
 
     def forget(self, time_ms: int) -> None:
         """Drop all holes, because the device's clock has been set."""
@@ -344,6 +402,10 @@ class Holes:
             hole = min(idle, key=_missing_ms)
             self.holes = [one for one in self.holes if one is not hole]
             self.sure_ms = max([self.sure_ms, *(to_ms for _, to_ms in hole.long_gaps(self.spacing_ms))])
+
+
+def _next_spacing_ms(spacing_ms: int, distance_ms: int) -> int:
+    return min(distance_ms, spacing_ms + spacing_ms // 4 or distance_ms)
 
 
 def calm_since(since_ms: int | None, before: Sample | None, sample: Sample, series: Watched) -> int | None:

@@ -282,11 +282,11 @@ class Series(HeldValue):
             self.clock = None
             samples = [one._replace(time_ms=heard_ms) for one in samples]
             return Placed(samples, self.lag_ms, clock.sure_ms, clock.old(()))
-        holes = self.holes = self.holes or Holes.of(self, samples[0].time_ms)
+        holes = self.holes = self.holes or Holes.of(self, samples[0].time_ms, self.cleared, self.pause_ms)
         is_history, offset_ms = value.metric and value.metric.is_historical, clock.offset_ms
-        placed = clock.place(
-            samples, heard_ms, Expected.HISTORY if is_history else holes.expects(last.time_ms + offset_ms)
-        )
+        expected = Expected.HISTORY if is_history else holes.expects(last.time_ms + offset_ms)
+        patience_ms = holes.patience_ms(last, offset_ms, heard_ms, self) if clock.skipped else 0
+        placed = clock.place(samples, heard_ms, expected, patience_ms)
         self.clock = None if clock.is_right else clock
         if holes.upload and clock.offset_ms != offset_ms:  # it was no upload
             holes.forget(heard_ms)

@@ -158,9 +158,12 @@ class Sites:
         )
 
     def _is_late(self, change: Change, now_ms: int) -> bool:
-        """Whether a raise or a clear has happened long ago, or while its site was offline."""
-        site, known_ms = change.alarm.site, change.known_ms
-        return (
+        """Whether a raise or a clear was due long ago, or while its site was offline."""
+        alarm, site, known_ms = change.alarm, change.alarm.site, change.known_ms
+        due_ms, rule = alarm.raised_ms, self._engine.by_name.get(alarm.rule)
+        if alarm.state == "cleared":
+            due_ms = alarm.ended_ms + (rule.clear_after_ms if rule else 0) if alarm.ended_ms else known_ms
+        return due_ms < now_ms - LATE_MS or (
             not max(now_ms - LATE_MS, self._returned_ms.get(site, 0))
             <= known_ms
             <= self._offline_ms.get(site, known_ms)
