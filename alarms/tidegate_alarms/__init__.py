@@ -16,6 +16,7 @@ These modules do no I/O:
     gaps.py never_sent.py   when a field has lacked a usable value for too long, or has never come
     repeats.py              which samples have been sent before, and so are no sign of life
     holes.py buffers.py     collect the old samples that follow newer ones, and judge them in the order of time
+    listed.py               which field a list of samples is the buffer of, with list_samples.py
     clocks.py uptime.py     the true time of a value, and when an edge could not hear its sensors
     reconciliation.py       makes the open alarms in ledger.py those of the engine
     outcomes.py             the table with a row for each rule and sensor, and notices.py its summaries by rule

@@ -28,6 +28,7 @@ from tidegate_alarms.gaps import HABIT_MAX, MISSING, REGULAR, SILENT, SILENT_MS_
 from tidegate_alarms.held_value import HeldValue
 from tidegate_alarms.holes import Holes
 from tidegate_alarms.limit_units import converted, differ
+from tidegate_alarms.list_samples import Buffered, UnreadLists
 from tidegate_alarms.memory import key_of
 from tidegate_alarms.mixing import Mixing
 from tidegate_alarms.plan import NULL, Sample
@@ -78,6 +79,9 @@ class Series(HeldValue):
     """Whether its source has joined others only for a moment so far, like a car's tyre. Its silence is no alarm."""
     words: tuple[Raw, ...] = ()
     """The last different states that have been a lapse for a rule or a guard."""
+    live_names: tuple[str, ...] = ()
+    """If its samples may be a buffer, it continues under the first of these fields that its sensor sends."""
+    unread: UnreadLists | None = None
     key: Annotated[tuple[str, str, str], Field(exclude=True)] = ("", "", "")
     wake_ms: Annotated[float, Field(exclude=True)] = inf
     """The time of its timer."""
@@ -283,7 +287,10 @@ class Series(HeldValue):
             samples = [one._replace(time_ms=heard_ms) for one in samples]
             return Placed(samples, self.lag_ms, clock.sure_ms, clock.old(()))
         holes = self.holes = self.holes or Holes.of(self, samples[0].time_ms, self.cleared, self.pause_ms)
-        is_history, offset_ms = value.metric and value.metric.is_historical, clock.offset_ms
+        is_history, offset_ms = (
+            isinstance(value, Buffered) or (value.metric and value.metric.is_historical),
+            clock.offset_ms,
+        )
         expected = Expected.HISTORY if is_history else holes.expects(last.time_ms + offset_ms)
         patience_ms = holes.patience_ms(last, offset_ms, heard_ms, self) if clock.skipped else 0
         placed = clock.place(samples, heard_ms, expected, patience_ms)
@@ -452,6 +459,9 @@ class Series(HeldValue):
         if self.clock and (skipped := self.clock.skipped) and self._believed_at_ms() <= complete_ms:
             self._note_holes(placed := self.clock.restart([skipped]), None)
             yield from self._apply(placed, skipped[1], 0)
+        if self.unread and (period := self.unread.pop(complete_ms)):
+            why = "a list in its payload can't be read, as `tidegate mapping try` explains"
+            yield from self.not_judged([rule.name for rule in self.plan.rules + self.plan.guards], *period, why)
         if (dead_ms := self._dead_at_ms(uptime)) <= complete_ms:
             self.gap = Gap(Episode(self.alarm_id(STATUS_RULE, self.heard_ms), self.heard_ms, round(dead_ms)), SILENT)
         yield from self._reach(complete_ms - self.lag_ms)
@@ -492,6 +502,8 @@ class Series(HeldValue):
                 yield episode.due_ms + self.lag_ms
         if self.holes and self.holes.upload:
             yield self.holes.upload.due_ms
+        if self.unread and self.unread.period:
+            yield self.unread.due_ms
         yield from (self._believed_at_ms(), self._dead_at_ms(uptime), self.silences[0][2] if self.silences else inf)
         if self.gap and self.gap.episode.due_ms and self._has_condition:
             yield self.gap.episode.due_ms

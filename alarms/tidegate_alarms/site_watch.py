@@ -14,6 +14,8 @@ from tidegate_alarms.clocks import Arrival
 from tidegate_alarms.deferred import Deferred
 from tidegate_alarms.episodes import Change
 from tidegate_alarms.gaps import SILENT_MS_MIN, has_only_changes
+from tidegate_alarms.list_samples import UnreadLists
+from tidegate_alarms.listed import Listed
 from tidegate_alarms.memory import ROOM_MIN, RuleMemory
 from tidegate_alarms.mixing import Mixing
 from tidegate_alarms.mutes import Retirement
@@ -40,6 +42,8 @@ _SPARE_NAMES: Final = 256
 """A site's advisor remembers only a few more names than its series have, because random client ids have no end."""
 _MISSED_FIELDS_MAX: Final = 64
 """A message that lacks more of its sensor's fields is from a device that sends them in turns."""
+_LOGGER_FIELDS_MAX: Final = 512
+"""Searching more series for each new field would take too long."""
 _TIME: Final = itemgetter(2)
 _EDITED: Final = "its rule or its site's labels have changed"
 _MERGED: Final = "its sensor has turned out to be one that has its own alarm, or no rule"
@@ -120,6 +124,7 @@ class SiteWatch:
         reports = held.sensors.note(sensor, event, found, arrival.position)
         if not known:
             self._advise_predecessor(sensor, event)
+        part = self._with_buffers(rules, message, sensor, part) if found.lists or found.withheld else part
         fields = held.by_sensor.get(sensor[1:3], {})
         watched, as_whole, may_repeat = part.without(rules.unwatched, fields), [], False
         if has_message := (rules.watches_messages or "" in fields) and not arrival.is_will:
@@ -154,6 +159,33 @@ class SiteWatch:
         ):
             grouped[whole] = as_whole
         self._hand_out(grouped, fields, reports)
+
+    def _with_buffers(self, rules: RuleSet, message: _Message, sensor: Sensor, part: PayloadValues) -> PayloadValues:
+        """Return a message's values with the samples of its buffers under the names of their live fields."""
+        (event, found, device, _), arrived_ms = message, self.arrival.position[0]
+        fields = self.series.by_sensor.get(sensor[1:3], {})
+        listed = Listed(rules, sensor, fields, arrived_ms)
+        values = listed.read(event, found, part.values, device)
+        for name in listed.merged & fields.keys():
+            self._drop(fields[name], _MERGED)
+            self._forget(fields[name])
+        for name in [*listed.awaited, *listed.unread]:
+            if series := fields.get(name) or self._meet(event, found, sensor, name):
+                series.live_names = listed.awaited.get(name, series.live_names)
+                if name in listed.unread and self.arrival.after(series.position, series.arrived_ms) is not None:
+                    series.unread = series.unread or UnreadLists()
+                    series.unread.add(listed.unread[name], arrived_ms)
+                    self._set_timer(series)
+        return PayloadValues(values)
+
+    def _continue_buffer(self, sensor: Sensor, name: str) -> None:
+        """Give a new field the series of its buffer, if that has come first."""
+        fields = self.series.by_sensor.get(sensor[1:3], {})
+        others = fields.values() if len(fields) <= _LOGGER_FIELDS_MAX else ()
+        if series := next((one for one in others if name in one.live_names), None):
+            self._forget(series)
+            series.name, series.live_names = name, ()
+            self._resume(series, is_edit=False)
 
     def _has_same_dial(self, message: _Message, part: PayloadValues, grouped: Collection[Series]) -> bool:
         """Whether a time that can't date the values shows that their message is a repeat."""
@@ -351,7 +383,7 @@ class SiteWatch:
     def _identify(self, rules: RuleSet, message: _Message, key: _Key, values: Sequence[Value]) -> Sensor | None:
         """Return the sensor of a sender that is not cached, unless its message concerns no series."""
         held, (event, found, device, since_ms) = self.series, message
-        if not self._is_wanted(rules, event, values):
+        if not (self._is_wanted(rules, event, values) or found.lists or found.withheld):
             return None
         sender = Sender.of(event, found, device)
         if sender.topic not in self.topics:
@@ -393,6 +425,8 @@ class SiteWatch:
         series, rules = held.get(key), self.rules_of(sender.topic)
         if series is None and not (memory or rules.plan(name, sensor).is_used):
             return None
+        if series is None:
+            self._continue_buffer(sensor, name)
         mapping = event.mapping
         is_declared = mapping is not None and bool(mapping.source or mapping.device or mapping.guess is False)
         earlier = held.undeclared(event, sensor, name) if is_declared else []
