@@ -43,6 +43,8 @@ CLEARED_MAX: Final = 8
 """A series without times of its own remembers so many of its alarms, in case a buffer with times repeats them."""
 _DOUBT_MS: Final = 3_600_000
 """Where a buffer is likely, old times count as the present only after this long without a new one."""
+_FIRST_DOUBT_MS: Final = 120_000
+"""The same for an alarming value after a series' only reading."""
 _PAUSE_MS_MIN: Final = 2_000
 _PAUSE_FACTOR: Final = 1.5
 """After so many times the usual spacing, a sample is missing."""
@@ -277,13 +279,13 @@ class Holes:
         """
         holes = [one for one in self.holes if one.awaits(sample.time_ms + offset_ms)]
         overdue_ms = _PAUSE_FACTOR * self.live_spacing_ms
-        is_outage = any(
-            one.last or not overdue_ms or (sample.time_ms > one.pauses[0][1] and not offset_ms) for one in holes
-        )
-        if not is_outage and heard_ms - self.overtaken_ms > _DOUBT_MS:
-            return min(overdue_ms, BACKFILL_MS) if holes or series.episodes else 0
+        is_outage = any(one.last or (sample.time_ms > one.pauses[0][1] and not offset_ms) for one in holes)
         is_urgent = not series.episodes and (sample.flaw or series.plan.is_alarming(sample, series.quantity))
-        return min(max(overdue_ms, BACKFILL_MS), _DOUBT_MS) if is_urgent else _DOUBT_MS
+        if is_outage or heard_ms - self.overtaken_ms <= _DOUBT_MS:
+            return min(max(overdue_ms, BACKFILL_MS), _DOUBT_MS) if is_urgent else _DOUBT_MS
+        if holes and not overdue_ms:
+            return _FIRST_DOUBT_MS if is_urgent else _DOUBT_MS
+        return min(overdue_ms, BACKFILL_MS) if holes or series.episodes else 0
 
     def awaited_from_ms(self, time_ms: int) -> int:
         """Return the earliest time for which a buffer is likely to come, given that of the series' last sample."""

@@ -52,8 +52,9 @@ def test_old_samples_in_step_with_the_clock_clear_no_alarm(old_s, live_s, past):
     assert [(one.state, one.began_ms) for one in rig.records()] == [("raised", at(60) - 1)]
 
 
-@pytest.mark.parametrize("has_past", [True, False])
-@pytest.mark.parametrize(("old_s", "live_s"), [(5, 20), (5, 30), (60, 240)])
+@pytest.mark.parametrize(
+    ("old_s", "live_s", "has_past"), [(5, 20, True), (5, 30, True), (60, 240, True), (5, 30, False), (15, 100, False)]
+)
 def test_old_samples_in_step_with_the_clock_raise_no_present_alarm(old_s, live_s, has_past):
     rig = Rig(LIMIT)
     for second in range(0, 3 * old_s * has_past, old_s):
