@@ -35,6 +35,8 @@ class HeldValue(SensorField):
     unit: str | None = None
     first_unit: str | None = None
     """It is set once the unit has changed. In another unit, a value clears no alarm of a rule without `unit`."""
+    loose_unit: str = ""
+    """The last unit that a payload has had beside several numbers. It may be this field's."""
     time_ms: int = -1
     heard_ms: int = 0
     """When the last usable value has arrived, or else the first message."""
@@ -65,8 +67,9 @@ class HeldValue(SensorField):
 
     @property
     def quantity(self) -> str:
-        """The name that may suggest its unit. A bare payload has it in its topic."""
-        return quantity_in(self.topic) if self.name == WHOLE_PAYLOAD else self.name
+        """The name that may suggest its unit, followed by a loose one. A bare payload has that name in its topic."""
+        name = quantity_in(self.topic) if self.name == WHOLE_PAYLOAD else self.name
+        return f"{name} {self.loose_unit}" if self.loose_unit else name
 
     @property
     def last(self) -> Sample | None:

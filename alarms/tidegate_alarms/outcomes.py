@@ -122,7 +122,7 @@ class Table:
         """The keys of the rules and guards that lack a `unit`, and compare their limits with values in several."""
         fields: defaultdict[str, set[tuple[str | None, str]]] = defaultdict(set)
         sent = {
-            (one.plan, one.unit, one.quantity)
+            (one.plan, one.unit, _own_quantity(one))
             for one in self.engine.series()
             if one.number is not None and not one.retired_ms
         }
@@ -263,12 +263,17 @@ def _row(site: SiteWatch, rule: Rule, series: Series, mixed: Container[str]) -> 
     return _guarded(site, rule, series, mixed) if rule.guard_rule else Row(rule, series)
 
 
+def _own_quantity(series: Series) -> str:
+    """Without a rule's unit, nothing says what a field measures. A loose `F` is then not that of a humidity."""
+    return series.name if series.loose_unit and "temp" not in series.name.lower() else series.quantity
+
+
 def _unit_trouble(rule: Rule, series: Series, mixed: Container[str]) -> tuple[str, Mismatch] | None:
     """Say why the limits of a rule or a guard may not fit the unit of a series."""
     unit = series.unit or unit_in_name(series.quantity)
     if unit is None or series.number is None or not rule.has_limit:
         return None
-    sent = f"its unit is {quoted(unit)}" if series.unit else f"its name suggests the unit {quoted(unit)}"
+    sent = f"its unit is {quoted(unit)}" if series.unit else f"its name or its payload suggests the unit {quoted(unit)}"
     if conversion_to(rule.unit, series.unit, series.quantity) is None:
         return f"{sent}, which {"can't be" if series.unit else 'is not'} converted to {rule.unit}", Mismatch.UNIT
     if rule.unit is None and series.has_switched_unit:

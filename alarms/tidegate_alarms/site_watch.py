@@ -31,11 +31,13 @@ from tidegate_values.mappings import TopicMappings
 from tidegate_values.payloads import PayloadValues, Value
 from tidegate_values.payloads.clocks import dial_ms
 from tidegate_values.payloads.collector import new
+from tidegate_values.payloads.meanings import loose_units_of
 from tidegate_values.sensors import Sensor
 from tidegate_values.sensors.advisor import Report
 from tidegate_values.sensors.doubts import Turn
 from tidegate_values.sensors.sender import Sender, path_of
 from tidegate_values.sensors.tracker import Memory
+from tidegate_values.units import is_unit
 
 _NAMES_CHARS_MAX: Final = 2048
 _SPARE_NAMES: Final = 256
@@ -138,13 +140,11 @@ class SiteWatch:
                 fields = held.by_sensor.get(sensor[1:3], {})
             if series is not None:
                 grouped.setdefault(series, []).append(value)
+        if found.has_loose_unit:
+            _note_loose_unit(grouped, found)
         is_repeated = self.is_resent or (found.unused_times is not None and self._has_same_dial(message, part, grouped))
-        if is_repeated:
-            # It counts only for a series that knows nothing better.
-            grouped = {one: own for one, own in grouped.items() if not (one.arrived_ms or one.retired_ms)}
-        elif may_repeat and (whole := fields.get("")) and whole.note_contents(part.values + as_whole, arrival):
-            is_repeated = True  # each field's series decides for itself
-            grouped.pop(whole, None)
+        if is_repeated or may_repeat:
+            is_repeated = self._drop_repeated(grouped, fields.get(""), part.values + as_whole, is_sure=is_repeated)
         if len(grouped) < (count := len(fields)) or count < rules.series_min or rules.required:
             is_repeat = all(one.is_repeat(own, arrival) for one, own in grouped.items()) if grouped else is_repeated
             self._note_missing(rules, message, sensor, part.values + as_whole, is_repeat=is_repeat)
@@ -159,6 +159,23 @@ class SiteWatch:
         ):
             grouped[whole] = as_whole
         self._hand_out(grouped, fields, reports)
+
+    def _drop_repeated(
+        self, grouped: dict[Series, list[Value]], whole: Series | None, values: Sequence[Value], *, is_sure: bool
+    ) -> bool:
+        """Return whether a whole message is a repeat, and remove the series that must not get it.
+
+        A sure repeat counts only for a series that knows nothing better. Any other message has times of its own, and
+        each field's series decides for itself.
+        """
+        if is_sure:
+            for series in [one for one in grouped if one.arrived_ms or one.retired_ms]:
+                del grouped[series]
+            return True
+        if whole and whole.note_contents(values, self.arrival):
+            grouped.pop(whole, None)
+            return True
+        return False
 
     def _with_buffers(self, rules: RuleSet, message: _Message, sensor: Sensor, part: PayloadValues) -> PayloadValues:
         """Return a message's values with the samples of its buffers under the names of their live fields."""
@@ -569,6 +586,12 @@ def _fits(series: Series, rules: RuleSet) -> bool:
     if rules.rules and not series.device:
         series.sender = series.sender._replace(is_own=rules.per_client)
     return True
+
+
+def _note_loose_unit(watched: Collection[Series], found: PayloadValues) -> None:
+    unit = next((unit for unit, _ in loose_units_of(found).values() if is_unit(unit)), "")
+    for series in watched:
+        series.loose_unit = unit
 
 
 def _is_covered(series: Series) -> bool:

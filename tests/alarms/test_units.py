@@ -85,7 +85,7 @@ def test_a_unit_in_a_name_converts_nothing_and_is_reported():
     rig.send(0, {"temperature_C": -1.5}, topic="radio/1")
     rig.send(0, {"temperature_F": 1.5}, topic="radio/2")
     assert [one.topic for one in rig.records()] == ["radio/1"]
-    assert "radio/2 at shop: its name suggests the unit 'F'" in str(rig.notices())
+    assert "radio/2 at shop: its name or its payload suggests the unit 'F'" in str(rig.notices())
 
 
 @pytest.mark.parametrize(
@@ -168,12 +168,23 @@ def test_a_mistyped_topic_in_a_list_is_reported_until_a_sensor_has_it():
     assert not rig.notices()
 
 
+def test_a_unit_beside_several_numbers_keeps_only_a_rule_of_its_kind_from_judging():
+    damp = {"name": "damp", "topic": "#", "field": "humidity", "above": 90}
+    rig = Rig(FROST | {"topic": "#", "field": "temperature"}, damp)
+    rig.send(0, {"temperature": 8, "humidity": 50}, topic="plain")
+    rig.send(0, {"temperature": -1.5, "humidity": 50, "unit": "C"})
+    rig.send(1, {"temperature": 29.3, "humidity": 95, "unit": "F"})
+    rig.restart()
+    assert [(one.rule, one.state) for one in rig.records()] == [("frost", "raised"), ("damp", "raised")]
+    assert list(rig.notices()) == ["rule:frost is not applied"]
+
+
 def test_the_topic_of_a_bare_payload_can_suggest_fahrenheit():
     rig = Rig(FROST | {"topic": "#", "field": "value"})
     for topic in ("shellies/1/ext_temperature_f/0", "shellies/1/ext_temperature/0", "freezers/f"):
         rig.send(0, "1.5", topic=topic)
     assert [one.topic for one in rig.records()] == ["shellies/1/ext_temperature/0", "freezers/f"]
-    assert "ext_temperature_f/0) at shop: its name suggests the unit 'f'" in str(rig.notices())
+    assert "ext_temperature_f/0) at shop: its name or its payload suggests the unit 'f'" in str(rig.notices())
 
 
 @pytest.mark.parametrize(("value", "text"), [(-19 / 18, "-1.056"), (1e6 / 3, "333333.33"), (1234.5678, "1234.5678")])

@@ -117,8 +117,6 @@ class Collector(PayloadValues):
     """Whether a time in the payload counts."""
     is_full: bool
     """Whether a limit on the number of values has left something out."""
-    has_loose_unit = False
-    """Whether an object has a unit, and no value that this surely describes."""
     may_clash = False
     """Whether records were read, so that a field may have two samples for one time."""
     repeated_times: dict[int, tuple[int, int]]

@@ -8,7 +8,7 @@ from tidegate_values.mapping_fields import Meaning, Place
 from tidegate_values.mappings import TopicMapping
 from tidegate_values.payloads.collector import Collector, last_key, quoted
 from tidegate_values.payloads.keys import LAYOUTS
-from tidegate_values.payloads.model import TEXT_CHARS_MAX, DeviceValue, Value
+from tidegate_values.payloads.model import TEXT_CHARS_MAX, DeviceValue, PayloadValues, Value
 from tidegate_values.payloads.scalars import NUMBER_END, NUMBER_TINY, number_and_unit_of, number_of
 from tidegate_values.units import UNCHANGED, Conversion, conversion, conversions_to
 
@@ -32,7 +32,7 @@ def apply_meanings(found: Collector, mapping: TopicMapping) -> None:
     """Convert the values of the declared fields. `raw` stays what the device sent."""
     event, meanings, source = found.event, mapping.meanings, found.source_fields
     site = event.edge
-    loose_units = _loose_units(found) if found.has_loose_unit else {}
+    loose_units = loose_units_of(found) if found.has_loose_unit else {}
     for index, value in enumerate(found.values):
         if value.name in meanings.undeclared:
             continue
@@ -105,7 +105,7 @@ def _in_loose_unit(meaning: Meaning, unit: str, numbers: int) -> tuple[Meaning, 
     return own, conflict
 
 
-def _loose_units(found: Collector) -> dict[object, tuple[str, int]]:
+def loose_units_of(found: PayloadValues) -> dict[object, tuple[str, int]]:
     """Return the units that the built-in rules have given to no value, each with the count of numbers beside it."""
     units = [one for one in found.values if isinstance(one.raw, str) and LAYOUTS[(last_key(one.name),)].units]
     numbers = Counter(_owner(one) for one in found.values if one.number is not None)

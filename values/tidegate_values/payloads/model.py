@@ -146,6 +146,8 @@ class PayloadValues:
     is_mapped: bool = False
     has_objects: bool = False
     """Whether the payload has objects inside it."""
+    has_loose_unit: bool = False
+    """Whether an object has a unit, and no value that this surely describes."""
     guessed_quality: str = ""
     """The key whose content the built-in rules have taken for a quality that is not good."""
     lag_ms: int = 0
