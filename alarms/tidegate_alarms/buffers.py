@@ -178,6 +178,11 @@ def _replay(series: Series, start: Hole, samples: Sequence[Sample]) -> tuple[Ser
     names = {one.name: getattr(series, one.name) for one in fields(SensorField)}
     scratch = Series(**names, plan=series.plan, episodes=deepcopy(start.episodes), memory=deepcopy(start.memory))
     scratch.first_unit, meaning = series.first_unit, Meaning(series.holes.declared) if series.holes.declared else None
+    for rule in series.plan.rules:  # an alarm that was raised while the last value held needs its true end
+        episode = None if rule.is_deferred else scratch.episodes.get(rule.name)
+        known = episode and episode.raised_ms is None and start.incidents.get(episode.id)
+        if episode and known and known.is_sent and episode.due_ms and episode.due_ms < start.pauses[0][1]:
+            episode.reach(episode.due_ms)
     if last := start.last:
         scratch.time_ms, scratch.raw, scratch.number, _, scratch.unit = last
     return scratch, [change for one in samples for change in scratch.replay(one, meaning)]

@@ -172,7 +172,10 @@ class DeviceClock:
         self.paced = [*self.paced[-_PACED_MAX:], self.skipped] if is_paced else []
         if not is_paced or heard_ms - self.heard_ms < patience_ms or expected is Expected.HISTORY:
             return False
-        may_be_cached = not has_stepped and self.time_ms - last.time_ms <= AGE_MS_MAX
+        before, before_ms = self.skipped
+        # Two copies from a stale cache may keep pace by chance. They follow a silence, and have nothing new.
+        is_stale = last.raw == before.raw and before_ms - self.heard_ms > 2 * (heard_ms - before_ms)
+        may_be_cached = (is_stale or not has_stepped) and self.time_ms - last.time_ms <= AGE_MS_MAX
         return was_paced or not (may_be_cached or (expected and self.is_backfilling))
 
     def restart(self, live: Sequence[tuple[Sample, int]]) -> Placed:
@@ -188,7 +191,7 @@ class DeviceClock:
         if self.skipped is None:
             return False
         before, before_ms = self.skipped
-        return _is_same_pace(last.time_ms - before.time_ms, heard_ms - before_ms)
+        return is_same_pace(last.time_ms - before.time_ms, heard_ms - before_ms)
 
     def _stands(self, last: Sample, heard_ms: int, before: Sample) -> bool:
         """Whether old times keep coming and hardly move, as those of a clock that restarts for each message."""
@@ -200,7 +203,7 @@ class DeviceClock:
         spacing_ms, before_ms = new[0].time_ms - self.time_ms, self._lag_ms
         may_be_step = 2 * spacing_ms > 3 * (listed_ms or self.spacing_ms) or (self.keeps_pace and not listed_ms)
         is_first = self.time_ms < 0
-        self.keeps_pace = not is_first and _is_same_pace(new[-1].time_ms - self.time_ms, heard_ms - self.heard_ms)
+        self.keeps_pace = not is_first and is_same_pace(new[-1].time_ms - self.time_ms, heard_ms - self.heard_ms)
         self.time_ms, self.heard_ms, self.skipped = new[-1].time_ms, heard_ms, None
         self.spacing_ms, self.is_backfilling, self.paced = 0 if is_first else spacing_ms, False, []
         lag_ms, shift_ms, sure_ms = self._lag_ms, 0, self.sure_ms
@@ -220,5 +223,6 @@ class DeviceClock:
         self.offset_ms = offset_ms if abs(offset_ms) > TOLERANCE_MS else 0
 
 
-def _is_same_pace(device_ms: int, edge_ms: int) -> bool:
+def is_same_pace(device_ms: int, edge_ms: int) -> bool:
+    """Whether as much time has passed on a device's clock as on the edge's."""
     return abs(device_ms - edge_ms) <= min(edge_ms / 2, TOLERANCE_MS)

@@ -7,19 +7,21 @@ A time that can't date the values, such as one without a zone, still identifies 
 date of a calibration, or come from a clock that stands. So it counts only once it has advanced from message to message.
 """
 
+import zlib
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 from operator import itemgetter
 from typing import Final, NamedTuple
 
-from tidegate_alarms.clocks import TOLERANCE_MS, Arrival, Position
+from tidegate_alarms.clocks import TOLERANCE_MS, Arrival, Position, is_same_pace
 from tidegate_alarms.plan import storable
 from tidegate_alarms.states import Raw
 from tidegate_values.payloads import Value
 
 _FIELDS_MAX: Final = 256
 """A change in a further field does not show that a sensor is alive if its clock stands still."""
+_DIGESTS_MAX: Final = 16
 _TIME: Final = itemgetter(2)
 _EVIDENCE_MIN: Final = 2
 
@@ -108,6 +110,10 @@ class Dial:
     position: Position = (-1, -1)
     evidence: int = 0
     """An advance that agrees with the edge's clock counts twice, and any other that is not much slower counts once."""
+    digests: tuple[int, ...] = ()
+    """Those of its last messages."""
+    copy_ms: tuple[int, int] | None = None
+    """If the last message was a copy of an earlier one: its time, and when it was received."""
 
     def is_repeat(self, time_ms: int, items: Iterable[tuple[str, Raw]], arrival: Arrival) -> bool:
         """Take a message's time and values, and return whether it has been sent before."""
@@ -117,6 +123,10 @@ class Dial:
         device_ms, edge_ms = time_ms - self.time_ms, self.position[0] - self.heard_ms
         if self.evidence >= _EVIDENCE_MIN and not device_ms and not _differ(raws, self.raws):
             return True
+        digest = zlib.crc32(ascii((time_ms, raws)).encode())
+        if self.evidence >= _EVIDENCE_MIN and device_ms < 0 and digest in self.digests and self._is_stale(time_ms):
+            return True
+        self.digests, self.copy_ms = (*self.digests[1 - _DIGESTS_MAX :], digest), None
         if device_ms > 0 and 2 * device_ms >= edge_ms:
             self.evidence += 2 if abs(device_ms - edge_ms) <= TOLERANCE_MS else 1
         elif self.evidence < _EVIDENCE_MIN or device_ms < 0 or edge_ms > TOLERANCE_MS:  # not just a burst of messages
@@ -125,6 +135,11 @@ class Dial:
             self.time_ms, self.heard_ms = time_ms, self.position[0]
         self.raws = raws
         return False
+
+    def _is_stale(self, time_ms: int) -> bool:
+        """In the hour that repeats in autumn, a steady sensor sends copies too. Those keep pace with the edge."""
+        before, self.copy_ms = self.copy_ms, (time_ms, self.position[0])
+        return not (before and time_ms > before[0] and is_same_pace(time_ms - before[0], self.position[0] - before[1]))
 
 
 def _differ(raws: dict[str, Raw], before: dict[str, Raw]) -> bool:

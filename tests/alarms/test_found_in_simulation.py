@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.alarms.rig import Rig, at
+from tests.alarms.rig import WARM, Rig, at
 
 GUARD = {"topic": "motor", "field": "mode", "state": ["low", "high"]}
 NO_AIR = {"name": "no air", "topic": "air", "field": "flow", "below": 1, "for": "10m", "while": GUARD}
@@ -128,3 +128,24 @@ def test_a_replay_that_begins_in_another_unit_reopens_no_alarm():
     rig.advance(40)
     assert rig.alarms() == [(20, 20, 30)]
     assert [alarm for series in rig.engine.series() for alarm in series.raised()] == []
+
+
+def test_two_stale_samples_that_keep_pace_by_chance_end_no_silence():
+    rig = Rig({"name": "dead", "topic": "freezers/+", "field": "celsius", "silent_for": "2h"})
+    for minute in range(0, 301, 30):
+        rig.send(minute + 0.001, {"celsius": 4, "ts": at(minute)})
+    rig.advance(490)
+    for minute, measured in ((500, 150), (560, 210)):
+        rig.send(minute, {"celsius": 4, "ts": at(measured)})
+        rig.advance(minute + 20)
+    assert rig.open() == ["dead"]
+
+
+def test_an_alarm_that_was_raised_during_an_outage_ends_with_the_buffers_first_normal_sample():
+    rig = Rig(WARM | {"for": "40m"})
+    for minute in range(0, 61, 15):
+        rig.send(minute + 0.001, {"celsius": -9 if minute == 60 else -20, "ts": at(minute)})
+    for minute in (120, 105, 90, 75):
+        rig.send(120.001, {"celsius": -9 if minute == 75 else -22, "ts": at(minute)})
+    rig.advance(130)
+    assert rig.alarms() == [(60, 100, 90)]

@@ -125,8 +125,14 @@ class Case:
                 yield "cleared early", alarm, during(self.incidents, alarm.ended)
             elif "within" not in self.rule and alarm.ended != _first(self.evidence, alarm.ended).measured:
                 yield "cleared without evidence", alarm
-            elif alarm.ended > self._latest_end(proof) or alarm.closed > max(alarm.opened, self._known(alarm.ended)):
+            elif alarm.ended > self._latest_end(proof) or alarm.closed > max(alarm.opened, self._closed_by(alarm)):
                 yield "cleared late", alarm, proof
+
+    def _closed_by(self, alarm):
+        """The manual lets the clear of the reading that overtakes a buffer wait 10 s for that buffer."""
+        before = self.reports[bisect_left(self.reports, (alarm.ended,)) - 1]
+        has_overtaken = before.buffer and before.received > alarm.ended
+        return max(self._known(alarm.ended), self._known(alarm.ended + 10_000) if has_overtaken else 0)
 
     def _are_one(self, alarm, other):
         """Whether no report of a good state lies between the beginnings of two alarms."""
@@ -199,9 +205,10 @@ class Case:
             last = _first(self.good, incident.start, before=True)
             since = 0 if self._is_bad_after(last) == incident else last.measured  # an open alarm may just go on
             own = [one for one in self.alarms if since <= one.began < incident.end and incident.start < one.until]
+            latest = self._latest_raise(incident, due)
             if not own:
                 yield "missed", incident, due
-            elif own[0].raised > self._latest_raise(incident, due) or own[0].opened > self._known(due):
+            elif own[0].raised > latest or own[0].opened > max(self._known(due), self._known(latest)):
                 yield "raised late", incident, due, own[0]
             elif own[-1].until < incident.end:
                 yield "open too briefly", incident, own[-1]
