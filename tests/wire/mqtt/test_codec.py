@@ -43,6 +43,7 @@ versions = st.sampled_from(ProtocolVersion)
 def as_publish(message: ReceivedMessage) -> Publish:
     values = asdict(message)
     del values["client_id"], values["is_will"], values["received_s"]
+    assert values.pop("is_resent") is False
     own = {name: values.pop(name) for name in ("topic", "payload", "qos", "retain", "dup", "packet_id")}
     return Publish(**own, properties=Properties(**values))
 
