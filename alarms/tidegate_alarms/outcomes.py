@@ -25,6 +25,7 @@ from tidegate_alarms.series import Series
 from tidegate_alarms.site_watch import SiteWatch
 from tidegate_alarms.states import Raw
 from tidegate_alarms.wording import distinct_names, listing, shortened
+from tidegate_values.payloads import WHOLE_PAYLOAD
 from tidegate_wire.mqtt.topics import filter_matches
 
 State = Literal["normal", "pending", "alarm", "off", "not judged"]
@@ -118,18 +119,22 @@ class Table:
     """Those that have not ended."""
 
     @cached_property
+    def _examples(self) -> Collection[Series]:
+        """One series for each plan and each source of a unit. A fleet has few, so the rest need not be asked."""
+        return {
+            (one.plan, one.unit, one.loose_unit, one.name if one.name != WHOLE_PAYLOAD else one.quantity): one
+            for one in self.engine.series()
+            if one.number is not None and not one.retired_ms
+        }.values()
+
+    @cached_property
     def mixed(self) -> set[str]:
         """The keys of the rules and guards that lack a `unit`, and compare their limits with values in several."""
         fields: defaultdict[str, set[tuple[str | None, str]]] = defaultdict(set)
-        sent = {
-            (one.plan, one.unit, _own_quantity(one))
-            for one in self.engine.series()
-            if one.number is not None and not one.retired_ms
-        }
-        for plan, unit, name in sent:
-            for rule in plan.limits:
+        for series in self._examples:
+            for rule in series.plan.limits:
                 if rule.unit is None:
-                    fields[key_of(rule)].add((unit, name))
+                    fields[key_of(rule)].add((series.unit, _own_quantity(series)))
         return {key for key, own in fields.items() if are_mixed(own)}
 
     def is_muted(self, series: Series) -> bool:
@@ -140,14 +145,16 @@ class Table:
         """Yield the rows of a site."""
         if site := self.engine.sites().get(name):
             for series in site.series:
-                yield from self._rows_of(site, series)
+                yield from self._rows_of(site, series, self.mixed)
 
     def mismatches(self) -> Iterator[Row]:
         """Yield the rows that have or had a mismatch, without the cost of all others."""
+        doubted = {one.plan for one in self._examples if self._has_unit_trouble(one)}
         for site in self.engine.sites().values():
             for series in site.series:
-                if series.memory or series.number is None or series.plan.states or self._has_unit_trouble(series):
-                    yield from self._rows_of(site, series)
+                plan = series.plan
+                if series.memory or series.number is None or plan.states or series.first_unit or plan in doubted:
+                    yield from self._rows_of(site, series, self.mixed)
 
     def rules_in_use(self) -> dict[str, set[str]]:
         """Return the sites at which each rule has rows, by the rule's name."""
@@ -207,7 +214,8 @@ class Table:
                 continue
             for key in ids:
                 found[key]["sensor_name"] = series.sensor_name
-            for row in self._rows_of(self.engine.sites()[series.site], series):
+            # The units of other sensors keep no alarm from clearing.
+            for row in self._rows_of(self.engine.sites()[series.site], series, mixed=()):
                 if (episode := series.episodes.get(row.rule.name)) and episode.id in found:
                     found[episode.id] |= dict(zip(("latest_value", "latest_ms"), row.latest, strict=True))
                     found[episode.id] |= {"peak": episode.peak, "not_judged": row.why}
@@ -218,11 +226,11 @@ class Table:
     def _has_unit_trouble(self, series: Series) -> bool:
         return any(_unit_trouble(rule, series, self.mixed) for rule in series.plan.limits)
 
-    def _rows_of(self, site: SiteWatch, series: Series) -> Iterator[Row]:
+    def _rows_of(self, site: SiteWatch, series: Series, mixed: Container[str]) -> Iterator[Row]:
         if series.retired_ms:
             return
         for rule in series.plan.rules:
-            row = _row(site, rule, series, self.mixed)
+            row = _row(site, rule, series, mixed)
             yield row if row.why or site.name not in self.unheard else row._replace(why=self.unheard[site.name])
         for rule in site.rules_of(series.topic).expecting if series.memory and not series.name else ():
             if memory := series.memory_of(rule):
