@@ -12,14 +12,7 @@ from tidegate_sinks.values import TIME_MS_MAX, TIME_MS_MIN
 from tidegate_values.mappings import TopicMappings
 from tidegate_wire.sparkplug.message import Context, Declared, Definitions
 from tidegate_wire.sparkplug.topics import parse_topic
-from tidegate_wire.uplink.event import (
-    HEADER_CLIENT,
-    HEADER_CONTENT_TYPE,
-    HEADER_EDGE,
-    HEADER_RECEIVED,
-    HEADER_SEQUENCE,
-    HEADER_TOPIC,
-)
+from tidegate_wire.uplink.event import HEADER_EDGE, HEADER_RECEIVED, HEADER_SEQUENCE, HEADER_TOPIC
 
 
 def in_ms(column: str) -> str:
@@ -52,18 +45,13 @@ class StoredEvent(Event):
 
     @classmethod
     def from_row(
-        cls,
-        row: tuple[Any, ...],
-        mappings: TopicMappings | None = None,
-        content_type: str | None = None,
-        client_id: str | None = None,
+        cls, row: tuple[Any, ...], mappings: TopicMappings | None = None, more_headers: Iterable[tuple[str, bytes]] = ()
     ) -> StoredEvent:
         """The event of a row that begins with `STORED_COLUMNS`. Raises `RefusedError` if it may lack a mapping."""
         stored_id, stream, device, payload, time_ms, edge, topic, sequence, receive_ms, decoded, *_ = row
         if isinstance(mappings, CopiedMappings):
             mappings.require(edge or "", topic or "")
         headers = {HEADER_EDGE: edge, HEADER_TOPIC: topic, HEADER_SEQUENCE: sequence, HEADER_RECEIVED: receive_ms}
-        headers |= {HEADER_CONTENT_TYPE: content_type, HEADER_CLIENT: client_id}
         return cls(
             stored_id=stored_id,
             stream=stream,
@@ -72,7 +60,7 @@ class StoredEvent(Event):
             device=device,
             event_time_ms=time_ms,
             payload=payload,
-            headers=[(name, str(value).encode()) for name, value in headers.items() if value is not None],
+            headers=[*((name, str(one).encode()) for name, one in headers.items() if one is not None), *more_headers],
             sparkplug_context=_context_of(decoded) if parse_topic(topic) else None,
             mappings=mappings,
         )

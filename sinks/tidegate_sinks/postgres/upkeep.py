@@ -34,7 +34,7 @@ from tidegate_sinks.postgres.tables.definitions import (
 from tidegate_sinks.postgres.tables.marker import add_state
 from tidegate_sinks.postgres.tables.schema import SET_REPLICA_IDENTITIES
 from tidegate_sinks.postgres.turns import turn
-from tidegate_sinks.postgres.values.deferral import defer_withheld
+from tidegate_sinks.postgres.values.deferral import HEADERS_ROW, defer, headers_in
 from tidegate_sinks.postgres.values.earlier_values import DELETE_OLD_MAPPINGS
 from tidegate_sinks.postgres.values.increases import count_queued
 from tidegate_sinks.postgres.values.mixes import HAS_MIXES, settle_mixes
@@ -59,21 +59,22 @@ RESTART_SCAN: Final = """
 """
 
 _PAGE: Final = f"""
-    SELECT {STORED_COLUMNS}, content_type, client_id, to_json(event_time) #>> '{{{{}}}}' FROM (
+    SELECT {STORED_COLUMNS}, headers, to_json(event_time) #>> '{{{{}}}}' FROM (
         SELECT *, sum(octet_length(payload)) OVER (ORDER BY event_time, id) - octet_length(payload) AS earlier_bytes
         FROM (SOURCE LIMIT $1::integer) AS page
     ) AS sized WHERE earlier_bytes < {_PAGE_BYTES} ORDER BY event_time, id
 """
 _SCANNED_PAGE: Final = _PAGE.replace(
     "SOURCE",
-    """SELECT {columns}, NULL AS content_type, NULL AS client_id FROM {events}
+    """SELECT {columns}, NULL AS headers FROM {events}
     WHERE event_time >= $2::text::timestamptz AND (event_time, id) > ($2::text::timestamptz, $3::text)
     ORDER BY event_time, id""",
 )
+_QUEUED_EVENTS: Final = """{pending} AS p,
+    LATERAL (SELECT {columns} FROM {events} WHERE event_time = p.event_time AND id = p.id LIMIT 1) AS e"""
 _PENDING_PAGE: Final = _PAGE.replace(
     "SOURCE",
-    """SELECT e.*, content_type, client_id FROM {pending} AS p,
-    LATERAL (SELECT {columns} FROM {events} WHERE event_time = p.event_time AND id = p.id LIMIT 1) AS e
+    f"""SELECT e.*, {HEADERS_ROW} AS headers FROM {_QUEUED_EVENTS}
     WHERE (p.event_time, p.id) > ($2::text::timestamptz, $3::text) ORDER BY p.event_time, p.id""",
 )
 _START: Final = "-infinity", ""
@@ -82,9 +83,7 @@ _STORE_SCAN: Final = "UPDATE {state} SET scan_time = $1::text::timestamptz, scan
 _DEQUEUE: Final = """
     DELETE FROM {pending} WHERE (event_time, id) IN (SELECT * FROM unnest($1::text[]::timestamptz[], $2::text[]))
 """
-_DEQUEUE_DELETED: Final = """
-    DELETE FROM {pending} AS p WHERE NOT EXISTS (SELECT FROM {events} WHERE event_time = p.event_time AND id = p.id)
-"""
+_DEQUEUE_DELETED: Final = f"DELETE FROM {{pending}} WHERE NOT EXISTS (SELECT FROM {_QUEUED_EVENTS})"
 _HAS_TRIGGER: Final = "SELECT 1 FROM pg_trigger WHERE tgrelid = {events_name}::regclass AND tgname = $1::name"
 # A view follows a table that is renamed, so after a replacement it would still read the former table.
 _IS_VIEW_CURRENT: Final = """
@@ -294,8 +293,8 @@ class Upkeep:
                 return False
             rows, done = await self._write_page(connection, _PENDING_PAGE, *self._pending_after)
             if rows:
-                keys = [[row[at] for row in rows if row[0] in done] for at in (-1, 0)]
-                await connection.run(_DEQUEUE, *keys)
+                keys = [(row[-1], key) for row in rows if row[0] in done for key in (row[0], row[-2])]
+                await connection.send_rows(_DEQUEUE, keys)
             elif self._pending_after == _START:
                 await connection.run(_DEQUEUE_DELETED)
         if any(row[0] not in done for row in rows):
@@ -309,7 +308,7 @@ class Upkeep:
         rows = await connection.fetch(template, PAGE_EVENTS, *position)
         await connection.execute("SET LOCAL lock_timeout = '30s'")  # a writer may hold an hour
         await self._ledger.refresh(connection)
-        events = await defer_withheld(connection, list(self._readable(rows)))
+        events = await defer(connection, list(self._readable(rows)))
         await self._values.write(connection, events, expects_duplicates=True)
         return rows, {event.id for event in events}
 
@@ -317,7 +316,7 @@ class Upkeep:
         """An event whose mapping this login may lack keeps the values that it has, and holds no other event up."""
         for row in rows:
             try:
-                yield StoredEvent.from_row(row, self._mappings, *row[-3:-1])
+                yield StoredEvent.from_row(row, self._mappings, headers_in(row[-2]))
             except RefusedError as error:
                 if not self._has_left_out:
                     hint = "run `tidegate reader repair`, or give the sink the login of a reader with --all-sites"

@@ -1,6 +1,7 @@
 """Maintains the table that says, for each edge, up to which receive time its events are all in the database.
 
 An event that is missing counts if the table of gaps has it. So the loss records are copied before a time is stored.
+Earlier tables get only the loss records, because their views would take a time to mean that the values are there too.
 
 The times are computed from the committed offsets, and stored only if the offsets still stand. So the table is never
 ahead of the rows, also when several sinks share the partitions, and after a crash or failover of the database.
@@ -36,6 +37,7 @@ from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.creation import are_current
 from tidegate_sinks.postgres.tables.locks import LOCK_COMPLETE
 from tidegate_sinks.postgres.tables.marker import is_table_lost
+from tidegate_sinks.postgres.tables.upgrade import take_events
 from tidegate_sinks.postgres.writing.offsets import READ_OFFSETS, stored_offsets
 from tidegate_sinks.target import Source, TargetUnavailableError
 
@@ -176,7 +178,7 @@ class CompleteTable:
     async def _update(self, tracker: CompletenessTracker, sources: Mapping[str, Source]) -> None:
         async with self._database.connection() as connection:
             async with transaction(connection):
-                if not await are_current(connection):  # the runner reports that
+                if not await take_events(connection):  # the runner reports that
                     return
                 offsets = await stored_offsets(connection, sources)
                 copied = {row[0] for row in await connection.fetch(READ_OFFSETS)}
@@ -206,7 +208,7 @@ class CompleteTable:
                 current = await stored_offsets(connection, sources)
                 if any(current.get(partition, 0) < offset for partition, offset in offsets.items()):
                     return
-                if not await is_table_lost(connection):
+                if await are_current(connection) and not await is_table_lost(connection):
                     if deleted:
                         await connection.run(_STORE_DELETED, sorted(deleted))
                     await self._ledger.refresh(connection)

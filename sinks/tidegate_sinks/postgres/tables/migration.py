@@ -1,7 +1,6 @@
 """The SQL that turns the tables of version 0.6.0 into those of this version. `Schema.statement` fills in the names.
 
-A sink of 0.6.0 takes the result for its own tables, and keeps writing to them. So a new column has a default, and comes
-last. The steps also run on new tables, and whenever the owner runs the script, so each one is idempotent.
+The steps also run on new tables, and whenever the owner runs the script, so each one is idempotent.
 """
 
 from typing import Final
@@ -24,8 +23,5 @@ INSERT INTO {{holds}} SELECT id, kept.* FROM {{series}} AS s, LATERAL (
     )
 ) AS kept WHERE NOT current_setting('tidegate.relations')::jsonb ? {{holds_name}} ON CONFLICT DO NOTHING"""
 
-_ADD_HEADERS: Final = """
-ALTER TABLE {pending} ADD COLUMN IF NOT EXISTS content_type text, ADD COLUMN IF NOT EXISTS client_id text"""
-
-MIGRATION: Final[list[str]] = [_KEEP_HOLDS, _ADD_HEADERS]
+MIGRATION: Final[list[str]] = [_KEEP_HOLDS]
 """These run after all tables exist, and before the functions and views are replaced."""

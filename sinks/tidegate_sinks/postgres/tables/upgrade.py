@@ -1,8 +1,9 @@
 """Decides when a sink tries to upgrade earlier tables, and says what to do about tables that can't be used.
 
-The sink and its commands read and write only the tables of this version. So a sink that can't upgrade its tables waits,
-and its events stay in the core. It checks the catalog every few seconds, which shows when the tables' owner has run the
-script. It repeats the upgrade itself ever more rarely, because PostgreSQL logs the whole script at each failure.
+Values, summaries and deletions need the tables of this version. A sink that can't upgrade its tables still stores
+events in them, and queues each one for its values. No hour is final while that queue has a row. The sink checks the
+catalog every few seconds, which shows when the tables' owner has run the script. It repeats the upgrade itself ever
+more rarely, because PostgreSQL logs the whole script at each failure.
 
 Every query queues after a request for an exclusive lock. So the sink requests none while a long transaction uses one of
 the relations that an upgrade changes.
@@ -25,6 +26,9 @@ from tidegate_sinks.postgres.tables.schema import Schema
 RETRY_S: Final = Backoff(first=1.0, longest=600.0)
 
 _CHANGED: Final = ("complete", *ADDED_TABLES, *VIEWS)
+_FOR_EVENTS: Final = ("losses", "seen", "progress", "pending", "state", "repairs")
+"""Storing an event needs these beside the tables that every version has."""
+_MAY_WRITE: Final = "SELECT has_table_privilege(to_regclass(name), 'INSERT') FROM unnest($1::text[]) AS name"
 _READ_OIDS: Final = "SELECT oid FROM unnest($1::text[]) AS name JOIN pg_class ON oid = to_regclass(name)"
 
 
@@ -36,38 +40,38 @@ class Upgrade:
     """The attempts of one sink to create or upgrade its tables."""
 
     def __init__(self, *, is_partitioned: bool) -> None:
+        self.obstacle: TablesNotReadyError | None = None
+        """Why the tables were not current after the last run."""
         self._is_partitioned = is_partitioned
         self._delay_s = self._retry_s = 0.0
         self._error: errors.Error | None = None
         """Why the last attempt has left earlier tables as they were."""
 
     async def run(self, connection: Connection) -> list[str]:
-        """Make the tables current, and return the keys of the new relations. The caller opens a transaction.
+        """Try to make the tables current, and return the keys of the new relations. The caller opens a transaction.
 
         Raises:
-            TablesNotReadyError: the sink has to wait. The caller rolls the transaction back.
+            TablesNotReadyError: the tables can't even take events. The caller rolls the transaction back.
             ConfigError: the database or an existing table does not fit the sink.
         """
-        schema = connection.schema
-        state = await tables_state(connection)
-        if state.is_later:
-            raise refusal(schema, state)
-        if state.has_events and state.is_earlier:
-            if await _is_in_long_use(connection):
-                raise _in_use(schema)
-            if time.monotonic() < self._retry_s:
-                raise self._failure(schema, state)
-        created, self._error = await create_tables(connection, is_partitioned=self._is_partitioned)
-        if not (state := await tables_state(connection)).is_current:
-            self._delay_s = RETRY_S.after(self._delay_s)
-            self._retry_s = time.monotonic() + self._delay_s
-            raise self._failure(schema, state)
-        self._delay_s = self._retry_s = 0.0
+        state, created = await tables_state(connection), list[str]()
+        is_upgrade = state.has_events and state.is_earlier and not state.is_later
+        if is_upgrade and await _is_in_long_use(connection):
+            self.obstacle = _in_use(connection.schema)
+        else:
+            if not (state.is_later or (is_upgrade and time.monotonic() < self._retry_s)):
+                created, self._error = await create_tables(connection, is_partitioned=self._is_partitioned)
+                state = await tables_state(connection)
+                self._delay_s = 0.0 if state.is_current else RETRY_S.after(self._delay_s)
+                self._retry_s = time.monotonic() + self._delay_s
+            self.obstacle = None if state.is_current else self._failure(connection.schema, state)
+        if self.obstacle and not await take_events(connection):
+            raise self.obstacle
         return created
 
     def _failure(self, schema: Schema, state: TablesState) -> TablesNotReadyError:
         error = self._error
-        if not state.is_earlier or error is None:
+        if state.is_later or not state.is_earlier or error is None:
             return refusal(schema, state)
         if isinstance(error, errors.LockNotAvailable | errors.DeadlockDetected):
             return _in_use(schema)
@@ -76,8 +80,14 @@ class Upgrade:
             return TablesNotReadyError(problem, hint=_run_the_script(schema, state))
         return TablesNotReadyError(
             f"the upgrade of the tables of {schema.table} has failed: {reason_of(error)}",
-            hint=f"rename any table or view of yours that is in the way; then, {_run_the_script(schema, state)}",
+            hint=f"remove or rename what is in the way; then restart the sink, or, {_run_the_script(schema, state)}",
         )
+
+
+async def take_events(connection: Connection) -> bool:
+    """Whether the role can store events and gaps in the tables, even if those are earlier ones."""
+    rights = await connection.fetch(_MAY_WRITE, list(map(connection.schema.quoted, _FOR_EVENTS)))
+    return set(rights) == {(True,)} and not (await tables_state(connection)).is_later
 
 
 async def _is_in_long_use(connection: Connection) -> bool:

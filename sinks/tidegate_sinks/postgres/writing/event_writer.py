@@ -29,7 +29,7 @@ from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.stored_event import STORED_COLUMNS, as_stored, in_ms
 from tidegate_sinks.postgres.tables.locks import SERIES_LOCK
 from tidegate_sinks.postgres.tables.marker import move_marker
-from tidegate_sinks.postgres.values.deferral import defer_withheld
+from tidegate_sinks.postgres.values.deferral import defer
 from tidegate_sinks.postgres.values.problems import record_problem
 from tidegate_sinks.postgres.values.value_writer import ValueWriter
 from tidegate_sinks.postgres.writing.batch_limit import BatchLimit
@@ -88,6 +88,8 @@ class EventWriter:
     def __init__(self, settings: PostgresSettings, limit: BatchLimit, ledger: Ledger) -> None:
         self.expects_duplicates = False
         """Otherwise the faster COPY is used, and a duplicate raises `UniqueViolation`."""
+        self.defers_values = False
+        """The tables are earlier ones, so the events are only queued for their values."""
         self._settings = settings
         self._limit = limit
         self._values = ValueWriter(settings, ledger)
@@ -142,7 +144,7 @@ class EventWriter:
                 inserted += count
                 stored += held
         if stored:
-            light = await self._without_heavy(connection, await defer_withheld(connection, stored))
+            light = await self._without_heavy(connection, await defer(connection, stored, takes_all=self.defers_values))
             had_values = await self._values.write(
                 connection, light, parsed, store_copied, expects_duplicates=not can_copy, is_retry=is_retry
             )
@@ -196,7 +198,8 @@ class EventWriter:
         rows = RowEncoder(with_json=with_json).encode([event])
         await insert_anywhere(connection, _INSERT, rows)
         await connection.run(UPDATE_LAST, *as_arrays(rows))
-        await self._values.write(connection, await self._without_heavy(connection, [event]), expects_duplicates=True)
+        light = [] if self.defers_values else await self._without_heavy(connection, [event])
+        await self._values.write(connection, light, expects_duplicates=True)
 
     async def blame_values(self, connection: Connection, event: Event) -> None:
         """Leave the event's values out, unless one value alone times out too, as it does in a table that is locked."""

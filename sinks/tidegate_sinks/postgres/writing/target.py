@@ -82,6 +82,9 @@ _INSERT_REJECTED: Final = """
 """
 _BEGIN: Final = f"SELECT pg_advisory_xact_lock_shared({SERIES_LOCK}), {STAMP}"
 _ERASURE_LOST: Final = "the database has gone back to before an erase"
+_UPGRADE_WAITS: Final = "upgrade"
+"""The kind of notice of a sink that stores events in earlier tables."""
+_MEANWHILE: Final = "Until then, the sink stores events, derives no values, and deletes nothing."
 _LIST_REJECTED: Final = "SELECT id FROM {rejected} ORDER BY receive_time, sequence"
 _TAKE_REJECTED: Final = f"DELETE FROM {{rejected}} WHERE id = $1::text RETURNING {STORED_COLUMNS}"
 _UPDATE_REASON: Final = "UPDATE {rejected} SET reason = $2::text WHERE id = $1::text"
@@ -112,6 +115,7 @@ class PostgresTarget:
         self._ledger = Ledger()
         self._reconcile = reconcile
         self._erase_notices: Sequence[SinkNotice] = ()
+        self._awaits_erasing = False  # restored tables had to be upgraded first
         self._writer = EventWriter(settings, self._limit, self._ledger)
         self._refusals = Refusals(self._writer.store_one)
         self._unwritten: tuple[Batch, Sequence[Event]] | None = None  # a batch that failed midway, and its rest
@@ -144,6 +148,8 @@ class PostgresTarget:
             if await is_table_lost(connection):
                 raise TableLostError(connection.schema.table)
             state = "the sink will create its tables" if created else "the tables exist"
+            if obstacle := self._upgrade.obstacle:
+                state = f"the sink will store events without their values, because {obstacle}; {obstacle.hint}"
             return f"PostgreSQL {connection.info.server_version // 10_000} accepts the login, and {state}"
 
     async def open(self) -> None:
@@ -153,7 +159,8 @@ class PostgresTarget:
             await self._check_table(connection)
         with suppress(TidegateError):  # the upkeep tries again, and logs the reason
             async with self._database.connection() as connection:
-                await self.retention.review(connection)
+                if not self._upgrade.obstacle:
+                    await self.retention.review(connection)
 
     def notices(self) -> Sequence[SinkNotice]:
         """See `Target`."""
@@ -176,15 +183,21 @@ class PostgresTarget:
             except TablesNotReadyError as error:
                 if self._settings.until_end:  # a command or a one-off run says what to do, and exits
                     raise
-                reason = f"{error}; {error.hint}"
-                if self._notices != (notices := [SinkNotice(TABLES_WAIT, "", "", reason)]):
-                    self._notices = notices
-                    _log.warning("sink_tables_not_upgraded", reason=str(error), hint=error.hint)
+                self._report(TABLES_WAIT, reason := f"{error}; {error.hint}")
                 raise TargetUnavailableError(reason) from error
             self._prepared = connection
-            self._notices = [one for one in self._notices if one.kind != TABLES_WAIT]
+            self._writer.defers_values = (obstacle := self._upgrade.obstacle) is not None
+            if obstacle:
+                self._report(_UPGRADE_WAITS, f"{obstacle}; {obstacle.hint}. {_MEANWHILE}")
+            else:
+                self._notices = [one for one in self._notices if one.kind not in {TABLES_WAIT, _UPGRADE_WAITS}]
             if created:
                 _log.info("sink_tables_created", tables=list(map(connection.schema.quoted, created)))
+
+    def _report(self, kind: str, reason: str) -> None:
+        if self._notices != (notices := [SinkNotice(kind, "", "", reason)]):
+            self._notices = notices
+            _log.warning("sink_tables_not_upgraded", reason=reason)
 
     async def _check_table(self, connection: Connection) -> None:
         """Raise `TableLostError` if the table has lost its rows. Nothing is called complete after that."""
@@ -223,6 +236,7 @@ class PostgresTarget:
         await self.prepare()
         if self._reconcile is not None:
             self._erase_notices = await self._reconcile(self._settings, self.identity)
+            self._awaits_erasing = bool(self._erase_notices and self._upgrade.obstacle)
         async with self._database.connection() as connection, transaction(connection):
             await self._ledger.refresh(connection)
 
@@ -273,8 +287,9 @@ class PostgresTarget:
                     await self._read_notices(connection)
 
     async def _read_notices(self, connection: Connection) -> None:
-        async with transaction(connection):
-            self._notices = await current_notices(connection)
+        if not self._upgrade.obstacle:
+            async with transaction(connection):
+                self._notices = await current_notices(connection)
 
     async def _write_in_time(self, batch: Batch, later: Sequence[Event]) -> bool:
         """Write a batch. Return False if it timed out, and the next attempt will be a lighter one."""
@@ -282,7 +297,8 @@ class PostgresTarget:
         try:
             async with self._database.connection() as connection:
                 await self._prepare_once(connection)
-                await self._partitioner.prepare_for(connection, batch.events)
+                if not self._upgrade.obstacle:
+                    await self._partitioner.prepare_for(connection, batch.events)
                 has_begun = True
                 try:
                     await self._write_or_split(connection, batch, later)
@@ -306,9 +322,11 @@ class PostgresTarget:
     async def _check(self, connection: Connection, batch: Batch) -> None:
         """Notice a failover, a reload, a restore or an emptied table, also in a partition that has no new events."""
         async with transaction(connection):
-            if not await are_current(connection):
+            if self._upgrade.obstacle or not await are_current(connection):
                 self._prepared = None
         await self._prepare_once(connection)
+        if self._awaits_erasing and not self._upgrade.obstacle:
+            raise OffsetsRewoundError("the upgraded tables may have readings that were erased")
         async with transaction(connection):
             stored = await stored_offsets(connection, batch.sources)
             if await self._ledger.refresh(connection):
@@ -430,6 +448,8 @@ class PostgresTarget:
         """Create what is missing, and run one of the functions of the module `repair`."""
         async with self._database.connection() as connection:
             await self._prepare_once(connection)
+            if obstacle := self._upgrade.obstacle:
+                raise obstacle
             result = await action(connection)
         self._writer.expects_duplicates = True
         return result
