@@ -163,7 +163,7 @@ async def test_a_users_table_with_a_new_name_is_reported_and_left_alone(dsn):
 
 async def test_the_tables_of_a_later_version_are_neither_written_nor_changed(dsn):
     async with opened(dsn):
-        query(dsn, "COMMENT ON TABLE readings_state IS 'Tidegate tables 9'; DROP TABLE readings_holds")
+        query(dsn, "COMMENT ON TABLE readings_state IS 'Tidegate tables 9'; DROP TABLE readings_mappings")
     before = query(dsn, RELATIONS)
     async with unopened(dsn) as target:
         with pytest.raises(TargetUnavailableError, match="those of a later version"):

@@ -19,7 +19,7 @@ _READ_SEEN: Final = f"""
     WHERE edge = ANY($1::text[])
 """
 # A site's last event is also the evidence by which the sink notices a rollback of the core. So a row without an edge
-# keeps the event's checksum, in place of the sequence. A sink of 0.6.0 skips a row with this receive time.
+# keeps the event's checksum, in place of the sequence.
 _REPLACE_SEEN: Final = f"""
     WITH gone AS (DELETE FROM {{seen}} WHERE edge = $1::text AND source = $2::text)
     INSERT INTO {{seen}} AS old (edge, source, stream, last_offset, sequence, receive_time)

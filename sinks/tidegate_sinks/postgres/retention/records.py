@@ -13,8 +13,6 @@ from tidegate_sinks.postgres.database import Connection
 from tidegate_sinks.postgres.retention.guard import Answer, Standing
 
 _WORD: Final = "retention "
-_NEVER_DUE: Final = {"due_s": 2**37}
-"""Version 0.6.0 can't read a record without this field. With such a late time, it deletes nothing at once."""
 _LOCK: Final = "SELECT pg_advisory_xact_lock(hashtext('tidegate sink: retention'), hashtext({events_name}))"
 _READ: Final = f"SELECT command FROM {{repairs}} WHERE starts_with(command, '{_WORD}') ORDER BY 1"
 _DELETE: Final = "DELETE FROM {repairs} WHERE starts_with(command, $1::text)"
@@ -51,7 +49,7 @@ async def read_records(connection: Connection) -> Records:
 
 async def store_standing(connection: Connection, kind: str, sink: str, standing: Standing) -> None:
     """Replace the state of a sink's retention."""
-    await _store(connection, [kind, sink], asdict(standing) | _NEVER_DUE)
+    await _store(connection, [kind, sink], asdict(standing))
 
 
 async def store_answer(connection: Connection, kind: str, answer: Answer) -> None:
