@@ -3,14 +3,13 @@
 import asyncio
 import time
 from collections.abc import Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import Final, Protocol
 
 import structlog
 
 from tidegate.errors import RefusedError, TidegateError
-from tidegate_runtime.disks.room import disk_of, headroom_bytes
+from tidegate_runtime.disks.room import disk_of, margin_bytes
 from tidegate_runtime.disks.usage import Disk, SinkUsage, StoreUsage
 
 MEASURE_INTERVAL_S: Final = 5.0
@@ -54,6 +53,9 @@ class DiskWatch:
         self.paused_since_ms = 0
         self.read_events = 0
         """The runner adds the events of each batch that it has finished."""
+        self.problem: str | None = None
+        """Why the destination can't be measured. Only a paused sink needs it, because that calls nothing else."""
+        self._resume_bytes = 0
         self._storage = storage
         self._free_bytes_min = free_bytes_min
         self._path: Path | None = None
@@ -69,7 +71,8 @@ class DiskWatch:
         """Return what the sink reports."""
         if self._disk is None:
             return None
-        return SinkUsage(self._disk, self._floor_bytes(self._disk), tuple(self._stores.values()), self.paused_since_ms)
+        floor_bytes, stores = margin_bytes(self._disk, self._free_bytes_min), tuple(self._stores.values())
+        return SinkUsage(self._disk, floor_bytes, stores, self.paused_since_ms, self._resume_bytes)
 
     def continue_from(self, earlier: SinkUsage) -> None:
         """Take over the sizes per event that an earlier process has measured."""
@@ -80,29 +83,17 @@ class DiskWatch:
         counted: int | None = None
         while self._storage and self._path:
             took_s = 0.0
-            with suppress(TidegateError):  # the writing meets the same failure, and reports it
+            try:
                 began_s = time.monotonic()
                 stores = await self._storage.measure()
                 took_s = 0.0 if counted is None else time.monotonic() - began_s  # the first call has cold caches
                 events, counted = 0 if counted is None else self.read_events - counted, self.read_events
                 self._stores = {one.name: with_growth(self._stores.get(one.name, one), one, events) for one in stores}
+                self.problem = None
+            except TidegateError as error:
+                self.problem = str(error)
             await self._check_disk()
             await asyncio.sleep(min(max(MEASURE_INTERVAL_S, _REST_FACTOR * took_s), _REST_S_MAX))
-
-    async def can_borrow(self, size_bytes: float) -> bool:
-        """Whether work that frees space in the end may take this much meanwhile."""
-        disk = await self._check_disk()
-        return disk is None or disk.free_bytes - size_bytes > self._floor_bytes(disk) * 3 / 4
-
-    @property
-    def spared_bytes(self) -> int:
-        """What other work must leave free: twice the room at which the sink pauses. It is 0 for an unknown disk."""
-        return 2 * self._floor_bytes(self._disk) if self._disk else 0
-
-    async def has_room_for(self, size_bytes: float) -> bool:
-        """Whether other work may take this much for good."""
-        disk = await self._check_disk()
-        return disk is None or disk.free_bytes - size_bytes > self.spared_bytes
 
     async def wait_for_room(self, events: int, *, gives_up: bool = False) -> None:
         """Return when a batch of this many events leaves enough free.
@@ -112,11 +103,11 @@ class DiskWatch:
         """
         began_s = time.monotonic()
         while disk := await self._check_disk():
-            floor_bytes = self._floor_bytes(disk)
+            floor_bytes = margin_bytes(disk, self._free_bytes_min)
             batch_bytes = round(events * sum(one.bytes_per_event for one in self._stores.values()))
             needed_bytes = floor_bytes + min(batch_bytes, floor_bytes // 2)
-            resume_bytes = needed_bytes + floor_bytes // 10  # or else it would pause again at once
-            if disk.free_bytes >= (resume_bytes if self.paused_since_ms else needed_bytes):
+            self._resume_bytes = needed_bytes + floor_bytes // 10  # or else it would pause again at once
+            if disk.free_bytes >= (self._resume_bytes if self.paused_since_ms else needed_bytes):
                 break
             if not self.paused_since_ms:
                 self.paused_since_ms = time.time_ns() // 1_000_000
@@ -124,7 +115,7 @@ class DiskWatch:
                     "sink_paused",
                     reason=f"the disk of {self._path} is nearly full",
                     free_bytes=disk.free_bytes,
-                    resumes_at_free_bytes=resume_bytes,
+                    resumes_at_free_bytes=self._resume_bytes,
                     hint="run `tidegate status`; the events wait in the core",
                 )
             if gives_up and time.monotonic() - began_s >= PATIENCE_S:
@@ -136,9 +127,6 @@ class DiskWatch:
         if self.paused_since_ms:
             self.paused_since_ms = 0
             _log.info("sink_unpaused")
-
-    def _floor_bytes(self, disk: Disk) -> int:
-        return headroom_bytes(disk.total_bytes) if self._free_bytes_min is None else self._free_bytes_min
 
     async def _check_disk(self) -> Disk | None:
         self._disk = await asyncio.to_thread(disk_of, self._path) if self._path else None

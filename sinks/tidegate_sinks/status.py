@@ -11,7 +11,7 @@ from tidegate_runtime.disks.usage import SinkUsage
 from tidegate_runtime.tls.identity import certificate_expiries
 
 UNAVAILABLE_S: Final = 5.0
-"""A sink is stuck when its destination has refused a batch for this long."""
+"""A sink is stuck when its destination has failed for this long."""
 UNANSWERED_S: Final = SINK_STUCK_MS / 1000
 """A sink is also stuck when one write takes this long."""
 
@@ -21,6 +21,8 @@ class SinkStatus:
 
     def __init__(self, kind: str, *, until_end: bool, service_name: str = "") -> None:
         self._report = SinkReport(sink=kind, time_ms=0, until_end=until_end, service_name=service_name)
+        self._working_s = time.monotonic()
+        """When the destination last had no problem."""
 
     def update(
         self,
@@ -38,10 +40,13 @@ class SinkStatus:
     ) -> SinkReport:
         """Return the current report. Its time changes only when its content does, or when a report is due."""
         before, now_ms = self._report, time.time_ns() // 1_000_000
-        is_stuck = batch_age_s > (UNAVAILABLE_S if problem else UNANSWERED_S)
+        if not problem:
+            self._working_s = time.monotonic()
+        waited_s = max(batch_age_s, time.monotonic() - self._working_s)
+        is_stuck = waited_s > (UNAVAILABLE_S if problem else UNANSWERED_S)
         report = replace(
             before,
-            stuck_since_ms=(before.stuck_since_ms or now_ms - round(1000 * batch_age_s)) if is_stuck else None,
+            stuck_since_ms=(before.stuck_since_ms or now_ms - round(1000 * waited_s)) if is_stuck else None,
             problem=(problem or "the destination does not answer")[:PROBLEM_LENGTH_MAX] if is_stuck else "",
             set_aside=set_aside,
             set_aside_ms=now_ms if set_aside > before.set_aside else before.set_aside_ms,
@@ -60,4 +65,5 @@ class SinkStatus:
 
 def _essence(usage: SinkUsage | None) -> object:
     """Sizes and free space also change while the sink is idle, so they alone make no report due."""
-    return usage and (usage.paused_since_ms, [(one.retention_ms, one.events) for one in usage.stores])
+    stores = [(one.retention_ms, one.events, one.kept_percents, one.holder) for one in usage.stores] if usage else None
+    return usage and (usage.paused_since_ms, stores)

@@ -30,8 +30,6 @@ from tests.sinks.rig import DEADLINE_S, batch_of, copy_to_end, event, sink, tide
 from tests.support.markdown import manual, programs_of
 from tests.support.postgres import PASSWORD, query, row_count
 from tests.support.waiting import wait_until
-from tidegate_runtime.disks.usage import Disk
-from tidegate_sinks.disk_watch import DiskWatch
 from tidegate_sinks.postgres.remapping.remap import replace_values
 from tidegate_sinks.postgres.remapping.remap_scans import Selection
 from tidegate_sinks.postgres.retention.confirmation import shorter_retentions
@@ -465,16 +463,14 @@ async def test_the_queries_of_the_manual_run(dsn):
 
 
 async def test_a_full_disk_stops_both_conversions_and_is_reported(dsn):
-    class FullDisk(DiskWatch):
-        async def _check_disk(self):
-            self._disk = Disk("here", 1, 10**12, 0)
-            return self._disk
-
     await fill(dsn)
+    settings = settings_of(dsn, disk_free_bytes_min=2**40)
     for wanted, packs in ((True, 0), (False, 4)):
         packing = Packing(wanted)
-        async with aclosing(Upkeep(settings_of(dsn), no_mappings, FullDisk(), packing=packing)) as upkeep:
+        async with aclosing(Upkeep(settings, no_mappings, packing=packing)) as upkeep:
             await upkeep.run_once()
         assert (row_count(dsn, "readings_packed"), "nearly full" in packing.notices()[0].detail) == (packs, True)
-        assert packing.notices()[0].detail.endswith("Free some space." if wanted else "another 4,096 MiB free.")
+        assert packing.notices()[0].detail.endswith(
+            f"{2**19 if wanted else 2**21:,} MiB must stay free. Free some space."
+        )
         await keep_up(dsn)

@@ -69,9 +69,13 @@ def test_a_compressed_chunk_is_left_alone():
     [(2, PAGE_BYTES, 1, 1), (100, PAGE_BYTES, 2, 50), (10**5, PAGE_BYTES, 257, 49_885), (1000, 2**20, 3, 499)],
 )
 def test_a_pass_moves_the_last_half_in_small_steps(pages, bytes_per_page, step, lowest):
-    steps = list(moved_pages(FILES._replace(pages=pages, size_bytes=pages * bytes_per_page)))
+    steps = list(moved_pages(FILES._replace(pages=pages, size_bytes=pages * bytes_per_page), 50_000))
     assert steps == [range(end - step, end) for end in range(pages, lowest, -step)]
 
 
+def test_a_small_budget_makes_the_steps_smaller():
+    assert next(moved_pages(FILES._replace(pages=10**5, size_bytes=10**5 * PAGE_BYTES), 1000)) == range(99_979, 10**5)
+
+
 def test_the_first_page_has_nowhere_to_move():
-    assert list(moved_pages(FILES._replace(pages=1))) == []
+    assert list(moved_pages(FILES._replace(pages=1), 50_000)) == []

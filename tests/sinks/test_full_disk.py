@@ -23,7 +23,7 @@ from tidegate_runtime.disks.usage import USAGE_SETTING, NodeUsage, usage_in
 from tidegate_sinks.disk_watch import DiskWatch
 from tidegate_sinks.parquet.settings import ParquetSettings
 from tidegate_sinks.parquet.target import ParquetTarget
-from tidegate_sinks.postgres import storage
+from tidegate_sinks.postgres import location, storage
 from tidegate_sinks.postgres.settings import PostgresSettings
 
 pytestmark = pytest.mark.slow
@@ -120,7 +120,7 @@ def test_a_role_without_privileges_finds_debians_disk_and_measures_partitions(tm
         async with aclosing(storage.PostgresStorage(settings)) as found:
             return await found.locate(), await found.measure()
 
-    monkeypatch.setattr(storage, "DEBIAN_CLUSTERS", tmp_path)
+    monkeypatch.setattr(location, "DEBIAN_CLUSTERS", tmp_path)
     with Postgres("--cluster_name=15/main") as server:
         query(server.dsn(), "CREATE ROLE plain LOGIN PASSWORD 'x'")
         query(server.dsn(), "CREATE TABLE readings (n int) PARTITION BY RANGE (n)")
@@ -140,6 +140,5 @@ async def test_a_scheduled_job_without_room_fails_instead_of_hanging(tmp_path, m
     monkeypatch.setattr("tidegate_sinks.disk_watch.PATIENCE_S", 0)
     watch = DiskWatch(ParquetTarget(ParquetSettings(core=["127.0.0.1:1"], to=str(tmp_path))), 2**60)
     await watch.open()
-    assert not await watch.can_borrow(1)
     with pytest.raises(RefusedError, match="nearly full"):
         await watch.wait_for_room(1, gives_up=True)

@@ -10,7 +10,6 @@ import pytest
 from tests.sinks.postgres_rig import DAY_MS, connected, keep_up, opened, reading
 from tests.sinks.rig import batch_of
 from tests.support.postgres import PASSWORD, query, row_count
-from tidegate_sinks.disk_watch import DiskWatch
 from tidegate_sinks.postgres.database import transaction
 from tidegate_sinks.postgres.retention import rows
 from tidegate_sinks.postgres.retention.compaction import Compaction
@@ -182,7 +181,7 @@ async def test_no_row_moves_while_anything_would_see_that_even_if_it_is_added_me
     async def moves_rows(kind=Compaction):
         places = "SELECT ctid FROM readings ORDER BY sequence"
         before = query(dsn, places)
-        compaction = kind("events", disk=DiskWatch(), has_retention=True)
+        compaction = kind("events", has_retention=True)
         await run(owner, compaction.compact)
         return query(dsn, places) != before
 
@@ -211,7 +210,7 @@ async def test_no_row_moves_while_anything_would_see_that_even_if_it_is_added_me
 )
 async def test_no_row_moves_and_no_index_is_built_while_a_transaction_stays_open(dsn, held):
     def compact(connection):
-        return Compaction("events", DiskWatch(), has_retention=True).compact(connection)
+        return Compaction("events", has_retention=True).compact(connection)
 
     files = "SELECT relname, relfilenode, pg_relation_size(oid) FROM pg_class WHERE relname ~ '^readings(_pkey.*)?$'"
     await store(dsn, [(5, 5)] * 6000)

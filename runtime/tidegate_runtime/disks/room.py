@@ -18,6 +18,11 @@ def headroom_bytes(total_bytes: int) -> int:
     return min(_HEADROOM_BYTES, total_bytes // 5)
 
 
+def margin_bytes(disk: Disk, free_bytes_min: int | None) -> int:
+    """Return the free space at which a sink pauses, given its setting."""
+    return headroom_bytes(disk.total_bytes) if free_bytes_min is None else free_bytes_min
+
+
 def room_bytes(path: Path) -> int:
     """Return how much may still be written to a path's disk, which can be negative. Raises `OSError`."""
     usage = shutil.disk_usage(path)

@@ -11,6 +11,8 @@ from typing import Any, Final, NamedTuple, cast, get_args, get_origin, get_type_
 USAGE_SETTING: Final = "tidegate.disk.usage"
 """The read-only setting in which a node reports its `NodeUsage`."""
 UNLIMITED: Final = -1
+RETENTION_DAYS: Final = (730, 365, 180, 90, 60, 30, 21, 14, 10, 7, 5, 3, 2, 1)
+"""The retentions that `status` may propose. Reports refer to them by their positions."""
 
 
 class Disk(NamedTuple):
@@ -70,6 +72,14 @@ class StoreUsage(NamedTuple):
     """Whether the store is compact history."""
     can_compact: bool = False
     """Whether the sink has the setting `compact_history` for this store, and does not use it yet."""
+    table_bytes: int = 0
+    """The size without the indexes, which can be rebuilt only when there is room."""
+    kept_percents: tuple[int, ...] = ()
+    """How much of that each of `RETENTION_DAYS` keeps, by the ages of the stored rows. Empty while there is room."""
+    can_shrink: bool = True
+    """Whether deleted rows give their space back. Otherwise only new rows can use it."""
+    holder: str = ""
+    """What keeps PostgreSQL from reusing a significant part of the WAL, such as `the replication slot x`."""
 
     @property
     def bytes_per_event(self) -> float:
@@ -86,6 +96,8 @@ class SinkUsage(NamedTuple):
     stores: tuple[StoreUsage, ...]
     paused_since_ms: int = 0
     """0 while the sink has room."""
+    resume_bytes: int = 0
+    """The free space at which a paused sink resumes."""
 
 
 class BackupUsage(NamedTuple):

@@ -10,6 +10,7 @@ import re
 import socket
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from pathlib import Path
 from typing import Any, Final
 
 import psycopg
@@ -103,6 +104,9 @@ class Connection(psycopg.AsyncConnection[tuple[Any, ...]]):
     """A connection to the sink's tables. A **template** is SQL in which `Schema.statement` fills in their names."""
 
     schema: Schema
+    settings: PostgresSettings
+    folder: Path | None
+    """`location.folder_of` sets it."""
 
     async def run(self, template: str, *parameters: object) -> int:
         """Run a statement, and return the number of rows that it has changed."""
@@ -132,7 +136,7 @@ class Database:
     def __init__(self, settings: PostgresSettings) -> None:
         self.schema = Schema(settings.table)
         self._fields = _DEFAULTS | {name: str(value) for name, value in conninfo_to_dict(settings.dsn).items()}
-        self._password_file = settings.dsn_password_file
+        self._settings = settings
         self._connection: Connection | None = None
 
     def parameter(self, name: str) -> str:
@@ -177,7 +181,8 @@ class Database:
             await connection.close()
 
     async def _connect(self) -> Connection:
-        password = {"password": read_secret(self._password_file)} if self._password_file else {}
+        password_file = self._settings.dsn_password_file
+        password = {"password": read_secret(password_file)} if password_file else {}
         conninfo = make_conninfo(**self._fields | password | {"client_encoding": "UTF8"})
         try:
             connection = await Connection.connect(
@@ -194,7 +199,7 @@ class Database:
             raise TargetUnavailableError(
                 reason_of(error), hint="check --dsn, and that PostgreSQL is running"
             ) from error
-        connection.schema = self.schema
+        connection.schema, connection.settings = self.schema, self._settings
         connection.adapters.register_dumper(EncodedArray, _ArrayDumper)
         await connection.set_isolation_level(psycopg.IsolationLevel.READ_COMMITTED)
         return connection

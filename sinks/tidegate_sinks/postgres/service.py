@@ -139,7 +139,7 @@ async def _copy(settings: PostgresSettings, target: PostgresTarget) -> Mapping[s
         reloaded_offset=target.reloaded_offset,
     )
     complete_table = CompleteTable(settings, runner.selection, lambda: runner.sources)
-    upkeep = Upkeep(settings, disk=disk, retention=target.retention, packing=target.packing)
+    upkeep = Upkeep(settings, retention=target.retention, packing=target.packing)
     async with aclosing(runner.selection), aclosing(complete_table), aclosing(upkeep), aclosing(storage):
         # The tracker has to see the streams' ends before a consumer that stops at them.
         copying = runner.run(before_reading=complete_table.update if settings.until_end else None)

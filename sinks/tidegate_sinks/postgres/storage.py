@@ -1,27 +1,24 @@
-"""Finds the disk of a local PostgreSQL server, and measures the sink's tables. Neither needs a privilege."""
+"""Measures the sink's tables on a local PostgreSQL server. That needs no privilege."""
 
 import asyncio
-import re
-import socket
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
 import structlog
 
-from tidegate.errors import ConfigError, RefusedError
+from tidegate.errors import ConfigError
 from tidegate_runtime.disks.rates import DAY_MS
-from tidegate_runtime.disks.room import disk_of
+from tidegate_runtime.disks.room import disk_of, margin_bytes
 from tidegate_runtime.disks.usage import UNLIMITED, StoreUsage
 from tidegate_sinks.postgres.database import Connection, Database, transaction
+from tidegate_sinks.postgres.location import folder_of
+from tidegate_sinks.postgres.retention.ages import with_ages
 from tidegate_sinks.postgres.retention.guard import Days, wanted_days
+from tidegate_sinks.postgres.room import budget_bytes, read_wal
 from tidegate_sinks.postgres.settings import PostgresSettings
-
-DEBIAN_CLUSTERS: Final = Path("/etc/postgresql")
-"""Every user may read a cluster's settings there, in the folder that its `cluster_name` names."""
 
 _RELATIONS: Final = {
     "events": ("events", "times"),
@@ -32,15 +29,6 @@ _PACKING_CYCLE_S: Final = 3600
 _ROW_BYTES_MAX: Final = 200
 """The most that a number takes as a row, with its index entry."""
 
-# pg_settings leaves out what the role may not read.
-_LOCATION: Final = """
-    SELECT coalesce(host(inet_server_addr()), ''), current_setting('port')::int, current_setting('cluster_name'),
-        coalesce(
-            nullif(pg_tablespace_location(dattablespace), ''),
-            (SELECT setting FROM pg_settings WHERE name = 'data_directory')
-        )
-    FROM pg_database WHERE datname = current_database()
-"""
 # An index that is being rebuilt is no growth.
 _SIZE: Final = """
     WITH RECURSIVE tables (id) AS (
@@ -125,41 +113,38 @@ class PostgresStorage:
 
     async def locate(self) -> Path | None:
         """See `Storage`."""
-        declared = self._settings.database_dir
-        folder = declared or await self._ask_server()
+        async with self._database.connection() as connection:
+            folder = await folder_of(connection)
+        await self._database.close()
         if folder is not None and await asyncio.to_thread(disk_of, folder) is not None:
             return folder
-        if declared:
+        if self._settings.database_dir:
             raise ConfigError(
-                f"database_dir: {declared} does not exist, or the sink's user can't reach it",
+                f"database_dir: {folder} does not exist, or the sink's user can't reach it",
                 hint="name any folder on the database's disk, such as its mount point",
             )
         _log.info("sink_disk_unknown", hint="if the database is on this machine, set database_dir")
         return None
 
-    async def _ask_server(self) -> Path | None:
-        try:
-            async with self._database.connection() as connection, transaction(connection):
-                ((address, port, cluster, folder),) = await connection.fetch(_LOCATION)
-                if not _is_local(connection, address, port):
-                    return None
-        except RefusedError:  # a hosted database may hide these functions
-            return None
-        finally:
-            await self._database.close()
-        return Path(folder) if folder else await asyncio.to_thread(_debian_folder, cluster)
-
     async def measure(self) -> Sequence[StoreUsage]:
         """See `Storage`."""
         stores = []
-        async with self._database.connection() as connection, transaction(connection):
-            await connection.notice_layout()
-            for name, days in self._retention_days().items():
-                tables = await self._tables(connection, *_RELATIONS[name])
-                store = StoreUsage(name, tables.size_bytes, UNLIMITED if days is None else round(days * DAY_MS))
-                stores.append(await self._with_layout(connection, store, tables) if name == "values" else store)
-            (wal,) = await connection.fetch(_WAL)
-        return [*stores, StoreUsage("wal", *wal)]
+        async with self._database.connection() as connection:
+            async with transaction(connection):
+                await connection.notice_layout()
+                for name, days in self._retention_days().items():
+                    tables = await self._tables(connection, *_RELATIONS[name])
+                    store = StoreUsage(name, tables.size_bytes, UNLIMITED if days is None else round(days * DAY_MS))
+                    stores.append(await self._with_layout(connection, store, tables) if name == "values" else store)
+                wal = StoreUsage("wal", *(await connection.fetch(_WAL))[0])
+            folder = await folder_of(connection)
+            disk = await asyncio.to_thread(disk_of, folder) if folder else None
+            # The ages are measured before the sink pauses, so that the first report of the pause has them.
+            if disk and disk.free_bytes < 2 * margin_bytes(disk, self._settings.disk_free_bytes_min):
+                stores = [await with_ages(connection, store) for store in stores]
+                if (log := await read_wal(connection)).held_bytes > budget_bytes(disk):
+                    wal = wal._replace(holder=log.holder)
+        return [*stores, wal]
 
     async def _tables(self, connection: Connection, *relations: str) -> Tables:
         (found,) = await connection.fetch(_SIZE, [*map(connection.schema.quoted, relations)])
@@ -172,22 +157,3 @@ class PostgresStorage:
         grown_bytes, events = self._growth.add(time.monotonic(), self._read_events(), rows, packs)
         size_bytes = rows.size_bytes + packs.size_bytes
         return values._replace(size_bytes=size_bytes, grown_bytes=grown_bytes, events=events, is_compact=True)
-
-
-def _is_local(connection: Connection, address: str, port: int) -> bool:
-    """Behind a tunnel, a pooler or a container's port, the server knows itself by another address."""
-    if (connection.info.hostaddr, connection.info.port) != (address, port):
-        return False
-    if not address or address.startswith("127."):
-        return True
-    with socket.socket(fileno=socket.dup(connection.fileno())) as link:
-        return bool(link.getsockname()[0] == address)
-
-
-def _debian_folder(cluster: str) -> Path | None:
-    with suppress(OSError):
-        if re.fullmatch(r"\d+/[\w-][\w.-]*", cluster):
-            text = (DEBIAN_CLUSTERS / cluster / "postgresql.conf").read_text(encoding="utf-8", errors="replace")
-            if found := re.findall(r"(?m)^\s*data_directory\s*=?\s*'(/[^']*)'", text):
-                return Path(found[-1])
-    return None

@@ -5,6 +5,7 @@ from contextlib import asynccontextmanager
 from typing import Final
 
 from tidegate_sinks.postgres.database import Connection, transaction
+from tidegate_sinks.postgres.room import room_for
 from tidegate_sinks.postgres.tables.hourly import AS_UPKEEP
 from tidegate_sinks.postgres.tables.locks import SERIES_LOCK, UPKEEP_LOCK
 
@@ -18,9 +19,12 @@ _NEXT_SERIES: Final = "SELECT id FROM {series} WHERE id > $1::bigint ORDER BY 1 
 
 
 @asynccontextmanager
-async def turn(connection: Connection, *, is_long: bool = False) -> AsyncIterator[None]:
-    """A transaction that no other sink's upkeep overlaps. Whoever queues after it for a lock waits only briefly."""
-    async with transaction(connection, is_long=is_long):
+async def turn(connection: Connection, *, is_long: bool = False, takes_bytes: float | None = 0) -> AsyncIterator[None]:
+    """A transaction that no other sink's upkeep overlaps. Whoever queues after it for a lock waits only briefly.
+
+    It begins only if the disk has room. `room_for` explains `takes_bytes`, and what it raises.
+    """
+    async with room_for(connection, takes_bytes), transaction(connection, is_long=is_long):
         await connection.run(f"SELECT pg_advisory_xact_lock({UPKEEP_LOCK})")
         await connection.execute(f"SET LOCAL lock_timeout = '2s'; {AS_UPKEEP}")
         yield

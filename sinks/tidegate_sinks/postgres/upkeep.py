@@ -14,7 +14,6 @@ import structlog
 
 from tidegate.errors import RefusedError, TidegateError
 from tidegate.mapping_store import read_mappings
-from tidegate_sinks.disk_watch import DiskWatch
 from tidegate_sinks.postgres.database import Connection, Database, transaction
 from tidegate_sinks.postgres.erasing.ledger import Ledger
 from tidegate_sinks.postgres.partitions.partitioner import Partitioner, retention_days_of
@@ -104,7 +103,6 @@ class Upkeep:
         self,
         settings: PostgresSettings,
         mappings: Callable[[], Awaitable[TopicMappings]] | None = None,
-        disk: DiskWatch | None = None,
         retention: Retention | None = None,
         packing: Packing | None = None,
     ) -> None:
@@ -123,13 +121,12 @@ class Upkeep:
         days = retention_days_of(settings)
         self._retention = retention or Retention(settings)
         self._packing = packing or Packing(settings.compact_history)
-        self._disk = disk or DiskWatch()
         self._expiring = {name for name, limit in days.items() if limit}
         days |= {"times": days["events"], "packed": days["values"]}
         days |= dict.fromkeys(("hours", "spans", "marks", "increases"), settings.hourly_retention_days)
-        self._compactions = {name: Compaction(name, self._disk, has_retention=bool(days[name])) for name in days}
+        self._compactions = {name: Compaction(name, has_retention=bool(days[name])) for name in days}
         # Packing empties the table of values each hour. Only after a conversion or a backlog is that worth shrinking.
-        self._emptied = Compaction("values", self._disk, has_retention=True)
+        self._emptied = Compaction("values", has_retention=True)
         self._logged_reasons: dict[str, str] = {}
         self._copied_gaps: str | None = None
 
@@ -165,7 +162,7 @@ class Upkeep:
         for name in retention_days_of(self._settings):
             await self._attempt(partial(self._partitioner.maintain, relation=name), f"partition_{name}")
         await self._retention.apply(self._attempt)
-        await self._attempt(partial(self._packing.apply, disk=self._disk), "pack")
+        await self._attempt(self._packing.apply, "pack")
         for name, compaction in self._compactions_now().items():
             if summarizes or name in self._expiring:
                 await self._attempt(compaction.compact, f"compact_{name}")

@@ -36,6 +36,7 @@ from tidegate_sinks.postgres.erasing.survey import (
 )
 from tidegate_sinks.postgres.remapping.remap_scans import chunks
 from tidegate_sinks.postgres.retention.rows import unless_referred
+from tidegate_sinks.postgres.room import room_for
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.counters import Extent
 from tidegate_sinks.postgres.tables.marker import CHOOSE_ANOTHER
@@ -266,7 +267,7 @@ class _Eraser:
     @asynccontextmanager
     async def turn(self) -> AsyncIterator[None]:
         """A transaction that no sink overlaps. It has no timeout, because one hour can have any number of values."""
-        async with transaction(self._connection, is_long=True):
+        async with room_for(self._connection, None), transaction(self._connection, is_long=True):
             await self._connection.run(TAKE_ALL_TURNS)
             await self._connection.notice_layout()
             await self._check(self._connection)

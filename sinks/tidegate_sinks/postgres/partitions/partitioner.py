@@ -25,6 +25,7 @@ from tidegate_sinks.postgres.partitions.layout import (
     width_days,
 )
 from tidegate_sinks.postgres.partitions.lockers import outwait_lockers
+from tidegate_sinks.postgres.room import room_for
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.conversion_functions import FENCE
 from tidegate_sinks.postgres.tables.partition_functions import MOVED_BYTES_MAX
@@ -117,21 +118,23 @@ class Partitioner:
 
     async def maintain(self, connection: Connection, relation: str) -> None:
         """Convert and analyse the table. If it gets rows, cut the partitions of the coming days."""
-        table = await self._convert(connection, relation, await self._read(connection, relation))
+        async with room_for(connection, None):
+            table = await self._convert(connection, relation, await self._read(connection, relation))
         if table.kind == "partitioned":
-            async with turn(connection):
+            async with turn(connection, takes_bytes=None):
                 await connection.run(_SHARE_RIGHTS, table.oid)
             today = int(table.now_day)
             is_active = any(one.first_day <= today < one.end_day and one.size_bytes for one in table.partitions)
             try:
-                await self._cut(connection, relation, days_ahead(today) if is_active else ())
+                async with room_for(connection, None):
+                    await self._cut(connection, relation, days_ahead(today) if is_active else ())
             except psycopg.errors.LockNotAvailable as error:
                 self._log_delay(error)
             async with transaction(connection, is_long=True):
                 await connection.run(_ANALYZE, table.oid)
         elif table.kind == "hypertable" and relation == "events" and (days := self._retention_days[relation]):
             # The chunks of values stay a week wide, because one event's values may span five years.
-            async with turn(connection):
+            async with turn(connection, takes_bytes=None):
                 for (command,) in await connection.fetch(_NARROW_CHUNKS, table.oid, width_days(days)):
                     await connection.execute(command)
 

@@ -30,6 +30,7 @@ from tidegate_sinks.postgres.remapping.content_type import (
 )
 from tidegate_sinks.postgres.remapping.remap_index import Content, EventEntry, RemapIndex, ValueKey
 from tidegate_sinks.postgres.remapping.remap_scans import Scans, Selection, chunks, decode_value, value_arrays
+from tidegate_sinks.postgres.room import room_for
 from tidegate_sinks.postgres.rows import POSTGRES_EPOCH_US, as_arrays, unnest_of
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.upgrade import require_current
@@ -246,7 +247,7 @@ class _Round:
     @asynccontextmanager
     async def _turn(self) -> AsyncIterator[None]:
         """A transaction that no sink's writing or upkeep overlaps."""
-        async with transaction(self._connection, rolls_back=self._lease is None):
+        async with room_for(self._connection), transaction(self._connection, rolls_back=self._lease is None):
             await self._connection.run(TAKE_ALL_TURNS)
             await self._connection.notice_layout()
             await self._ledger.refresh(self._connection)

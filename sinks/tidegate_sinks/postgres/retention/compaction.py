@@ -14,12 +14,12 @@ from typing import Final
 import psycopg
 import structlog
 
-from tidegate_sinks.disk_watch import DiskWatch
 from tidegate_sinks.postgres.database import Connection, transaction
 from tidegate_sinks.postgres.partitions.catalog import read_table
 from tidegate_sinks.postgres.partitions.lockers import has_long_transaction
 from tidegate_sinks.postgres.retention import compaction_plan
 from tidegate_sinks.postgres.retention.compaction_plan import PAGE_BYTES, Files
+from tidegate_sinks.postgres.room import room_for, step_rows
 from tidegate_sinks.postgres.tables.definitions import TRIGGER_NAME
 from tidegate_sinks.postgres.tables.partition_functions import is_replicated, restore_trigger, stored_columns
 from tidegate_sinks.postgres.tables.summary_definitions import NOTING_TRIGGER
@@ -63,10 +63,9 @@ _log = structlog.get_logger()
 class Compaction:
     """Works for one connection, outside any transaction. It keeps nothing that a crash may not lose."""
 
-    def __init__(self, relation: str, disk: DiskWatch, *, has_retention: bool) -> None:
+    def __init__(self, relation: str, *, has_retention: bool) -> None:
         self.rest_s = 0.0
         """How much longer than usual a table is left alone after it was shrunk."""
-        self._disk = disk
         self._relation = relation
         self._has_retention = has_retention
         self._examined: dict[int, tuple[Files, bool]] = {}
@@ -79,13 +78,19 @@ class Compaction:
         oids = {partition.oid for partition in table.partitions}
         self._examined = {oid: seen for oid, seen in self._examined.items() if oid in oids}
         self._retry_s = {oid: due_s for oid, due_s in self._retry_s.items() if due_s > time.monotonic()}
+        lack_of_room = None
         for oid, is_past in compaction_plan.candidates(table, has_retention=self._has_retention):
             if oid not in self._retry_s:
-                await self._compact(connection, oid, table.oid, is_past=is_past)
+                try:
+                    await self._compact(connection, oid, table.oid, is_past=is_past)
+                except psycopg.errors.DiskFull as error:  # another partition may make the room
+                    lack_of_room = error
+        if lack_of_room:
+            raise lack_of_room
 
     async def _compact(self, connection: Connection, oid: int, parent: int, *, is_past: bool) -> None:
         async with transaction(connection):
-            files = await self._describe(connection, oid, parent)
+            files = await _describe(connection, oid, parent)
             if not files or not compaction_plan.is_worth_sampling(files) or self._examined.get(oid) == (files, is_past):
                 return
             used_share, entries_bytes = await _sample(connection, files)
@@ -102,27 +107,24 @@ class Compaction:
         try:
             if work.shrinks:
                 await self._shrink(connection, oid, parent, files)
-            if work.reindexes_key and await self._disk.can_borrow(2.5 * entries_bytes):  # for the index and the sort
-                await self._reindex(connection, oid, files, is_past=is_past, all_indexes=work.reindexes_all)
-        except psycopg.errors.LockNotAvailable:
+            if work.reindexes_key:
+                await self._reindex(connection, oid, files, entries_bytes, is_past=is_past, is_all=work.reindexes_all)
+        except psycopg.errors.LockNotAvailable, psycopg.errors.DiskFull:
             del self._retry_s[oid]
             raise
-
-    async def _describe(self, connection: Connection, oid: int, parent: int) -> Files | None:
-        rows = await connection.fetch(_DESCRIBE, oid, parent)
-        return Files(*rows[0]) if rows else None
 
     async def _shrink(self, connection: Connection, oid: int, parent: int, before: Files) -> None:
         """Move rows until one finds no earlier page. Each VACUUM frees pages, and truncates the file."""
         pages = math.inf
         while True:
-            await connection.execute(f"VACUUM (INDEX_CLEANUP true) {before.name}")
+            async with room_for(connection, None):
+                await connection.execute(f"VACUUM (INDEX_CLEANUP true) {before.name}")
             async with transaction(connection):
-                files = await self._describe(connection, oid, parent)
+                files = await _describe(connection, oid, parent)
                 if not files or files.pages >= pages or (await _sample(connection, files))[0] > 0.9:
                     break
             pages = files.pages
-            for moved in compaction_plan.moved_pages(files):
+            for moved in compaction_plan.moved_pages(files, await step_rows(connection)):
                 if not await self._move(connection, oid, parent, moved):
                     break
         if files and files.size_bytes < before.size_bytes:
@@ -131,10 +133,10 @@ class Compaction:
 
     async def _move(self, connection: Connection, oid: int, parent: int, pages: range) -> bool:
         """Move the rows of some pages, with the triggers off. Return whether all went to earlier pages."""
-        async with turn(connection):
-            if files := await self._describe(connection, oid, parent):
+        async with turn(connection, takes_bytes=None):
+            if files := await _describe(connection, oid, parent):
                 await connection.execute(f"LOCK ONLY {files.name} IN SHARE ROW EXCLUSIVE MODE")
-                files = await self._describe(connection, oid, parent)  # now no column or foreign key can be added
+                files = await _describe(connection, oid, parent)  # now no column or foreign key can be added
             if not files or not compaction_plan.may_move_rows(files):
                 return False
             silenced = [TRIGGER_NAME, NOTING_TRIGGER]
@@ -159,21 +161,34 @@ class Compaction:
         return not cursor.rowcount
 
     async def _reindex(
-        self, connection: Connection, oid: int, files: Files, *, is_past: bool, all_indexes: bool
+        self, connection: Connection, oid: int, files: Files, entries_bytes: float, *, is_past: bool, is_all: bool
     ) -> None:
         """REINDEX waits for every older transaction, and can't run in one that would limit its time."""
-        async with turn(connection):
+        async with turn(connection, takes_bytes=None):
             indexes = await connection.fetch(_READ_INDEXES, oid)
             if is_past:
                 await connection.execute(f"ALTER INDEX {files.key} SET (fillfactor = 100)")
-        commands = [f"DROP INDEX CONCURRENTLY {name}" for name, is_valid in indexes if not is_valid]  # from a crash
-        names = [name for name, is_valid in indexes if is_valid and all_indexes and name != files.key]
-        for command in (*commands, *(f"REINDEX INDEX CONCURRENTLY {name}" for name in (files.key, *names))):
+        # An index that is not valid is from a crash. A new one needs room for itself, for its sort and for its WAL.
+        commands: dict[str, float | None] = {f"DROP INDEX CONCURRENTLY {name}": None for name, ok in indexes if not ok}
+        names = [files.key, *(name for name, is_valid in indexes if is_valid and is_all)]
+        commands |= {f"REINDEX INDEX CONCURRENTLY {name}": 3.5 * entries_bytes for name in names}
+        for command, takes_bytes in commands.items():
             try:
-                async with asyncio.timeout(20 + files.size_bytes / 1e6):
+                async with room_for(connection, takes_bytes), asyncio.timeout(20 + files.size_bytes / 1e6):
                     await connection.execute(command)
             except TimeoutError:
                 raise psycopg.OperationalError(f"a long transaction holds up {command}") from None
+
+
+async def can_shrink(connection: Connection, oid: int) -> bool:
+    """Whether the space of a plain table's deleted rows goes back to the disk."""
+    files = await _describe(connection, oid, oid)
+    return files is not None and compaction_plan.may_move_rows(files)
+
+
+async def _describe(connection: Connection, oid: int, parent: int) -> Files | None:
+    rows = await connection.fetch(_DESCRIBE, oid, parent)
+    return Files(*rows[0]) if rows else None
 
 
 async def _sample(connection: Connection, files: Files) -> tuple[float, float]:

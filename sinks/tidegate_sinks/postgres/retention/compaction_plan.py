@@ -14,6 +14,7 @@ PAGE_BYTES: Final = 8192
 _BYTES_MIN: Final = 32 * PAGE_BYTES
 """A smaller file is not worth the work."""
 _MOVED_BYTES_MAX: Final = 2 * 1024**2
+_PAGE_ROWS: Final = 50
 _USED_SHARE_MIN: Final = 0.7
 """Rows of any size fill their pages better than this, unless many were deleted."""
 _PAST_INDEX_RATIO_MAX: Final = 1.25
@@ -76,8 +77,11 @@ def plan_work(files: Files, used_share: float, entries_bytes: float, *, has_rete
     return Work(shrinks, is_bloated or ((is_past or shrinks) and ratio >= _PAST_INDEX_RATIO_MAX), is_bloated)
 
 
-def moved_pages(files: Files) -> Iterator[range]:
-    """Yield the pages for each transaction, from the end. A pass stops halfway, so that some room comes back early."""
-    step = 1 + min(files.pages // 100, files.pages * _MOVED_BYTES_MAX // files.size_bytes)
+def moved_pages(files: Files, rows_max: int) -> Iterator[range]:
+    """Yield the pages for each transaction, from the end. A pass stops halfway, so that some room comes back early.
+
+    Each row may change another page of the index, so a transaction moves at most about `rows_max` small ones.
+    """
+    step = 1 + min(files.pages // 100, rows_max // _PAGE_ROWS, files.pages * _MOVED_BYTES_MAX // files.size_bytes)
     for end in range(files.pages, max(files.pages // 2, step), -step):
         yield range(end - step, end)

@@ -100,7 +100,7 @@ class Expiry:
         if (drop := plan_drop(table, partition)) is None:
             return
         await outwait_lockers(connection, table, drop.replaced)
-        async with turn(connection, is_long=True):
+        async with turn(connection, is_long=True, takes_bytes=None):
             keeps_more = await self._keeps_more(connection, partition, cutoff, drop.kept_bytes_max)
             self._is_locked = keeps_more and math.isfinite(partition.first_day)  # its late rows may expire soon
             if keeps_more:

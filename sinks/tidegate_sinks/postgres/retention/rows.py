@@ -1,10 +1,13 @@
 """Deletes expired rows, a few thousand in each transaction."""
 
 import math
+from collections import deque
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from tidegate_sinks.postgres.database import Connection, transaction
 from tidegate_sinks.postgres.retention.expiry_plan import SummaryPlan
+from tidegate_sinks.postgres.room import ROW_BYTES, step_rows
 from tidegate_sinks.postgres.tables.locks import SERIES_LOCK
 from tidegate_sinks.postgres.tables.marker import CHOOSE_ANOTHER, is_table_lost
 from tidegate_sinks.postgres.tables.packs import unpack
@@ -17,21 +20,27 @@ _IS_REPAIRING: Final = "SELECT 1 FROM {repairs} WHERE alive_until > now()"
 
 # A row is deleted when both its own time and its receive time have passed, so a wrong clock deletes nothing early.
 # The second range of times is the far future, which would never pass.
-# From the time $2 on, rows wait for their partition.
+# From the time $2 on, rows wait for their partition. A statement deletes about $4 rows, of the series in $3 if it
+# goes by series. A large payload has pages of its own, so it counts as several rows.
 CUTOFF: Final = "to_timestamp($1::float8)"
 FAR_FUTURE: Final = "TIME > now() + interval '1 day'"
 _RANGES: Final = (f"TIME < least({CUTOFF}, to_timestamp($2::float8))", FAR_FUTURE)
 EVENT_IS_DUE: Final = f"RANGE AND coalesce(receive_time, event_time) < {CUTOFF}"
 _DELETE_EVENTS: Final = f"""
     DELETE FROM {{events}} WHERE {EVENT_IS_DUE} AND event_time <= (SELECT max(event_time) FROM (
-        SELECT event_time FROM {{events}} WHERE {EVENT_IS_DUE} ORDER BY 1 LIMIT 10000
-    ) AS oldest)
+        SELECT event_time, sum(pg_column_size(payload)) OVER (
+            ORDER BY event_time ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING
+        ) AS earlier_bytes FROM {{events}} WHERE {EVENT_IS_DUE} ORDER BY 1 LIMIT least($4::bigint, 10000)
+    ) AS oldest WHERE coalesce(earlier_bytes, 0) < $4::bigint * {ROW_BYTES // 8})
 """
-_DELETE_TIMES: Final = _DELETE_EVENTS.replace("{events}", "{times}")
+_DELETE_TIMES: Final = _DELETE_EVENTS.replace("{events}", "{times}").replace("payload", "metrics")
 _DELETE_BY_SERIES: Final = """
     DELETE FROM TABLE WHERE series = ANY($3::bigint[]) AND DUE AND TIME <= (
         SELECT coalesce(min(up_to), 'infinity') FROM unnest($3::bigint[]) AS wanted,
-        LATERAL (SELECT TIME AS up_to FROM TABLE WHERE series = wanted AND DUE ORDER BY 1 OFFSET 500 LIMIT 1) AS oldest
+        LATERAL (
+            SELECT TIME AS up_to FROM TABLE WHERE series = wanted AND DUE
+            ORDER BY 1 OFFSET least($4::bigint / cardinality($3::bigint[]), 500) LIMIT 1
+        ) AS oldest
     )
 """
 _DELETE_VALUES: Final = _DELETE_BY_SERIES.replace("TABLE", "{values}").replace(
@@ -104,40 +113,54 @@ async def delete_rows(connection: Connection, relation: str, cutoff_s: float, en
         await _delete(connection, "events", _DELETE_EVENTS, cutoff_s, end_s)
         await _delete(connection, "times", _DELETE_TIMES, cutoff_s, end_s)
         return
-    async for page in series_pages(connection):
-        for first in (_DELETE_PACKS, _UNPACK_MIXED) if connection.schema.is_packed else ():
-            await _delete(connection, "packed", first, cutoff_s, math.inf, page)
-        # A row that waited for its partition would be packed again.
-        kept_from_s = math.inf if connection.schema.is_packed else end_s
-        await _delete(connection, "values", _DELETE_VALUES, cutoff_s, kept_from_s, page)
+    pages = [page async for page in series_pages(connection)]
+    for first in (_DELETE_PACKS, _UNPACK_MIXED) if connection.schema.is_packed else ():
+        await _delete(connection, "packed", first, cutoff_s, math.inf, pages=pages)
+    # A row that waited for its partition would be packed again.
+    kept_from_s = math.inf if connection.schema.is_packed else end_s
+    await _delete(connection, "values", _DELETE_VALUES, cutoff_s, kept_from_s, pages=pages)
 
 
 async def delete_summaries(connection: Connection, plan: SummaryPlan) -> None:
     """Delete the expired summaries, and the series and gaps of which nothing else is left."""
-    async for page in series_pages(connection):
-        await _delete(connection, "hours", _DELETE_HOURS, plan.cutoff_s, math.inf, page)
-        await _delete(connection, "spans", _DELETE_SPANS, plan.cutoff_s, math.inf, page)
-        if plan.deletes_series:
-            async with turn(connection):  # if a sink is writing, the next round does it
-                if await connection.fetch(_TRY_TO_LOCK_SERIES):
-                    await delete_empty_series(connection, page)
+    pages = [page async for page in series_pages(connection)]
+    await _delete(connection, "hours", _DELETE_HOURS, plan.cutoff_s, math.inf, pages=pages)
+    await _delete(connection, "spans", _DELETE_SPANS, plan.cutoff_s, math.inf, pages=pages)
+    for page in pages if plan.deletes_series else ():
+        async with turn(connection, takes_bytes=None):  # if a sink is writing, the next round does it
+            if await connection.fetch(_TRY_TO_LOCK_SERIES):
+                await delete_empty_series(connection, page)
     if plan.gaps_cutoff_s is not None:
-        async with turn(connection):
+        async with turn(connection, takes_bytes=None):
             await connection.run(_DELETE_LOSSES, plan.gaps_cutoff_s)
 
 
-async def _delete(connection: Connection, relation: str, template: str, *parameters: object) -> None:
-    """A row that a foreign key refers to is left out, because it would fail the statement for all others."""
+async def _delete(
+    connection: Connection,
+    relation: str,
+    template: str,
+    cutoff_s: float,
+    end_s: float,
+    *,
+    pages: Sequence[list[int]] = ([0],),
+) -> None:
+    """A row that a foreign key refers to is left out, because it would fail the statement for all others.
+
+    The pages of series take turns. Rows of one time lie together, so each page of the table then goes into the
+    write-ahead log about once, and not once for each of its series.
+    """
     column = "hour" if relation in {"hours", "spans", "packed"} else "event_time"
     async with transaction(connection):
         is_free = await unless_referred(connection, relation)
     for times in _RANGES:
         text = template.replace("TIME", column).replace("RANGE", times.replace("TIME", column) + is_free)
-        count = 1
-        while count:
-            async with turn(connection):
+        unfinished = deque(pages)
+        while unfinished:
+            page, rows = unfinished.popleft(), await step_rows(connection)
+            async with turn(connection, takes_bytes=None):
                 if await is_held(connection, relation):
                     return
-                count = await connection.run(text, *parameters)
-                if count and relation == "events":
-                    await connection.run(CHOOSE_ANOTHER)
+                if await connection.run(text, cutoff_s, end_s, page, rows):
+                    unfinished.append(page)
+                    if relation == "events":
+                        await connection.run(CHOOSE_ANOTHER)

@@ -12,17 +12,17 @@ import structlog
 from psycopg import errors
 
 from tidegate.sink_report import SinkNotice
-from tidegate_sinks.disk_watch import DiskWatch
 from tidegate_sinks.postgres.database import Connection, reason_of, transaction
 from tidegate_sinks.postgres.partitions.catalog import read_table
 from tidegate_sinks.postgres.partitions.lockers import outwait_lockers
+from tidegate_sinks.postgres.room import room_for, step_rows
 from tidegate_sinks.postgres.tables.creation import switch_layout
 from tidegate_sinks.postgres.tables.holding import HOUR_VALUES_MAX, point_of
 from tidegate_sinks.postgres.tables.hourly import BEGIN_CLOSING, LAST_DUE
 from tidegate_sinks.postgres.tables.packs import pack, unpack
 from tidegate_sinks.postgres.turns import series_pages, turn
 from tidegate_sinks.postgres.values.changes import GIVEN_HOURS, UNPACK, Hours, hour_arrays
-from tidegate_sinks.postgres.values.spans import PAGE_VALUES, is_closed
+from tidegate_sinks.postgres.values.spans import is_closed
 
 LAYOUT: Final = "layout"
 """The kind of notice for a setting that can't be applied."""
@@ -86,7 +86,7 @@ class Packing:
         """Return why the tables don't have the layout that the setting asks for."""
         return [SinkNotice(LAYOUT, "", "", self._obstacle)] if self._obstacle else []
 
-    async def apply(self, connection: Connection, disk: DiskWatch) -> None:
+    async def apply(self, connection: Connection) -> None:
         """Run one round."""
         self.is_unfinished, self.lacks_room, obstacle = False, False, ""
         if self._wanted and not connection.schema.is_packed:
@@ -94,22 +94,16 @@ class Packing:
         if connection.schema.is_packed:
             run_pass, end_s = _unpack if self._wanted is False else _pack, time.monotonic() + ROUND_S
             try:
-                while not self.is_unfinished and await run_pass(connection, disk):
+                while not self.is_unfinished and await run_pass(connection):
                     self.is_unfinished = time.monotonic() > end_s
-            except errors.DiskFull:
-                self.lacks_room, obstacle = True, _lack_of_room(disk, unpacks=self._wanted is False)
+            except errors.DiskFull as error:
+                verb = "unpacks" if self._wanted is False else "packs"
+                self.lacks_room, obstacle = True, f"The sink {verb} no more values: {error}. Free some space."
             if self._wanted is False and not (self.is_unfinished or self.lacks_room):
                 obstacle = await _switch(connection, is_packed=False)
         if obstacle and obstacle != self._obstacle:
             _log.warning("sink_layout_not_changed", reason=obstacle)
         self._obstacle = obstacle
-
-
-def _lack_of_room(disk: DiskWatch, *, unpacks: bool) -> str:
-    start = f"The sink {'unpacks' if unpacks else 'packs'} no more values, because the database's disk is nearly full."
-    if unpacks and disk.spared_bytes:
-        return f"{start} It needs room for the rows, and leaves another {disk.spared_bytes / 2**20:,.0f} MiB free."
-    return f"{start} Free some space."
 
 
 async def _switch(connection: Connection, *, is_packed: bool) -> str:
@@ -120,7 +114,7 @@ async def _switch(connection: Connection, *, is_packed: bool) -> str:
         await outwait_lockers(connection, table)
         async with turn(connection):
             error = await switch_layout(connection, is_packed=is_packed)
-    except errors.LockNotAvailable as delay:
+    except (errors.LockNotAvailable, errors.DiskFull) as delay:
         error = delay
     if error is None:
         _log.info("sink_layout_changed", compact_history=is_packed)
@@ -137,16 +131,15 @@ async def _switch(connection: Connection, *, is_packed: bool) -> str:
     return f"{start}: {reason}. Change that, or remove the setting."
 
 
-async def _pack(connection: Connection, disk: DiskWatch) -> bool:
+async def _pack(connection: Connection) -> bool:
     """Run one pass, and return whether it has packed anything. Raises `DiskFull` before the disk is."""
     count = 0
     async for page in series_pages(connection):
         async with transaction(connection):
             found = await connection.fetch(_FIND_CLOSED, page)
-        for hours, values in _portions(found):
-            if not await disk.can_borrow(_UNPACKED_BYTES * values):  # the rows' space comes back only by compaction
-                raise errors.DiskFull
-            async with turn(connection):
+        for hours, values in _portions(found, await step_rows(connection)):
+            # The rows' space comes back only by compaction.
+            async with turn(connection, takes_bytes=_UNPACKED_BYTES * values):
                 await connection.run(_BEGIN_PACKING)
                 arrays = hour_arrays(hours)
                 await connection.run(UNPACK, *arrays)  # a user may have added a row beside a pack
@@ -154,16 +147,14 @@ async def _pack(connection: Connection, disk: DiskWatch) -> bool:
     return count > 0
 
 
-async def _unpack(connection: Connection, disk: DiskWatch) -> bool:
+async def _unpack(connection: Connection) -> bool:
     """Run one pass, and return whether it has unpacked anything. Raises `DiskFull` before the disk is."""
     count = 0
     async for page in series_pages(connection):
         async with transaction(connection):
             found = await connection.fetch(_FIND_PACKS, page)
-        for hours, values in _portions(found):
-            if not await disk.has_room_for(_UNPACKED_BYTES * values):
-                raise errors.DiskFull
-            async with turn(connection):
+        for hours, values in _portions(found, await step_rows(connection)):
+            async with room_for(connection, _UNPACKED_BYTES * values, margins=2), turn(connection):
                 count += await connection.run(UNPACK, *hour_arrays(hours))
     if not count:
         async with turn(connection):
@@ -171,11 +162,11 @@ async def _unpack(connection: Connection, disk: DiskWatch) -> bool:
     return count > 0
 
 
-def _portions(counted: Sequence[tuple[int, ...]]) -> Iterator[tuple[Hours, int]]:
+def _portions(counted: Sequence[tuple[int, ...]], values_max: int) -> Iterator[tuple[Hours, int]]:
     """Divide rows of a series, an hour and a count into the hours of each transaction, with their number of values."""
     hours, total = list[tuple[int, int]](), 0
     for number, (series, hour, count) in enumerate(counted, 1):
         hours.append((series, hour))
-        if (total := total + count) >= PAGE_VALUES or number == len(counted):
+        if (total := total + count) >= values_max or number == len(counted):
             yield hours, total
             hours, total = [], 0
