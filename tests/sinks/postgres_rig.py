@@ -85,7 +85,7 @@ def take_too_long_above(dsn, count, hang_s=None):
     A real statement timeout that is short enough for a test would also cancel other statements on a busy machine.
     """
     counted = "set_config('test.n', (coalesce(nullif(current_setting('test.n', true), ''), '0')::int + 1)::text, true)"
-    each_value = "BEFORE INSERT ON readings_values FOR EACH ROW"
+    each_value = "BEFORE INSERT ON readings_samples FOR EACH ROW"
     action = f"PERFORM pg_sleep({hang_s})" if hang_s else "RAISE query_canceled"
     add_trigger(dsn, f"{counted}::int = {count}", each_value, action)
 

@@ -84,7 +84,7 @@ def test_the_postgres_pages(server, postgres):
         assert " ".join(shown.split()) in " ".join(output.split())
     shell(server, dashboards)
     assert (server.home / "dashboards/readings.json").exists()
-    query(dsn, "TRUNCATE readings_values")
+    query(dsn, "TRUNCATE readings_samples")
     shell(server, reload)
     assert row_count(dsn, "readings_fields") == 1
     shell(server, retention)

@@ -194,7 +194,7 @@ async def test_a_readers_copy_that_may_lack_a_topics_mapping_changes_no_value(ds
     await remap_narrowly(Selection(topics=["recent"]))
     assert query(dsn, "SELECT value FROM readings_fields ORDER BY 1") == [(3,), (20,)]
 
-    query(dsn, "TRUNCATE readings_values; UPDATE readings_state SET scan_time = '-infinity', scan_id = ''")
+    query(dsn, "TRUNCATE readings_samples; UPDATE readings_state SET scan_time = '-infinity', scan_id = ''")
     await keep_up(dsn, narrow)
     assert query(dsn, "SELECT value FROM readings_fields") == [(3,)]
     assert query(dsn, "SELECT scan_time FROM readings_state") == [(None,)]

@@ -156,7 +156,7 @@ async def test_a_retention_that_deletes_everything_is_no_lost_table_and_frees_th
         assert [row_count(dsn, f"readings{name}") for name in ("", "_values", "_hours", "_series")] == [0] * 4
 
 
-@pytest.mark.parametrize("emptied", ["readings", "readings_values", "readings_hours", "readings_series"])
+@pytest.mark.parametrize("emptied", ["readings", "readings_samples", "readings_hours", "readings_series"])
 async def test_a_reload_fills_any_emptied_table_and_counts_nothing_twice(dsn, emptied):
     events = [event(offset, b"%d" % offset) for offset in range(3)]
     async with opened(dsn) as target:

@@ -8,6 +8,7 @@ from tidegate_sinks.postgres.tables.hourly import LOCK_HOURS, store_summaries
 from tidegate_sinks.postgres.tables.locks import UPKEEP_LOCK
 from tidegate_sinks.postgres.tables.marker import CHOOSE_ANOTHER, is_table_lost
 from tidegate_sinks.postgres.tables.packs import if_packed
+from tidegate_sinks.postgres.tables.shapes import samples_of
 from tidegate_sinks.postgres.turns import series_pages
 from tidegate_sinks.postgres.upkeep import RESTART_SCAN
 from tidegate_sinks.postgres.writing.offsets import READ_OFFSETS
@@ -31,7 +32,7 @@ _REMEMBER_OFFSETS: Final = """
     ), '{{}}')
 """
 _REBUILD_HOURS: Final = store_summaries(
-    "SELECT DISTINCT series, date_trunc('hour', event_time, 'UTC') AS hour FROM {values} WHERE series = $1::bigint"
+    f"SELECT DISTINCT * FROM {samples_of('$1::bigint', columns='series, hour')} AS v"
     + if_packed(" UNION SELECT series, hour FROM {packed} WHERE series = $1")
 )
 

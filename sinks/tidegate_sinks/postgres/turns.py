@@ -15,7 +15,7 @@ TAKE_ALL_TURNS: Final = f"""
 """
 """Begins a transaction that no sink's writing or upkeep overlaps."""
 
-_NEXT_SERIES: Final = "SELECT id FROM {series} WHERE id > $1::bigint ORDER BY 1 LIMIT $2::integer"
+_READ_SENDERS: Final = "SELECT array_agg(id) FROM {series} GROUP BY edge, stream, device, topic, source"
 
 
 @asynccontextmanager
@@ -31,10 +31,12 @@ async def turn(connection: Connection, *, is_long: bool = False, takes_bytes: fl
 
 
 async def series_pages(connection: Connection) -> AsyncIterator[list[int]]:
-    """Yield the ids of all series, a few at a time, outside any transaction."""
-    page = [-1]
-    while page:
-        async with transaction(connection):
-            page = [row[0] for row in await connection.fetch(_NEXT_SERIES, page[-1], PAGE_SERIES)]
-        if page:
+    """Yield the ids of all series, a few at a time, outside any transaction. Those that share rows come together."""
+    async with transaction(connection):
+        senders = await connection.fetch(_READ_SENDERS)
+    page: list[int] = []
+    for number, (members,) in enumerate(senders, 1):
+        page += members
+        if len(page) >= PAGE_SERIES or number == len(senders):
             yield page
+            page = []

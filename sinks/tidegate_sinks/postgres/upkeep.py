@@ -36,6 +36,7 @@ from tidegate_sinks.postgres.turns import turn
 from tidegate_sinks.postgres.values.deferral import HEADERS_ROW, defer, headers_in
 from tidegate_sinks.postgres.values.earlier_values import DELETE_OLD_MAPPINGS
 from tidegate_sinks.postgres.values.increases import count_queued
+from tidegate_sinks.postgres.values.merging import merge_values
 from tidegate_sinks.postgres.values.mixes import HAS_MIXES, settle_mixes
 from tidegate_sinks.postgres.values.packing import Packing
 from tidegate_sinks.postgres.values.problems import expire_problems
@@ -110,7 +111,7 @@ class Upkeep:
         self._read_mappings = mappings or (lambda: read_mappings(",".join(settings.core), settings.login()))
         self._mappings = TopicMappings()
         self._mappings_due_s = 0.0
-        self._has_left_out = False
+        self._has_left_out = self._is_merging = False
         self._pending_after = _START
         """The pending events up to here still lacked their mappings when they were last tried."""
         self._settings = settings
@@ -124,9 +125,8 @@ class Upkeep:
         self._expiring = {name for name, limit in days.items() if limit}
         days |= {"times": days["events"], "packed": days["values"]}
         days |= dict.fromkeys(("hours", "spans", "marks", "increases"), settings.hourly_retention_days)
+        days["values"] = math.inf  # a conversion frees its pages too
         self._compactions = {name: Compaction(name, has_retention=bool(days[name])) for name in days}
-        # Packing empties the table of values each hour. Only after a conversion or a backlog is that worth shrinking.
-        self._emptied = Compaction("values", has_retention=True)
         self._logged_reasons: dict[str, str] = {}
         self._copied_gaps: str | None = None
 
@@ -171,10 +171,10 @@ class Upkeep:
     def _compactions_now(self) -> dict[str, Compaction]:
         """Return those of the tables that exist."""
         is_packed = self._database.schema.is_packed
-        exists = {"packed": is_packed, "values": not self._packing.is_unfinished}
-        self._emptied.rest_s = 0 if self._packing.lacks_room else _SHRINK_INTERVAL_S
-        compactions = self._compactions | ({"values": self._emptied} if is_packed else {})
-        return {name: one for name, one in compactions.items() if exists.get(name, True)}
+        exists = {"packed": is_packed, "values": not (self._packing.is_unfinished or self._is_merging)}
+        # Packing empties the table of values each hour. Only after a conversion or a backlog is that worth shrinking.
+        self._compactions["values"].rest_s = _SHRINK_INTERVAL_S if is_packed and not self._packing.lacks_room else 0
+        return {name: one for name, one in self._compactions.items() if exists.get(name, True)}
 
     async def aclose(self) -> None:
         """Release the connection."""
@@ -261,6 +261,10 @@ class Upkeep:
 
     async def _count(self, duration_s: float) -> None:
         await self._attempt(partial(count_queued, duration_s=duration_s), "count")
+        await self._attempt(partial(self._merge, duration_s=duration_s), "convert")
+
+    async def _merge(self, connection: Connection, duration_s: float) -> None:
+        self._is_merging = await merge_values(connection, duration_s)
 
     async def _refresh_mappings(self) -> None:
         """Call this outside any transaction. If the core does not answer, no event is read without its mapping."""

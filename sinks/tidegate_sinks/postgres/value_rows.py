@@ -1,4 +1,9 @@
-"""Encodes the values of events as rows of the binary COPY format. It does no I/O."""
+"""Sorts the values of events into series and messages. It does no I/O.
+
+A fleet has each sensor once in a batch, so looking up every series for every batch would cost more than storing the
+values. A writer therefore keeps its series from one transaction to the next. A series is **settled** if the tables have
+all that its last value could tell them. An encoder lists only the others, and the writer attends to those alone.
+"""
 
 import hashlib
 import math
@@ -7,16 +12,17 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from itertools import repeat
 from operator import itemgetter
 from typing import Final, NamedTuple
 
 from tidegate import Event
 from tidegate_sinks.postgres.erasing.erasure import Erasures
+from tidegate_sinks.postgres.messages import Form, Message
 from tidegate_sinks.postgres.parsed_events import ParsedEvents
-from tidegate_sinks.postgres.rows import NULL, POSTGRES_EPOCH_US, encoded, text_field, time_field
+from tidegate_sinks.postgres.rows import NULL, encoded, text_field, time_field
 from tidegate_sinks.postgres.stored_event import StoredEvent
 from tidegate_sinks.values import SEQUENCE_MAX, TIME_MS_MAX, TIME_MS_MIN
+from tidegate_values.counters import counter_of
 from tidegate_values.mapping_fields import ALWAYS_MS, Meaning
 from tidegate_values.mappings import TopicMappings, mapping_for
 from tidegate_values.payloads import PayloadValues, Problem, Value
@@ -39,17 +45,6 @@ from tidegate_values.sensors.pasts import key_of
 from tidegate_values.sensors.sender import Sender, Sensor, runs_of
 from tidegate_wire.fleet_size import SITES_MAX
 
-VALUE_COLUMNS: Final = {
-    "series": "bigint",
-    "event_time": "timestamptz",
-    "id": "bigint",
-    "value": "float8",
-    "receive_time": "timestamptz",
-    "bad_quality": "text",
-    "text": "text",
-}
-SENT_COLUMNS: Final = VALUE_COLUMNS | {"sent_by": "text", "sent_as": "text"}
-"""With the client id and the source under which a value was published, where its series has others."""
 TEXT_CHARS_MAX: Final = 1_000
 NAMES_CHARS_MAX: Final = 2_600
 """No series has a longer name."""
@@ -63,14 +58,11 @@ _SENDERS_MAX: Final = SITES_MAX
 _SENDER_CHARS_MAX: Final = 500
 _SENDERS_KEPT_S: Final = 3_600.0
 _NO_MEANINGS: Final[Mapping[Meaning | None, int]] = {}
-_NO_QUALITY_OR_TEXT: Final = NULL + NULL
 _ID_MASK: Final = 2**63 - 1
 GOLDEN_RATIO: Final = 0x9E37_79B9_7F4A_7C15
 """An odd multiplier that spreads neighbouring numbers over 64 bits."""
 
-_start_with_number = struct.Struct("!hiqiqiqid").pack
-_start_without_number = struct.Struct("!hiqiqiq").pack
-_start_of_row = struct.Struct("!hiq").pack
+_number_field = struct.Struct("!id").pack
 
 Origin = tuple[str, str, str, str]
 """Edge, stream, device and topic."""
@@ -164,7 +156,7 @@ class Senders:
 
 
 class Series:
-    """The values that were encoded for one field of one sender, in one unit."""
+    """One field of one sender, in one unit."""
 
     __slots__ = (
         "earliest_ms",
@@ -172,16 +164,19 @@ class Series:
         "hour",
         "id",
         "is_question",
+        "is_settled",
         "key",
         "known",
+        "meaning",
         "meanings",
         "name",
         "numbers_since_ms",
         "origin",
         "other_units",
         "points",
+        "reading",
         "repeats",
-        "rows",
+        "sender_fields",
         "sends_only_changes",
         "sent",
         "source",
@@ -201,25 +196,40 @@ class Series:
         self.known: Known | None = None
         """Its row. This is only a hint until `SeriesCatalog` has admitted the series."""
         self.id = 0
-        """The id in the rows. `SeriesCatalog` finds the right one."""
-        self.rows: list[bytes] = []
+        """That of its row, once it is admitted."""
+        self.sender_fields = NULL, NULL
+        """The columns `sent_by` and `sent_as`."""
         self.hour = -1
         """That of its last value, counted from 1970."""
+        self.meaning: Meaning | None = None
+        """That of its last value."""
+        self.numbers_since_ms = self.switch_since_ms = NEVER_MS
+        """The first receive times among its values at which its field had sent a number, and was a switch."""
+        self.is_question = False
+        """Whether it only looks for a row. It then gets none of its own in the table of series."""
+        self.reading: object = None
+        self.repeats = 0
+        """How many earlier values that reading of an event has with this name. The first series of a name counts."""
+        self.other_units: dict[str | None, Series] | None = None
+        self.end_statement(is_settled=False)
+
+    def end_statement(self, *, is_settled: bool) -> None:
+        """Forget what the series gathers while an encoder lists it."""
+        self.is_settled = is_settled
+        self.event: Event | None = None
+        """Its last one."""
         self.points: list[tuple[int, int, int]] = []
-        """If it has a unit or may be new: the time in ms, the id and the receive time in ms of each number."""
+        """The time in ms, the id and the receive time in ms of each number."""
         self.meanings: Mapping[Meaning | None, int] = _NO_MEANINGS
         """Those of its values that a mapping has read, each with the latest of their times in ms."""
         self.earliest_ms = TIME_MS_MAX
         """The earliest time of such a value."""
         self.sends_only_changes = False
-        self.numbers_since_ms = self.switch_since_ms = NEVER_MS
-        """The first receive times among its values at which its field had sent a number, and was a switch."""
-        self.is_question = False
-        """Whether it only looks for a row. It then gets none of its own in the table of series."""
-        self.event: Event | None = None
-        self.repeats = 0
-        """How many earlier values `event` has with this name. Only the first series of a name counts them."""
-        self.other_units: dict[str | None, Series] | None = None
+
+    @property
+    def is_counter(self) -> bool:
+        """Whether a mapping has read one of the statement's values as a counter's."""
+        return any(map(counter_of, self.meanings))
 
     def rename(self, device: str, source: str) -> None:
         """Take the names of the sensor's row."""
@@ -235,36 +245,37 @@ class Series:
         """The id of this series if it has a source, or if another one has `plain_id`."""
         return digest(*self.origin, self.name, self.source, "" if self.unit is None else f"[{self.unit}]")
 
-    def move_to(self, series_id: int) -> None:
-        """Change the id, also in the rows."""
-        self.id, start = series_id, _start_of_row(len(VALUE_COLUMNS), 8, series_id)
-        self.rows = [start + row[len(start) :] for row in self.rows]
-
-    def rows_with_sender(self) -> list[bytes]:
-        """Return the rows with `SENT_COLUMNS`."""
-        sender, start = self.sent.sender, len(SENT_COLUMNS).to_bytes(2)
-        is_own = (sender.device, sender.source) == (self.origin[2], self.source)
-        end = (
-            NULL + NULL
-            if is_own
-            else text_field(sender.device[:NAMES_CHARS_MAX]) + text_field(sender.source[:NAMES_CHARS_MAX])
-        )
-        return [start + row[len(start) :] + end for row in self.rows]
-
 
 _Stamp = tuple[int, int, bytes]
 """The id of an event's first value of each name, and its receive time in ms and as a field."""
 
 
-class _Sending(NamedTuple):
-    """What an encoder keeps for a sender."""
+class Sending:
+    """What a writer keeps for a sender."""
 
-    sent: Sent
-    fields: dict[str, Series]
-    pasts: dict[str, Past]
-    """Those that the statement's values have shown. All senders of a sensor share them."""
-    is_known: bool
-    """Whether the advisor can take its events at once."""
+    __slots__ = ("fields", "forms", "is_known", "pasts", "sent", "statement")
+
+    def __init__(self, sent: Sent) -> None:
+        self.sent = sent
+        self.fields: dict[str, Series] = {}
+        self.forms: dict[tuple[Series, ...], Form] = {}
+        self.statement: object = None
+        """The last one that has had the sender. The next two belong to it."""
+        self.pasts: dict[str, Past] = {}
+        """Those that the statement's values have shown. All senders of a sensor share them."""
+        self.is_known = False
+        """Whether the advisor can take its events at once."""
+
+
+class Kept:
+    """The senders of a writer, by `Sent.key`. They are right only while the tables have all that it has stored."""
+
+    def __init__(self, stamp: str = "") -> None:
+        self.stamp = stamp
+        """That of the table of series."""
+        self.sendings: dict[int, Sending] = {}
+        self.size = 0
+        """How many senders and series it has had."""
 
 
 @dataclass(eq=False)
@@ -275,7 +286,7 @@ class Question:
     value: Value
     place: tuple[int, int]
     """The first of them, with its receive time in ms and its id."""
-    waiting: list[tuple[_Sending, Event, Value, _Stamp, bool, Callable[[int], bool] | None]] = field(
+    waiting: list[tuple[Sending, Event, Value, _Stamp, bool, Callable[[int], bool] | None]] = field(
         default_factory=list
     )
     past: Past = None
@@ -290,21 +301,20 @@ class Memory(NamedTuple):
     without_numbers: Mapping[int, Past]
     """The pasts of the fields that have sent no number, by their `field_key`."""
     senders: Senders
+    kept: Kept
     clocks: Clocks
     advisor: Advisor
     erasures: Erasures
 
 
 class ValueEncoder:
-    """Encodes the values of one statement.
+    """Encodes the values of one statement."""
 
-    With `streams`, the rows of known series are collected in `ready`. Any other series keeps its rows.
-    """
-
-    def __init__(self, memory: Memory, *, streams: bool) -> None:
+    def __init__(self, memory: Memory) -> None:
         self.events: list[Event] = []
         self.series: list[Series] = []
-        self.ready: list[bytes] = []
+        """Those that are not settled."""
+        self.messages: dict[tuple[Sending, int, int], Message] = {}
         self.sparkplug_keys: list[bytes] = []
         """A row with the time and id of each Sparkplug B event."""
         self.remarkable: list[tuple[Event, tuple[Problem, ...], bool]] = []
@@ -312,11 +322,11 @@ class ValueEncoder:
         self.advice: list[tuple[Event, Report]] = []
         self._unadvised: list[tuple[Sent, Event, PayloadValues, tuple[int, int]]] = []
         """The advisor gets these events only after it has seen the series of their topics."""
-        self._by_hour: defaultdict[int, list[Series]] = defaultdict(list)
-        self._known, self._without_numbers, self._senders, self._clocks, self._advisor, self._erasures = memory
-        self._streams = streams
-        self._by_event: dict[SenderKey, _Sending] = {}
-        self._by_sender: dict[int, _Sending] = {}
+        self._known, self._without_numbers, self._senders, self._kept, self._clocks, self._advisor, self._erasures = (
+            memory
+        )
+        self._statement = self._reading = object()
+        self._by_event: dict[SenderKey, Sending] = {}
         self._pasts: defaultdict[object, dict[str, Past]] = defaultdict(dict)
         self.questions: dict[object, Question] = {}
 
@@ -327,6 +337,7 @@ class ValueEncoder:
         count, step_end, erased_of = 0, step_values, self._erasures.of_values if self._erasures else None
         for event in events:
             self.events.append(event)
+            self._reading = object()
             read, (origin, position), _ = parsed.take(event)
             receive_ms, sequence = position or (event.receive_time_ms, event.sequence)
             receive_field = time_field(receive_ms)
@@ -334,8 +345,9 @@ class ValueEncoder:
             runs = runs_of(event, read.values) if read.is_mapped else ((None, ALWAYS_MS, read.elements()),)
             for device, since_ms, values in runs:
                 key = origin, read.source_fields[0], device, since_ms, id(event.mappings)
-                sent, _, _, is_known = sending = self._by_event.get(key) or self._add_sender(key, event, read)
-                if not is_known:
+                sending = self._by_event.get(key) or self._add_sender(key, event, read)
+                sent = sending.sent
+                if not sending.is_known:
                     self._unadvised.append((sent, event, read, (receive_ms, sequence or 0)))
                 elif doubts := self._advisor.note(sent.sensor, event, read, (receive_ms, sequence or 0)):
                     self.advice += [(event, one) for one in doubts]
@@ -354,19 +366,41 @@ class ValueEncoder:
                 yield
 
     def add_answered(self) -> None:
-        """Encode the values of the questions, once those have their answers. Then drop the series without values."""
-        for question in self.questions.values():
-            name = question.value.name
-            pasts = {name: question.past}
-            for sending, event, value, stamp, is_mapped, is_erased in question.waiting:
-                sending.fields[name].event = None  # the value has its id already
-                self._add_values(sending._replace(pasts=pasts), event, [value], stamp, is_mapped, is_erased)
-        self.series = [one for one in self.series if one.hour >= 0]
+        """Encode the values of the questions, once those have their answers. Then complete the list of series.
 
-    def hours(self) -> list[tuple[int, int]]:
-        """Return each pair of a series' id and an hour that has values, once the series are admitted."""
-        ids = {hour: {one.known.id for one in some if one.known} for hour, some in self._by_hour.items()}
-        return [pair for hour in sorted(ids) for pair in zip(sorted(ids[hour]), repeat(hour))]
+        A new series, a doubt or a new client id may concern the other series of its site, so those are listed too.
+        """
+        for question in self.questions.values():
+            pasts = {question.value.name: question.past}
+            for sending, event, value, stamp, is_mapped, is_erased in question.waiting:
+                sending.pasts, self._reading = pasts, object()  # the value has its id already
+                self._add_values(sending, event, [value], stamp, is_mapped, is_erased)
+        edges = {one.origin[0] for one in self.series if not one.known} | {one[0].edge for one in self.advice}
+        edges |= {one[0].origin[0] for one in self._unadvised} | {one[0] for one in self._advisor.turns.unsaved}
+        for message in self.messages.values() if self.series or edges else ():
+            is_concerned = message.sending.sent.origin[0] in edges
+            for one, number in message.numbers.items():
+                if is_concerned:
+                    self._attend(one, message.event)
+                if one.event is not None and number is not NULL:
+                    one.points.append((message.time_ms, message.id, message.receive_ms))
+
+    def take_ids(self) -> None:
+        """Give the listed series the ids and the names of their rows, once they are admitted."""
+        for one in self.series:
+            if (found := one.known.id if one.known else 0) != one.id:
+                one.id, sender = found, one.sent.sender
+                self._kept.sendings[one.sent.key].forms.clear()
+                if (sender.device, sender.source) != (one.origin[2], one.source):
+                    one.sender_fields = (
+                        text_field(sender.device[:NAMES_CHARS_MAX]),
+                        text_field(sender.source[:NAMES_CHARS_MAX]),
+                    )
+
+    def settle(self) -> None:
+        """Note that the tables have all that the listed series have told them. Each value of a counter is queued."""
+        for one in self.series:
+            one.end_statement(is_settled=one.known is not None and not (one.known.doubts or one.is_counter))
 
     def new_topics(self) -> set[tuple[str, str]]:
         """Return the edges and topics of live events that are new to the advisor."""
@@ -383,16 +417,16 @@ class ValueEncoder:
 
     def _add_values(  # noqa: C901, PLR0912, PLR0915, PLR0917 # hot loop
         self,
-        sending: _Sending,
+        sending: Sending,
         event: Event,
         values: Iterable[Elements],
         stamp: _Stamp,
         is_mapped: bool,
         is_erased: Callable[[int], bool] | None,
     ) -> int:
-        sent, fields, pasts, _ = sending
-        event_id, receive_ms, receive_field = stamp
-        good_end, count, last_ms = receive_field + _NO_QUALITY_OR_TEXT, 0, None
+        sent, fields, pasts, reading = sending.sent, sending.fields, sending.pasts, self._reading
+        event_id, receive_ms, _ = stamp
+        count, last_ms, last_id = 0, None, None
         for value in values:
             name, number, time_ms, quality, raw, unit, metric = value
             meaning, word, waiting, is_numeric = None, None, None, True
@@ -423,11 +457,15 @@ class ValueEncoder:
             unit = unit or (ANY_UNIT if number is None else None)
             if (series := fields.get(name)) is None:
                 series = fields[name] = self._add_series(Series(sent, name, unit))
-            if series.event is event:
+            if series.reading is reading:
                 series.repeats += 1
+                if series.other_units or unit != series.unit:  # they may measure side by side
+                    for one in (series, *(series.other_units or {}).values()):
+                        if one.hour >= 0:
+                            self._attend(one, event)
                 value_id = (event_id + series.repeats) & _ID_MASK
             else:
-                series.event, series.repeats, value_id = event, 0, event_id
+                series.reading, series.repeats, value_id = reading, 0, event_id
             if waiting:
                 question = self._question(sent, event, waiting, (receive_ms, value_id))
                 question.waiting.append((sending, event, waiting, (value_id, *stamp[1:]), is_mapped, is_erased))
@@ -436,34 +474,42 @@ class ValueEncoder:
             if is_erased and is_erased(time_ms):  # only now, so that the event's other values keep their ids
                 continue
             if unit != series.unit:
-                series = self._with_unit(series, unit, event)
-            if is_mapped:
-                if series.meanings.get(meaning, -1) < time_ms:
-                    series.meanings = {**series.meanings, meaning: time_ms}
-                if time_ms < series.earliest_ms:  # noqa: PLR1730 # faster than min()
-                    series.earliest_ms = time_ms
-            if time_ms != last_ms:
-                last_ms, time_us, hour = time_ms, time_ms * 1000 - POSTGRES_EPOCH_US, time_ms // 3_600_000
-            end = good_end if word is None else receive_field + NULL + text_field(word)
-            if number is None:
-                if quality != "good":
-                    end = receive_field + text_field(quality) + (text_field(word) if word else NULL)
-                series.rows.append(_start_without_number(7, 8, series.id, 8, time_us, 8, value_id) + NULL + end)
-            else:
-                series.rows.append(_start_with_number(7, 8, series.id, 8, time_us, 8, value_id, 8, number) + end)
-                if unit or not series.id:
-                    series.points.append((time_ms, value_id, receive_ms))
-            if hour != series.hour:
-                series.hour = hour
-                series.sends_only_changes |= number is not None and (metric is not None or is_word(raw))
-                self._by_hour[hour].append(series)
+                series = self._with_unit(series, unit)
+            if time_ms != last_ms or value_id != last_id:
+                last_ms, last_id, hour = time_ms, value_id, time_ms // 3_600_000
+                if (message := self.messages.get(place := (sending, time_ms, value_id))) is None:
+                    own = stamp if value_id == event_id else (value_id, *stamp[1:])
+                    message = self.messages[place] = Message(sending, event, time_ms, own)
+            message.numbers[series] = NULL if number is None else _number_field(8, number)
+            if word is not None or (number is None and quality != "good"):
+                is_good = number is not None or quality == "good"
+                message.remarks[series] = (
+                    text_field(None if is_good else quality),
+                    text_field(word if is_good else word or None),
+                )
             if is_numeric:
-                if receive_ms < series.numbers_since_ms:  # noqa: PLR1730
-                    series.numbers_since_ms = receive_ms
+                if receive_ms < series.numbers_since_ms:
+                    series.numbers_since_ms, series.is_settled = receive_ms, False
             elif receive_ms < series.switch_since_ms and past == SWITCH:
-                series.switch_since_ms = receive_ms
+                series.switch_since_ms, series.is_settled = receive_ms, False
+            # The kind and the hold are in force up to a value's own time, so they are stored again for each hour.
+            if hour != series.hour or meaning is not series.meaning or not series.is_settled:
+                series.hour, series.meaning = hour, meaning
+                sends_only_changes = number is not None and (metric is not None or is_word(raw))
+                if is_mapped or sends_only_changes or not series.is_settled:
+                    self._attend(series, event)
+                    series.sends_only_changes |= sends_only_changes
+                if is_mapped:
+                    if series.meanings.get(meaning, -1) < time_ms:
+                        series.meanings = {**series.meanings, meaning: time_ms}
+                    series.earliest_ms = min(series.earliest_ms, time_ms)
             count += 1
         return count
+
+    def _attend(self, series: Series, event: Event) -> None:
+        if series.event is None:
+            self.series.append(series)
+        series.event, series.is_settled = event, False
 
     def _question(self, sent: Sent, event: Event, value: Value, place: tuple[int, int]) -> Question:
         if (key := (sent.pasts_key, value.name)) not in self.questions:
@@ -472,26 +518,28 @@ class ValueEncoder:
             self.questions[key] = Question(series, value, place)
         return self.questions[key]
 
-    def _add_sender(self, key: SenderKey, event: Event, read: PayloadValues) -> _Sending:
+    def _add_sender(self, key: SenderKey, event: Event, read: PayloadValues) -> Sending:
         """Several keys may lead to one sender, such as two probes that a mapping gives one name."""
         sent = self._senders.of(key, event, read)
-        is_known = not sent.is_stored and self._advisor.knows(sent.origin[0], sent.origin[3])
-        sending = _Sending(sent, {}, self._pasts[sent.pasts_key], is_known)
-        sending = self._by_event[key] = self._by_sender.setdefault(sent.key, sending)
+        sending = self._kept.sendings.get(sent.key)
+        if sending is None or sending.statement is not self._statement:
+            if sending is None or sending.sent is not sent:
+                sending = self._kept.sendings[sent.key] = Sending(sent)
+                self._kept.size += 1
+            sending.statement, sending.pasts = self._statement, self._pasts[sent.pasts_key]
+            sending.is_known = not sent.is_stored and self._advisor.knows(sent.origin[0], sent.origin[3])
+        self._by_event[key] = sending
         return sending
 
-    def _with_unit(self, first: Series, unit: str | None, event: Event) -> Series:
+    def _with_unit(self, first: Series, unit: str | None) -> Series:
         others = first.other_units = first.other_units or {}
         if unit not in others:
             others[unit] = self._add_series(Series(first.sent, first.name, unit))
-        others[unit].event = event
         return others[unit]
 
     def _add_series(self, series: Series) -> Series:
-        known = series.known = self._known.get(series.key)
-        if known and self._streams and known.device == series.origin[2] and known.source == series.source:
-            series.id, series.rows = known.id, self.ready  # its rows need no `sent_by`
-        self.series.append(series)
+        series.known = self._known.get(series.key)
+        self._kept.size += 1
         return series
 
 

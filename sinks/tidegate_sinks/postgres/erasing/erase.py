@@ -40,13 +40,14 @@ from tidegate_sinks.postgres.room import room_for
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.counters import Extent
 from tidegate_sinks.postgres.tables.marker import CHOOSE_ANOTHER
-from tidegate_sinks.postgres.tables.packs import if_packed
 from tidegate_sinks.postgres.tables.phrases import columns_of
+from tidegate_sinks.postgres.tables.shapes import PUT_BACK, samples_of, taken
 from tidegate_sinks.postgres.turns import TAKE_ALL_TURNS
 from tidegate_sinks.postgres.values.changes import open_hours
 from tidegate_sinks.postgres.values.holds import END_HOLDS
 from tidegate_sinks.postgres.values.increases import count_queued
 from tidegate_sinks.postgres.values.spans import copy_gaps
+from tidegate_sinks.postgres.values.storing import fetch_by_key
 from tidegate_sinks.postgres.values.summaries import delete_empty_series, rebuild_hours
 
 PAGE_EVENTS: Final = 10_000
@@ -106,7 +107,6 @@ _DELETE_LAST: Final = f"DELETE FROM {{last}} WHERE {IS_EVENT}"
 # --- values: $1 has the series, and $2 and $3 are the period
 
 _TIME_COLUMNS: Final = {
-    "values": "event_time",
     "packed": "hour",
     "hours": "hour",
     "spans": "hour",
@@ -130,12 +130,14 @@ def _page_end(table: str) -> str:
         )"""
 
 
+_IN_WHOLE_HOURS: Final = in_whole_hour("event_time", "$2::timestamptz", "$3::timestamptz")
+_END_OF_ROWS: Final = f"WHERE {_IN_WHOLE_HOURS} ORDER BY event_time OFFSET $4::integer LIMIT 1"
 _PAGE_END: Final = f"""
     SELECT {_as_text("date_trunc('hour', min(time), 'UTC') + interval '1 hour'")} FROM unnest($1::bigint[]) AS wanted,
-        least({_page_end("values")}, {_page_end("hours")}, {_page_end("spans")}{if_packed(", " + _page_end("packed"))})
-        AS time
+        least((SELECT min(event_time) FROM {samples_of("wanted", _END_OF_ROWS)} AS v),
+            {_page_end("hours")}, {_page_end("spans")}, {_page_end("packed")}) AS time
 """
-_SIZES: Final = {"values": "1", "packed": "cardinality(offsets)"}
+_SIZES: Final = {"packed": "cardinality(offsets)"}
 _DELETE_WHOLE_HOURS: Final = {
     table: f"""
     WITH gone AS (
@@ -149,10 +151,16 @@ _QUEUE_COUNTERS: Final = f"""
     INSERT INTO {{uncounted}} SELECT series, max(hour), {Extent.HOUR} FROM {{increases}}
     WHERE series = ANY($1::bigint[]) AND {_in_whole_hours("hours")} GROUP BY 1
 """
-_DELETE_IN_HOUR: Final = """
-    DELETE FROM {values} WHERE series = ANY($1::bigint[]) AND event_time >= $2 AND event_time < $3
-    AND event_time >= to_timestamp($4::bigint * 3600) AND event_time < to_timestamp($4 * 3600 + 3600)
+_DELETE_VALUES: Final = f"""
+    WITH {taken("SELECT unnest($1::bigint[]) AS series", "PERIOD", "series = ANY($1)")}, {PUT_BACK}
+    SELECT count(*) FROM taken WHERE is_wanted
 """
+_DELETE_IN_WHOLE_HOURS: Final = _DELETE_VALUES.replace("PERIOD", _IN_WHOLE_HOURS)
+_DELETE_IN_HOUR: Final = _DELETE_VALUES.replace(
+    "PERIOD",
+    """event_time >= $2 AND event_time < $3
+    AND event_time >= to_timestamp($4::bigint * 3600) AND event_time < to_timestamp($4 * 3600 + 3600)""",
+)
 # The span of an hour without a number still ends the values of the sensor's other series.
 _WITHOUT_SPANS: Final = """
     SELECT id FROM {series} AS s
@@ -311,9 +319,7 @@ class _Eraser:
             rows = await self._connection.fetch(PARTIAL_HOURS, *self._scope.parameters, ids)
             await open_hours(self._connection, [row[:2] for row in rows])
             for hour in {row[1] for row in rows}:
-                self._erased.values += await self._connection.run(
-                    _DELETE_IN_HOUR, ids, *self._scope.parameters[2:], hour
-                )
+                await self._delete_values(_DELETE_IN_HOUR, ids, *self._scope.parameters[2:], hour)
             await rebuild_hours(self._connection, [row[:2] for row in rows if not row[2]])
             await self._delete_empty_series(ids)
 
@@ -323,14 +329,14 @@ class _Eraser:
             async with self.turn():
                 ((page_end,),) = await self._connection.fetch(_PAGE_END, ids, start, end, PAGE_ROWS)
                 await self._connection.run(_QUEUE_COUNTERS, ids, start, page_end or end)
-                for table, template in _DELETE_WHOLE_HOURS.items():
-                    if table != "packed" or self._connection.schema.is_packed:
-                        self._erased.values += (await self._connection.fetch(template, ids, start, page_end or end))[0][
-                            0
-                        ]
+                for template in (_DELETE_IN_WHOLE_HOURS, *_DELETE_WHOLE_HOURS.values()):
+                    await self._delete_values(template, ids, start, page_end or end)
                 await self._delete_empty_series(ids)
             start = page_end
             self._show("Erasing values", self._erased.values)
+
+    async def _delete_values(self, template: str, *parameters: object) -> None:
+        self._erased.values += (await fetch_by_key(self._connection, template, *parameters))[0][0]
 
     async def _delete_empty_series(self, ids: list[int]) -> None:
         """A series that a row of the user's refers to stays."""

@@ -29,7 +29,7 @@ from tidegate_sinks.postgres.value_rows import GOLDEN_RATIO, REPEATS_END
 _IN_HOURS: Final = f"{IN_SERIES} AND hour > {START} - interval '1 hour' AND hour < {END}"
 _CHANGED_ROWS: Final = {
     **dict.fromkeys(("events", "last", "rejected"), IS_EVENT),
-    **dict.fromkeys(("values", "marks"), f"{IN_SERIES} AND {IN_PERIOD}"),
+    "marks": f"{IN_SERIES} AND {IN_PERIOD}",
     **dict.fromkeys(("hours", "spans", "increases"), _IN_HOURS),
     "findings": IS_PROBLEM,
 }
@@ -47,7 +47,7 @@ _IS_KNOWN: Final = " UNION ALL ".join(
 _HAS_SITE_NAME: Final = " UNION ALL ".join(
     f"(SELECT FROM {{{table}}} WHERE edge = $1::text LIMIT 1)" for table in ("seen", "complete", "progress", "losses")
 )
-_READ_SERIES: Final = f"SELECT array_agg(id) FROM {{series}} WHERE {HAS_NAME} GROUP BY device, field"
+_READ_SERIES: Final = f"SELECT array_agg(id) FROM {{series}} WHERE {HAS_NAME} GROUP BY device, field ORDER BY device"
 
 # The key is that of `event_key`. An event without a sequence number is known only by its topic and its receive time.
 _KEY: Final = f"mod((extract(epoch FROM receive_time) * 1000 * {GOLDEN_RATIO} + sequence) * {GOLDEN_RATIO}, {2**63})"
@@ -200,8 +200,7 @@ async def check_upgraded(connection: Connection) -> None:
 
 
 async def _check_rights(connection: Connection) -> None:
-    schema = connection.schema
-    names = [schema.quoted(name) for name in ("events", "last", *(["packed"] if schema.is_packed else []))]
+    names = [connection.schema.quoted(name) for name in ("events", "last")]
     if missing := await connection.fetch(_READ_MISSING_RIGHTS, names):
         tables, role = ", ".join(row[0] for row in missing), missing[0][1]
         raise RefusedError(

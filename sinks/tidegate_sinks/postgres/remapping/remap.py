@@ -22,6 +22,7 @@ from tidegate.errors import RefusedError
 from tidegate_sinks.postgres.database import Connection, connected, transaction
 from tidegate_sinks.postgres.erasing.ledger import Ledger
 from tidegate_sinks.postgres.lease import NOTE_FINISHED, NOTE_UNFINISHED, Lease
+from tidegate_sinks.postgres.messages import field_arrays
 from tidegate_sinks.postgres.remapping.content_type import (
     StoredValue,
     is_only_cbor,
@@ -31,16 +32,17 @@ from tidegate_sinks.postgres.remapping.content_type import (
 from tidegate_sinks.postgres.remapping.remap_index import Content, EventEntry, RemapIndex, ValueKey
 from tidegate_sinks.postgres.remapping.remap_scans import Scans, Selection, chunks, decode_value, value_arrays
 from tidegate_sinks.postgres.room import room_for
-from tidegate_sinks.postgres.rows import POSTGRES_EPOCH_US, as_arrays, unnest_of
+from tidegate_sinks.postgres.rows import POSTGRES_EPOCH_US
 from tidegate_sinks.postgres.settings import PostgresSettings
+from tidegate_sinks.postgres.tables.shapes import ALL_COLUMNS, gathered, taken
 from tidegate_sinks.postgres.tables.upgrade import require_current
 from tidegate_sinks.postgres.turns import TAKE_ALL_TURNS
-from tidegate_sinks.postgres.value_rows import SENT_COLUMNS
 from tidegate_sinks.postgres.values import summaries
 from tidegate_sinks.postgres.values.changes import open_hours
 from tidegate_sinks.postgres.values.increases import count_queued
 from tidegate_sinks.postgres.values.mixes import release_remapped, settle_mixes
 from tidegate_sinks.postgres.values.problems import SERIES, clear_problems, mixed_topics
+from tidegate_sinks.postgres.values.storing import MISSING_VALUES, fetch_by_key
 from tidegate_sinks.postgres.values.value_writer import ValueWriter
 from tidegate_values.mappings import TopicMappings
 from tidegate_values.payloads import read_values
@@ -56,13 +58,13 @@ _PAGE_SERIES: Final = 1_000
 _NAMED_FIELDS_MAX: Final = 100
 _HOUR_US: Final = 3_600_000_000
 
-_DELETE_VALUES: Final = """
-    DELETE FROM {values} AS v USING unnest($1::bigint[], $2::timestamptz[], $3::bigint[]) AS given (s, t, i)
-    WHERE (v.series, v.event_time, v.id) = (s, t, i) AND v.series = ANY($1)
-    AND v.event_time BETWEEN (SELECT min(t) FROM unnest($2) AS t) AND (SELECT max(t) FROM unnest($2) AS t)
-"""
-_INSERT_VALUES: Final = f"""
-    INSERT INTO {{values}} ({", ".join(SENT_COLUMNS)}) SELECT * FROM {unnest_of(SENT_COLUMNS)} ON CONFLICT DO NOTHING
+_IS_WRONG: Final = "(r.event_time, r.id) = (wanted.event_time, wanted.id)"
+_REPLACE_VALUES: Final = f"""
+    WITH wrong (series, event_time, id) AS (SELECT * FROM unnest($10::bigint[], $11::timestamptz[], $12::bigint[])),
+    {taken("TABLE wrong", _IS_WRONG, "(series, event_time, id) IN (TABLE wrong)")},
+    added AS ({MISSING_VALUES} OR (series, event_time, id) IN (TABLE wrong)),
+    {gathered(f"(SELECT {ALL_COLUMNS} FROM taken WHERE NOT is_wanted UNION ALL TABLE added) AS v")}
+    SELECT (SELECT count(*) FROM taken WHERE is_wanted), (SELECT count(*) FROM added)
 """
 _FIND_EMPTY: Final = f"SELECT id FROM {{series}} AS s WHERE id = ANY($1::bigint[]) AND {summaries.IS_EMPTY}"
 _NAME_SERIES: Final = "SELECT field, topic FROM {series} WHERE id = ANY($1::bigint[]) ORDER BY field, topic"
@@ -279,16 +281,14 @@ class _Round:
             await clear_problems(connection, (one for key, one in places.items() if key not in self._unfinished))
             # The catalog first sees two sources of each shared topic, so the first events leave a mixed series too.
             await self._writer.introduce(connection, examples.values())
-            all_series = await self._writer.resolve(connection, events)
-            await summaries.mark_parallel(connection, all_series)
-            wanted = {decode_value(row): row for series in all_series for row in series.rows}
+            all_series, values = await self._writer.resolve(connection, events)
+            wanted = {decode_value(row): row for row in values}
             missing = {key: row for (key, content), row in wanted.items() if stored.get(key) != content}
             wrong = [key for key, content in stored.items() if (key, content) not in wanted]
             hours = {(series, (time_us + POSTGRES_EPOCH_US) // _HOUR_US) for series, time_us, _ in (*wrong, *missing)}
             await open_hours(connection, hours)
-            removed = await connection.run(_DELETE_VALUES, *value_arrays(wrong))
-            arrays = as_arrays(list(missing.values()), SENT_COLUMNS)
-            added = await connection.run(_INSERT_VALUES, *arrays)
+            arrays = field_arrays(missing.values())
+            ((removed, added),) = await fetch_by_key(connection, _REPLACE_VALUES, *arrays, *value_arrays(wrong))
             await summaries.rebuild_hours(self._connection, [hour for hour in hours if not index.is_kept(*hour)])
             finished = self._unfinished | places
             unfinished = {last: finished.pop(last)} if (last := page.entries[-1].place) in finished else {}

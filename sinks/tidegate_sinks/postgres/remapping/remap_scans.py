@@ -10,10 +10,11 @@ from typing import Any, Final
 from tidegate.errors import ConfigError
 from tidegate_sinks.postgres.database import Connection, transaction
 from tidegate_sinks.postgres.remapping.remap_index import Content, EventEntry, RemapIndex, ValueKey
-from tidegate_sinks.postgres.rows import NULL, EncodedArray, as_arrays, text_field
+from tidegate_sinks.postgres.rows import NULL, EncodedArray, Fields, as_arrays, text_field
 from tidegate_sinks.postgres.stored_event import STORED_COLUMNS, StoredEvent, in_ms
 from tidegate_sinks.postgres.tables.hourly import summary_of
-from tidegate_sinks.postgres.tables.packs import VALUE_COLUMNS, if_packed, packs_of, unpacked, values_in_hour, values_of
+from tidegate_sinks.postgres.tables.packs import if_packed, packs_of, unpacked, values_in_hour, values_of
+from tidegate_sinks.postgres.tables.shapes import samples_of
 from tidegate_sinks.postgres.value_rows import digest, event_key
 from tidegate_values.mappings import TopicMappings
 from tidegate_values.sensors.sender import device_of
@@ -53,14 +54,12 @@ _NEXT_PACKED: Final = f"""
             SELECT v.* FROM (SELECT * FROM {packs_of("s", "t")} AS pk ORDER BY hour OFFSET 0) AS next, LATERAL (
                 SELECT * FROM ({unpacked("(SELECT next.*)")}) AS v WHERE {_IS_NEXT} ORDER BY event_time, id
             ) AS v LIMIT $4
-        ) ORDER BY event_time, id LIMIT $4"""
+        )"""
 _NEXT_VALUES: Final = f"""
     SELECT s, timestamptz_send(event_time), id, {in_ms("receive_time")}, value, bad_quality, text
     FROM {_GIVEN_POSITIONS}, LATERAL (
-        (
-            SELECT {VALUE_COLUMNS} FROM {{values}} WHERE series = s AND {_IS_NEXT}
-            ORDER BY event_time, id LIMIT $4::integer
-        ){if_packed(_NEXT_PACKED)}
+        SELECT * FROM {samples_of("s", f"WHERE {_IS_NEXT} ORDER BY event_time, id LIMIT $4::integer")} AS v
+        {if_packed(_NEXT_PACKED)} ORDER BY event_time, id LIMIT $4
     ) AS v
 """
 _NEXT_HOURS: Final = f"""
@@ -82,7 +81,7 @@ _NEXT_MARKED_HOURS: Final = f"""
         SELECT {in_ms("min(coalesce(receive_time, event_time))")} AS first_ms,
             {in_ms("max(coalesce(receive_time, event_time))")} AS last_ms,
             bool_or((
-                SELECT true FROM {values_of("s", "h.hour", "h.hour")} AS v
+                SELECT true FROM {values_of("s", "m.event_time", "m.event_time")} AS v
                 WHERE (series, event_time, id) = (s, m.event_time, m.id)
             ) IS NULL) AS is_partial
         FROM {{marks}} AS m WHERE series = s AND event_time >= hour AND event_time < hour + interval '1 hour'
@@ -209,17 +208,12 @@ def value_arrays(keys: Iterable[ValueKey]) -> list[EncodedArray]:
     return as_arrays([_value_key.pack(3, 8, series, 8, time, 8, one) for series, time, one in keys], _VALUE_KEY)
 
 
-def decode_value(row: bytes) -> tuple[ValueKey, Content]:
-    """The key and the content of a row that `ValueEncoder` has made."""
-    _, _, series, _, time_us, _, value_id = _value_key.unpack_from(row)
-    rest = row[_value_key.size :]
-    number = NULL if rest.startswith(NULL) else rest[:12]
-    start = end = len(number) + (4 if rest.startswith(NULL, len(number)) else 12)  # after the receive time
-    if number != NULL and rest.startswith(NULL + NULL, start):
-        return (series, time_us, value_id), _number_at(rest, 4)[0]
-    for _ in ("quality", "text"):
-        end += 4 + max(int.from_bytes(rest[end : end + 4], signed=True), 0)
-    return (series, time_us, value_id), number + rest[start:end]
+def decode_value(fields: Fields) -> tuple[ValueKey, Content]:
+    """The key and the content of a value with `SENT_COLUMNS`."""
+    series, time_us, value_id = (int.from_bytes(one[4:], signed=True) for one in fields[:3])
+    number, quality, text = fields[4:7]
+    is_number = number != NULL and text == NULL
+    return (series, time_us, value_id), _number_at(number, 4)[0] if is_number else number + quality + text
 
 
 def _content(number: float | None, quality: str | None, text: str | None) -> Content:

@@ -22,7 +22,6 @@ from tidegate_sinks.postgres.retention.compaction_plan import PAGE_BYTES, Files
 from tidegate_sinks.postgres.room import room_for, step_rows
 from tidegate_sinks.postgres.tables.definitions import TRIGGER_NAME
 from tidegate_sinks.postgres.tables.partition_functions import is_replicated, restore_trigger, stored_columns
-from tidegate_sinks.postgres.tables.summary_definitions import NOTING_TRIGGER
 from tidegate_sinks.postgres.turns import turn
 
 _SAMPLED_PAGES: Final = 100
@@ -49,9 +48,7 @@ _SWITCH_TRIGGERS: Final = f"""
     AND tgname <> ALL ($2::name[])
 """
 # TimescaleDB lets nobody disable a chunk's trigger. So the sink's own are silenced by their WHEN conditions instead.
-_BEGIN_MOVING: Final = """
-    SET CONSTRAINTS ALL IMMEDIATE; SET LOCAL tidegate.writes_values = on; SET LOCAL tidegate.unpacking = on
-"""
+_BEGIN_MOVING: Final = "SET CONSTRAINTS ALL IMMEDIATE; SET LOCAL tidegate.writes_values = on"
 _READ_INDEXES: Final = """
     SELECT indexrelid::regclass::text, indisvalid FROM pg_index JOIN pg_class ON oid = indexrelid
     WHERE indrelid = $1::oid AND NOT indisexclusion AND (indisvalid OR relname ~ '_cc(new|old)[0-9]*$')
@@ -139,8 +136,7 @@ class Compaction:
                 files = await _describe(connection, oid, parent)  # now no column or foreign key can be added
             if not files or not compaction_plan.may_move_rows(files):
                 return False
-            silenced = [TRIGGER_NAME, NOTING_TRIGGER]
-            switches = await connection.fetch(_SWITCH_TRIGGERS, oid, silenced)
+            switches = await connection.fetch(_SWITCH_TRIGGERS, oid, [TRIGGER_NAME])
             async with connection.transaction() as savepoint:
                 try:
                     await connection.execute("; ".join([_BEGIN_MOVING, *(off for off, _ in switches)]))

@@ -85,6 +85,7 @@ async def count_expired(connection: Connection, kind: str, cutoff_s: float) -> s
             ((count,),) = await connection.fetch(f"SELECT ({past}) + ({future})", cutoff_s)
     except errors.QueryCanceled:
         table, column, _ = _TABLES[kind]
+        table += " JOIN {places} USING (shape)" if kind == "values" else ""
         count = await _estimate(connection, f"{table} WHERE {column} < {CUTOFF}", cutoff_s)
         if kind == "values" and connection.schema.is_packed:
             ((size,),) = await connection.fetch(_PACK_SIZE)
@@ -106,10 +107,11 @@ def _gathered(schema: Schema, kind: str, times: str, total: str, each: str) -> s
     if kind == "events":
         source = f"(SELECT {each} AS found FROM {table} WHERE {is_due} {order})"
     else:
-        parts = [f"SELECT {each} AS found FROM {table} WHERE {is_due} AND series = s.id {order}"]
+        key, keys = ("shape", "(SELECT shape AS id FROM {places})") if kind == "values" else ("series", "{series}")
+        parts = [f"SELECT {each} AS found FROM {table} WHERE {is_due} AND {key} = s.id {order}"]
         if kind == "values" and schema.is_packed and times == _RANGES[0]:
             parts.append(_IN_PACKS[each])
         elif kind == "hourly":
             parts.append(f"SELECT {each} FROM {_LISTED_HOURS} WHERE {is_due} {order}")
-        source = f"{{series}} AS s, LATERAL ({' UNION ALL '.join(f'({part})' for part in parts)})"
+        source = f"{keys} AS s, LATERAL ({' UNION ALL '.join(f'({part})' for part in parts)})"
     return f"SELECT {total} FROM {source} AS expired".replace("TIME", column)

@@ -43,8 +43,13 @@ _DELETE_BY_SERIES: Final = """
         ) AS oldest
     )
 """
-_DELETE_VALUES: Final = _DELETE_BY_SERIES.replace("TABLE", "{values}").replace(
-    "DUE", EVENT_IS_DUE.replace("RANGE", f"RANGE AND {IS_SUMMARIZED}")
+_READ_SHAPES: Final = (
+    "SELECT array_agg(DISTINCT shape) FROM {places} WHERE series = ANY($1::bigint[]) HAVING count(*) > 0"
+)
+_DELETE_VALUES: Final = (
+    _DELETE_BY_SERIES.replace("TABLE", "{values}")
+    .replace("series", "shape")
+    .replace("DUE", EVENT_IS_DUE.replace("RANGE", f"RANGE AND {IS_SUMMARIZED}"))
 )
 HOUR_IS_DUE: Final = f"RANGE AND (hour < {CUTOFF} - interval '1 hour' OR hour > now()) AND last_received < {CUTOFF}"
 _DELETE_HOURS: Final = _DELETE_BY_SERIES.replace("TABLE", "{hours}").replace("DUE", HOUR_IS_DUE)
@@ -118,7 +123,9 @@ async def delete_rows(connection: Connection, relation: str, cutoff_s: float, en
         await _delete(connection, "packed", first, cutoff_s, math.inf, pages=pages)
     # A row that waited for its partition would be packed again.
     kept_from_s = math.inf if connection.schema.is_packed else end_s
-    await _delete(connection, "values", _DELETE_VALUES, cutoff_s, kept_from_s, pages=pages)
+    async with transaction(connection):
+        shapes = [row[0] for page in pages for row in await connection.fetch(_READ_SHAPES, page)]
+    await _delete(connection, "values", _DELETE_VALUES, cutoff_s, kept_from_s, pages=shapes)
 
 
 async def delete_summaries(connection: Connection, plan: SummaryPlan) -> None:

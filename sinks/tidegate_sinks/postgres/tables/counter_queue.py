@@ -8,11 +8,11 @@ from typing import Final
 
 from tidegate_sinks.postgres.tables.counters import Extent, of_sensor, readings_in, start_before
 from tidegate_sinks.postgres.tables.holding import is_plausible_time, ms, point_of, sibling_ids
-from tidegate_sinks.postgres.tables.packs import values_in_hour, values_of
+from tidegate_sinks.postgres.tables.packs import REST_OF_HOUR, values_in_hour, values_of
 
-_LAST_TIME: Final = "hour + interval '59:59.999999'"
+_LAST_TIME: Final = f"hour + {REST_OF_HOUR}"
 """Unlike the start of the next hour, it also bounds the hour -infinity."""
-_OLDEST: Final = of_sensor(values_of("wanted", nearest="ASC"), "event_time >= 'epoch'", "ORDER BY event_time LIMIT 1")
+_OLDEST: Final = of_sensor(values_of("wanted", "timestamptz 'epoch'", nearest="ASC"), "event_time >= 'epoch'")
 _NEXT_HOUR: Final = f"""
         SELECT min(least(
             (SELECT min(hour) FROM {{hours}} WHERE series = id AND hour >= first),
@@ -21,13 +21,15 @@ _NEXT_HOUR: Final = f"""
             SELECT CASE WHEN isfinite(sensor.hour) THEN greatest(sensor.hour + interval '1 hour', 'epoch')
             ELSE (SELECT date_trunc('day', min(event_time), 'UTC') {_OLDEST}) END AS first OFFSET 0
         ) AS bound"""
+_NEXT_POINTS: Final = f"""AND value IS NOT NULL AND event_time >= to_timestamp((after[1] - 1) / 1000)
+                AND {point_of("r")} > after ORDER BY event_time, {point_of("r")} LIMIT size"""
 _POINTS: Final = f"""
         SELECT coalesce(array_agg(series ORDER BY point), '{{{{}}}}') AS series,
             coalesce(array_agg(point ORDER BY point), '{{{{}}}}') AS points FROM (
             SELECT series, point FROM unnest(sensor.ids) AS wanted, LATERAL (
-                SELECT series, {point_of("v")} AS point {values_in_hour("wanted", "sensor.hour")} AND value IS NOT NULL
-                AND event_time >= to_timestamp((after[1] - 1) / 1000) AND {point_of("v")} > after
-                ORDER BY event_time, point LIMIT size
+                SELECT series, {point_of("r")} AS point
+                FROM {values_of("wanted", "sensor.hour", f"sensor.{_LAST_TIME}", rest=_NEXT_POINTS)} AS r
+                WHERE true {_NEXT_POINTS}
             ) AS v
             UNION SELECT series, point {of_sensor("{spans}", "hour = sensor.hour")},
                 LATERAL (VALUES (first_good), (last_good)) AS ends (point) WHERE is_lost

@@ -34,6 +34,7 @@ from tidegate_sinks.postgres.tables.kind_views import (
 from tidegate_sinks.postgres.tables.mixes import unless_mixed
 from tidegate_sinks.postgres.tables.packs import values_in_hour
 from tidegate_sinks.postgres.tables.phrases import AS_OWNER
+from tidegate_sinks.postgres.tables.shapes import samples_of
 
 
 class Extent(IntEnum):
@@ -91,12 +92,13 @@ def start_before(hour: str, is_resumed: str = "false") -> str:
     If the hour `is_resumed`, that is its own checkpoint.
     """
     has_state, last = f"hour <= {hour} AND (hour < {hour} OR {is_resumed}) AND state IS NOT NULL", "DESC LIMIT 1"
+    good = samples_of("wanted", f"WHERE event_time < {hour} AND value IS NOT NULL ORDER BY event_time {last}")
     return f"""
         SELECT series, last_point AS point, state {of_sensor("{increases}", has_state, f"ORDER BY hour {last}")}
         UNION ALL SELECT series, last_good, NULL
         {of_sensor("{spans}", f"hour < {hour} AND last_good IS NOT NULL", f"ORDER BY hour {last}")}
         UNION ALL SELECT series, {point_of("one")}, NULL
-        {of_sensor("{values}", f"event_time < {hour} AND value IS NOT NULL", f"ORDER BY event_time {last}")}
+        {of_sensor(good, "true")}
         ORDER BY point DESC, state LIMIT 1"""
 
 

@@ -10,6 +10,7 @@ from tidegate_sinks.postgres.database import Connection, can_continue
 from tidegate_sinks.postgres.rows import COLUMNS
 from tidegate_sinks.postgres.tables.definitions import (
     ADD_COLUMNS,
+    ADD_FUNCTIONS,
     ADD_HAS_GAPS,
     ADDED_TABLES,
     EVENT_TABLES,
@@ -19,11 +20,16 @@ from tidegate_sinks.postgres.tables.definitions import (
 )
 from tidegate_sinks.postgres.tables.former_figures import HAS_FORMER_RULES
 from tidegate_sinks.postgres.tables.kind_definitions import KIND_VIEWS
-from tidegate_sinks.postgres.tables.schema import MAKE_HYPERTABLE, RELATIONS, SET_REPLICA_IDENTITIES, UPGRADE, Schema
+from tidegate_sinks.postgres.tables.layouts import reads
+from tidegate_sinks.postgres.tables.schema import (
+    MAKE_HYPERTABLE,
+    RELATIONS,
+    SET_REPLICA_IDENTITIES,
+    UPGRADE,
+    VERSION,
+    Schema,
+)
 from tidegate_sinks.postgres.tables.summary_definitions import SUMMARY_VIEWS
-
-VERSION: Final = 8
-"""The version of the tables that the sink writes. The catalog shows whether tables are earlier ones."""
 
 _MAKE_VALUES_HYPERTABLE: Final = "\nDO {make_values_hypertable}"
 _READ_ABSENT: Final = "SELECT name FROM unnest($1::text[]) AS name WHERE to_regclass(name) IS NULL"
@@ -32,7 +38,7 @@ _HAS_COLUMNS: Final = (
     SELECT EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass({complete_name}) AND attname = 'has_gaps'),
         EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass({series_name}) AND attname = 'may_be_mixed'),
         EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass({series_name}) AND attname = 'plain_field')
-        AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass({values_name}) AND attname = 'sent_by'),
+        AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass({values_name}) AND attname = 'more_texts'),
         to_regproc({convert_name}) IS NOT NULL,
         EXISTS (SELECT FROM pg_trigger WHERE tgrelid = to_regclass({changes_name}) AND tgname = 'tidegate_close_hours')
         AND NOT """
@@ -53,10 +59,6 @@ _STATE: Final = f"""
         )::numeric > {VERSION}, false),
         (SELECT min(privilege || ' on ' || name) FROM {_NEEDED} WHERE NOT is_granted),
         current_user, current_database()
-"""
-_READS_TABLE: Final = """
-    SELECT 1 FROM pg_rewrite AS r JOIN pg_depend AS d ON d.objid = r.oid AND d.classid = 'pg_rewrite'::regclass
-    WHERE r.ev_class = to_regclass($1::text) AND d.refobjid = to_regclass($2::text) LIMIT 1
 """
 # Queries queue behind a waiting ALTER. Giving up within `deadlock_timeout` also keeps them from being cancelled.
 _WAIT_BRIEFLY: Final = "SELECT current_setting('lock_timeout'), set_config('lock_timeout', '500ms', true)"
@@ -100,6 +102,8 @@ async def create_tables(connection: Connection, *, is_partitioned: bool) -> tupl
     schema = connection.schema
     absent = await connection.fetch(_READ_ABSENT, list(map(schema.quoted, RELATIONS)))
     missing = [relation for relation in RELATIONS if (schema.quoted(relation),) in absent]
+    if "values" in missing and "all_values" not in missing:
+        missing.remove("values")  # the switch gives the earlier table that name
     if "events" not in missing:
         await _check_events_table(connection)
     created = [relation for relation in missing if relation in EVENT_TABLES]
@@ -109,7 +113,7 @@ async def create_tables(connection: Connection, *, is_partitioned: bool) -> tupl
     additions += [MAKE_HYPERTABLE] if "events" in missing or "values" in missing else []
     additions += [_MAKE_VALUES_HYPERTABLE] if "values" in missing and is_partitioned else []
     additions += [TRIGGER, SET_REPLICA_IDENTITIES] if "events" in created else []
-    error = await _add(connection, schema.keeping_rights(additions)) if additions else None
+    error = await _add(connection, schema.switching(additions)) if additions else None
     if error is None:
         return missing, None
     if isinstance(error, errors.InsufficientPrivilege) or "events" not in missing:
@@ -129,9 +133,9 @@ async def _additions(connection: Connection, missing: list[str]) -> list[str]:
     views, columns = set(missing), [] if has_gaps else [ADD_HAS_GAPS]
     if tables or not all(has_additions):
         columns += [ADD_COLUMNS, *UPGRADE]
-        views |= {*SUMMARY_VIEWS, *KIND_VIEWS, "problems"}
+        views |= {*SUMMARY_VIEWS, *KIND_VIEWS, "problems", "timeline", "all_values"}
         # The view of tables 1 reads the events. `Upkeep` replaces it when their values are complete.
-        if await connection.fetch(_READS_TABLE, connection.schema.quoted("fields"), connection.schema.quoted("values")):
+        if await connection.fetch(f"SELECT WHERE NOT {reads('fields', 'events')}"):
             views.add("fields")
     return [*tables, *columns, *(text for view, text in VIEWS.items() if view in views)]
 
@@ -141,7 +145,8 @@ async def switch_layout(connection: Connection, *, is_packed: bool) -> psycopg.E
 
     No value moves, so only tables without a pack can go back.
     """
-    error = await _add(connection, Schema(connection.schema.table, is_packed=is_packed).switch_to_layout())
+    schema = Schema(connection.schema.table, is_packed=is_packed)
+    error = await _add(connection, schema.switching([*ADD_FUNCTIONS, *VIEWS.values()]))
     await connection.notice_layout()
     return error
 

@@ -6,10 +6,13 @@ from tidegate_sinks.postgres.tables.conversion_functions import CONVERSION_FUNCT
 from tidegate_sinks.postgres.tables.former_figures import FORMER_LITERALS
 from tidegate_sinks.postgres.tables.hourly import HOUR_FUNCTIONS
 from tidegate_sinks.postgres.tables.kind_definitions import KIND_FUNCTIONS, KIND_TABLES, KIND_VIEWS
-from tidegate_sinks.postgres.tables.layouts import LAYOUT_LITERALS
+from tidegate_sinks.postgres.tables.layouts import LAYOUT_LITERALS, MERGING_TABLES
 from tidegate_sinks.postgres.tables.mixes import MIX_TABLES
+from tidegate_sinks.postgres.tables.packs import PACKED_TABLE
 from tidegate_sinks.postgres.tables.partition_functions import IS_NOT_DUE, IS_NOT_SUMMARIZED, PARTITION_FUNCTIONS
 from tidegate_sinks.postgres.tables.phrases import FIX_SEARCH_PATH, replace_function, replace_trigger
+from tidegate_sinks.postgres.tables.shapes import SHAPE_TABLES
+from tidegate_sinks.postgres.tables.stamps import STAMP_FUNCTIONS, STAMP_TABLES
 from tidegate_sinks.postgres.tables.summary_definitions import (
     HELD_UNTIL,
     IS_NOT_ONLY_TEXT,
@@ -19,6 +22,7 @@ from tidegate_sinks.postgres.tables.summary_definitions import (
     WITH_SENSORS,
     series_and_values,
 )
+from tidegate_sinks.postgres.tables.value_view import EDIT_FUNCTIONS, VALUE_VIEW
 from tidegate_values.sensors.sender import WITHOUT_SOURCE
 
 EVENT_COLUMNS: Final = """
@@ -70,13 +74,10 @@ CREATE TABLE IF NOT EXISTS {series} (
     edge text NOT NULL, stream text NOT NULL, device text NOT NULL, topic text NOT NULL, field text NOT NULL, unit text,
     UNIQUE (edge, device, field, id)
 )""",
-    # The id stands for the event, so that a value is stored once, whatever has become of the event's row.
-    "values": """
-CREATE TABLE IF NOT EXISTS {values} (
-    series bigint, event_time timestamptz, id bigint, receive_time timestamptz,
-    value double precision, bad_quality text, text text,
-    PRIMARY KEY (series, event_time, id)
-)""",
+    **SHAPE_TABLES,
+    "packed": PACKED_TABLE,
+    **MERGING_TABLES,
+    **STAMP_TABLES,
     **SUMMARY_TABLES,
     **KIND_TABLES,
     **MIX_TABLES,
@@ -163,8 +164,7 @@ ALTER TABLE {{series}} ADD COLUMN IF NOT EXISTS source_id text,
     ADD COLUMN IF NOT EXISTS plain_field text GENERATED ALWAYS AS (
         CASE WHEN is_shared AND starts_with(field, {_PREFIX})
         THEN substr(field, length({_PREFIX}) + 1) ELSE field END
-    ) STORED;
-ALTER TABLE {{values}} ADD COLUMN IF NOT EXISTS sent_by text, ADD COLUMN IF NOT EXISTS sent_as text"""
+    ) STORED"""
 ADD_HAS_GAPS: Final = "\nALTER TABLE {complete} ADD COLUMN IF NOT EXISTS has_gaps boolean"
 
 NEEDS_ATTENTION: Final = "(is_open AND (kind = 'mixed' OR noticed_time > now() - interval '1 day'))"
@@ -184,7 +184,7 @@ PRIVILEGES: Final = {
     "rejected": "SELECT, INSERT, UPDATE, DELETE",
     "offsets": "SELECT, INSERT, UPDATE",
     "complete": "SELECT, INSERT, UPDATE, DELETE",
-    **dict.fromkeys(ADDED_TABLES, "SELECT, INSERT, UPDATE, DELETE"),
+    **dict.fromkeys((*ADDED_TABLES, "all_values"), "SELECT, INSERT, UPDATE, DELETE"),
 }
 """What the sink's role needs. A retention of events also needs DELETE on them."""
 
@@ -196,6 +196,7 @@ _FIELDS: Final = """event_time, edge, device, topic, field, CASE WHEN abs(value)
 _IS_FIELD: Final = f"{IS_NOT_ONLY_TEXT} AND event_time >= 'epoch' AND event_time < '2100-01-01 00:00+00'"
 
 VIEWS: Final = {
+    "all_values": VALUE_VIEW,
     "metrics": """
 CREATE OR REPLACE VIEW {metrics} AS
 SELECT time, edge,
@@ -283,7 +284,9 @@ TRIGGER: Final = ";".join(
 )
 """Queues the events that a user inserts, so that the sink adds their values."""
 
-FUNCTIONS: Final = PARTITION_FUNCTIONS | CONVERSION_FUNCTIONS | KIND_FUNCTIONS | HOUR_FUNCTIONS
+FUNCTIONS: Final = (
+    PARTITION_FUNCTIONS | CONVERSION_FUNCTIONS | KIND_FUNCTIONS | HOUR_FUNCTIONS | EDIT_FUNCTIONS | STAMP_FUNCTIONS
+)
 ADD_FUNCTIONS: Final = [
     FIX_SEARCH_PATH,
     *(replace_function(name, signature) for name, (signature, _) in FUNCTIONS.items()),
@@ -293,7 +296,7 @@ ADD_FUNCTIONS: Final = [
 # A trigger's function needs no right to fire, so only the others are granted to a sink.
 _OWN_FUNCTIONS: Final = f"""(
             SELECT p.oid, proowner, prorettype <> 'trigger'::regtype AS is_called
-            FROM unnest(ARRAY[{", ".join(f"{{{name}_name}}" for name in (*FUNCTIONS, "queue", "changes", "editing"))}])
+            FROM unnest(ARRAY[{", ".join(f"{{{name}_name}}" for name in (*FUNCTIONS, "queue"))}])
                 AS name JOIN pg_proc AS p ON p.oid = to_regproc(name) WHERE prosecdef
         ) AS functions"""
 HAS_PUBLIC_FUNCTION: Final = f"SELECT FROM {_OWN_FUNCTIONS} WHERE has_function_privilege('public', oid, 'EXECUTE')"

@@ -9,12 +9,11 @@ from typing import Final
 
 from tidegate_sinks.postgres.tables.counters import Extent, of_sensor, readings_in, start_before
 from tidegate_sinks.postgres.tables.holding import data_topic, sibling_ids
+from tidegate_sinks.postgres.tables.layouts import reads
 from tidegate_sinks.postgres.tables.phrases import AS_OWNER
+from tidegate_sinks.postgres.tables.shapes import PUT_BACK, taken
 
-HAS_FORMER_RULES: Final = """EXISTS (
-        SELECT FROM pg_rewrite AS r JOIN pg_depend AS d ON d.objid = r.oid AND d.classid = 'pg_rewrite'::regclass
-        WHERE r.ev_class = to_regclass({hourly_counters_name}) AND d.refobjid = to_regclass({marks_name})
-    )"""
+HAS_FORMER_RULES: Final = reads("hourly_counters", "marks")
 """Whether the views are those of 0.6.0. That version's script also restores them in upgraded tables."""
 
 # A logical replica gets the figures from its publisher.
@@ -61,6 +60,8 @@ BEGIN
     SELECT ARRAY[edge, stream, device, field, {data_topic("s")}, nullif(unit, '')] AS names,
         {sibling_ids("s")} AS ids, {_SAME_UNIT} AS own_ids
     INTO sensor FROM {{series}} AS s WHERE id = given;
+    WITH {taken("SELECT unnest(sensor.ids) AS series", "r.shape <> wanted.series", "false")}, {PUT_BACK}
+    SELECT sensor.names INTO sensor.names;  -- that view reads only rows of one value
     INSERT INTO {{increases}} (series, hour, counted_in, in_hour, in_day, waits, count, from_ms)
     SELECT given, hour, hour, {_FIGURES}, {_FIGURES},
         NOT final AND EXISTS (SELECT FROM {{kinds}} WHERE series = given AND kind = 'counter' AND rate_per_ms IS NULL),

@@ -22,7 +22,8 @@ from tidegate_sinks.postgres.tables.holding import (
     rank_of,
     sibling_ids,
 )
-from tidegate_sinks.postgres.tables.packs import VALUE_COLUMNS, values_of
+from tidegate_sinks.postgres.tables.packs import values_of
+from tidegate_sinks.postgres.tables.shapes import VALUE_COLUMNS
 
 WORD: Final = "coalesce(text, value::text)"
 """A number that was stored before its field was declared a state has no text."""
@@ -46,7 +47,11 @@ def neighbours(start: str, end: str) -> list[str]:
     return [
         _rows(table, times, f"ORDER BY {', '.join(f'{key} {direction}' for key in keys)} LIMIT 1")
         for times, direction, values in (
-            (f"event_time < {start}", "DESC", values_of("wanted", end=start, nearest="DESC")),
+            (
+                f"event_time < {start}",
+                "DESC",
+                values_of("wanted", end=start, nearest="DESC", rest=f"AND event_time < {start}"),
+            ),
             (f"event_time >= {end}", "ASC", values_of("wanted", start=end, nearest="ASC")),
         )
         for table in (MARKS, values)

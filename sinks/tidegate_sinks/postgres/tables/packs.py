@@ -1,8 +1,8 @@
 """The SQL that reads and writes compact history. It does no I/O.
 
 A **pack** is one row of arrays with all values of one series and hour, in the order in which they hold. The values of
-an hour are either in a pack or in the table of values, never in both. Whoever changes a packed hour unpacks it first.
-So the primary key of the values still keeps duplicates out, and nothing else has to write packs.
+an hour are either in a pack or in the table of values, never in both. Whoever changes a packed hour unpacks it first,
+so nothing else has to write packs. A series with a pack has the shape of its own, which `shapes` explains.
 
 PostgreSQL can't turn a condition on a value's time into one on its pack's hour. So each query names its period to
 `values_of`, which reads only the packs of that period.
@@ -13,8 +13,16 @@ Each function takes SQL expressions, and returns a template for `Schema.statemen
 import re
 from typing import Final, Literal
 
-VALUE_COLUMNS: Final = "series, event_time, id, receive_time, value, bad_quality, text"
-ALL_COLUMNS: Final = f"{VALUE_COLUMNS}, sent_by, sent_as"
+from tidegate_sinks.postgres.tables.shapes import (
+    ALL_COLUMNS,
+    PUT_BACK,
+    VALUE_COLUMNS,
+    at_place,
+    gathered,
+    place_alone,
+    samples_of,
+    taken,
+)
 
 # An array of texts is null if all its elements would be, and `receive_times` is null if it would equal the times.
 # PostgreSQL compresses a row only if it has about 2 kB, so `padding` brings an hour of 60 values up to that size.
@@ -25,6 +33,7 @@ CREATE TABLE IF NOT EXISTS {packed} (
     senders text[], sources text[], padding bytea,
     PRIMARY KEY (series, hour)
 ) WITH (toast_tuple_target = 1200)"""
+REST_OF_HOUR: Final = "interval '59:59.999999'"
 _MIDDLE_US: Final = 1_800_000_000
 """`offsets` has microseconds from the middle of the hour, which fit into an integer."""
 _SPARSE_ARRAYS: Final = {"bad_quality": "bad_qualities", "text": "texts", "sent_by": "senders", "sent_as": "sources"}
@@ -51,7 +60,7 @@ def time_at(pack: str, offset: str) -> str:
     return f"{pack}.hour + ({offset} + {_MIDDLE_US}::float8) * interval '1 microsecond'"
 
 
-def received_at(pack: str, element: str, time: str) -> str:
+def _received_at(pack: str, element: str, time: str) -> str:
     """The receive time of a value, given its element of `receive_times`."""
     return f"CASE WHEN {pack}.receive_times IS NULL THEN {time} ELSE {element} END"
 
@@ -60,7 +69,7 @@ def unpacked(packs: str, columns: str = VALUE_COLUMNS) -> str:
     """A query for the values of some packs. Beside `ALL_COLUMNS` it can select `hour`, and the pack's `next_time`."""
     names = columns.split(", ")
     arrays = {name: array for name, array in (_ARRAYS | {"next_time": "offsets[2:]"}).items() if name in names}
-    computed = {"receive_time": received_at("e", "receive_time", "event_time"), "next_time": time_at("e", "next_time")}
+    computed = {"receive_time": _received_at("e", "receive_time", "event_time"), "next_time": time_at("e", "next_time")}
     # The inner query computes the time, because PostgreSQL would otherwise do that again for each condition on it.
     return f"""
         SELECT {", ".join(f"{computed[name]} AS {name}" if name in computed else name for name in names)} FROM (
@@ -83,53 +92,64 @@ def packs_of(series: str, start: str = "", end: str = "", nearest: Literal["", "
 
 
 def values_of(
-    series: str, start: str = "", end: str = "", nearest: Literal["", "ASC", "DESC"] = "", columns: str = VALUE_COLUMNS
+    series: str, start: str = "", end: str = "", nearest: Literal["", "ASC", "DESC"] = "", *, rest: str = ""
 ) -> str:
-    """A relation with `columns` that has at least the values which `packs_of` describes. It needs an alias."""
-    packed = unpacked(packs_of(series, start, end, nearest), columns)
-    return if_packed(f"(SELECT {columns} FROM {{values}} UNION ALL {packed})", "{values}")
+    """A relation that has at least the values of a series from `start` up to and including `end`. It needs an alias.
+
+    With `nearest`, it has at least those of the first time in that order. `rest` continues the conditions on the rows
+    `r`, and may end with a limit. Neither applies to packed values, so the caller repeats its conditions.
+    """
+    bounds = "".join(f" AND event_time {sign} {time}" for sign, time in ((">=", start), ("<=", end)) if time)
+    limit = f"ORDER BY event_time {nearest} FETCH FIRST ROW WITH TIES" if nearest else "OFFSET 0"
+    rows = samples_of(series, f"WHERE true{bounds} {rest} {limit}")
+    return if_packed(f"({rows} UNION ALL {unpacked(packs_of(series, start, end, nearest))})", rows)
 
 
 def values_in_hour(series: str, hour: str) -> str:
     """The end of a query for the values `v` of one series and hour, from its FROM on."""
-    return f"""FROM {values_of(series, hour, hour)} AS v
-            WHERE v.series = {series} AND event_time >= {hour} AND event_time < {hour} + interval '1 hour'"""
+    return f"FROM {values_of(series, hour, f'{hour} + {REST_OF_HOUR}')} AS v WHERE true"
+
+
+def with_values(columns: str) -> str:
+    """A part of a FROM clause, with the values `v` at a `place`. Conditions on them reach the table's key."""
+    rows = f"SELECT {at_place(columns)} FROM {{values}} WHERE shape = place.shape"
+    return f"LATERAL ({rows}{if_packed(f' UNION ALL {unpacked(packs_of("place.shape"), columns)}')}) AS v"
 
 
 def has_no_values(series: str) -> str:
     """Whether a series has no value."""
-    condition = f"(SELECT true FROM TABLE WHERE series = {series} LIMIT 1) IS NULL"
-    return condition.replace("TABLE", "{values}") + if_packed(" AND " + condition.replace("TABLE", "{packed}"))
+    in_packs = f" AND (SELECT true FROM {{packed}} WHERE series = {series} LIMIT 1) IS NULL"
+    return f"(SELECT true FROM {samples_of(series, 'LIMIT 1', 'id')} AS v LIMIT 1) IS NULL{if_packed(in_packs)}"
 
 
 def unpack(hours: str) -> str:
-    """A statement that unpacks a query's distinct `series` and `hour`. It fails if one of the values is a duplicate.
-
-    It turns off the trigger that would list their hours as changed, for the rest of the transaction.
-    """
+    """A statement that unpacks a query's distinct `series` and `hour`. It returns a row for each pack."""
     return f"""
-    WITH taken AS (
+    WITH packs AS (
         DELETE FROM {{packed}} WHERE ctid = ANY(ARRAY(
             SELECT found.ctid FROM ({hours}) AS wanted, LATERAL (
                 SELECT ctid FROM {{packed}} WHERE (series, hour) = (wanted.series, wanted.hour) OFFSET 0
-            ) AS found WHERE (SELECT set_config('tidegate.unpacking', 'on', true)) = 'on'
+            ) AS found
         )) RETURNING *
-    ) INSERT INTO {{values}} ({ALL_COLUMNS}) {unpacked("taken", ALL_COLUMNS)}"""
+    ), {gathered(f"({unpacked('packs', ALL_COLUMNS)}) AS v")} SELECT true FROM packs"""
 
 
 def pack(hours: str, order: str) -> str:
     """A statement that packs a query's distinct `series` and `hour`. `order` sorts the values `v` of one time."""
     sparse = ", ".join(f"CASE WHEN count({name}) > 0 THEN array_agg({name} ORDER BY n) END" for name in _SPARSE_ARRAYS)
+    in_hour = "event_time >= hour AND event_time < hour + interval '1 hour'"
+    is_wanted = "(series, date_trunc('hour', event_time, 'UTC')) IN (SELECT series, hour FROM hours)"
     return f"""
-    WITH taken AS (
-        DELETE FROM {{values}} AS v USING ({hours}) AS wanted
-        WHERE v.series = wanted.series AND event_time >= hour AND event_time < hour + interval '1 hour'
-        RETURNING hour, v.*
-    ) INSERT INTO {{packed}}
+    WITH hours AS MATERIALIZED ({hours}), {taken("TABLE hours", in_hour, is_wanted)}, {PUT_BACK},
+    own AS ({place_alone("hours")})
+    INSERT INTO {{packed}}
     SELECT series, hour,
         array_agg((date_part('epoch', event_time - hour) * 1e6 - {_MIDDLE_US})::integer ORDER BY n),
         array_agg(value ORDER BY n), array_agg(id ORDER BY n),
         CASE WHEN bool_or(receive_time IS DISTINCT FROM event_time) THEN array_agg(receive_time ORDER BY n) END,
         {sparse}, CASE WHEN count(*) BETWEEN 55 AND 100 THEN decode(repeat('00', 1000), 'hex') END
-    FROM (SELECT *, row_number() OVER (ORDER BY hour, series, event_time, {order}) AS n FROM taken AS v) AS v
+    FROM (
+        SELECT *, {at_place("hour")}, row_number() OVER (ORDER BY series, event_time, {order}) AS n
+        FROM taken AS v WHERE is_wanted
+    ) AS v
     GROUP BY hour, series ORDER BY hour, series"""

@@ -14,10 +14,12 @@ MOVED_BYTES_MAX: Final = 1024**2
 """The most rows that are copied out of a partition. Queries wait for the copy, which takes some 50 ms."""
 
 IS_NOT_DUE: Final = "greatest(event_time, receive_time) >= $1"
-IS_NOT_SUMMARIZED: Final = """series IN (SELECT series FROM {uncounted} WHERE since < $1)
-    OR EXISTS (SELECT FROM {changes} WHERE due < $1) AND (
-        series IN (SELECT series FROM {changes} WHERE due = '-infinity')
-        OR (series, date_trunc('hour', event_time, 'UTC')) IN (SELECT series, due FROM {changes} WHERE due < $1))"""
+_SHAPES: Final = "{places} JOIN {changes} USING (series)"
+IS_NOT_SUMMARIZED: Final = f"""
+    shape IN (SELECT shape FROM {{places}} JOIN {{uncounted}} USING (series) WHERE since < $1)
+    OR EXISTS (SELECT FROM {{changes}} WHERE due < $1) AND (
+        shape IN (SELECT shape FROM {_SHAPES} WHERE due = '-infinity')
+        OR (shape, date_trunc('hour', event_time, 'UTC')) IN (SELECT shape, due FROM {_SHAPES} WHERE due < $1))"""
 """Retention keeps an event under the first condition, and a value under either. $1 is the cutoff."""
 
 _CALLER: Final = "coalesce(nullif(current_setting('role'), 'none'), session_user)"

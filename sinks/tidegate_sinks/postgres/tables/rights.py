@@ -29,7 +29,8 @@ class Inheritance(NamedTuple):
 INHERITANCES: Final = (
     *(Inheritance(name, "SELECT", "fields") for name in ("series", "timeline", *SUMMARY_VIEWS, *KIND_VIEWS)),
     # Existing values may be older than the oldest event.
-    *(Inheritance(name, "SELECT", "events", also_new="values") for name in ("series", "values", *VIEWS)),
+    *(Inheritance(name, "SELECT", "events", also_new="values") for name in ("series", *VIEWS)),
+    Inheritance("places", "SELECT", "values"),  # for views that have the rights of their reader
     *(Inheritance(name, "SELECT", "events") for name in ("gaps", "problems")),
     *(Inheritance(name, PRIVILEGES[name], "values", "INSERT") for name in ADDED_TABLES if name != "values"),
 )

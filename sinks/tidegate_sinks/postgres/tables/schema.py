@@ -25,25 +25,33 @@ from tidegate_sinks.postgres.tables.definitions import (
 from tidegate_sinks.postgres.tables.former_figures import KEEP_FORMER
 from tidegate_sinks.postgres.tables.hourly import ADD_CLOSING_TRIGGERS
 from tidegate_sinks.postgres.tables.kind_definitions import KIND_TRIGGERS
-from tidegate_sinks.postgres.tables.layouts import ADD_PACKS, BEGIN_SWITCH, END_SWITCH
+from tidegate_sinks.postgres.tables.layouts import BEGIN_SWITCH, BY_OWNER, END_SWITCH
 from tidegate_sinks.postgres.tables.migration import MIGRATION
 from tidegate_sinks.postgres.tables.packs import for_layout
 from tidegate_sinks.postgres.tables.rights import INHERITANCES, KEEP_RIGHTS, KEEP_RIGHTS_BODY, REMEMBER_RELATIONS
+from tidegate_sinks.postgres.tables.shapes import ADD_ROW_COLUMNS
+from tidegate_sinks.postgres.tables.stamps import STAMP_TRIGGERS
 from tidegate_sinks.postgres.tables.summary_definitions import SUMMARY_UPGRADE
+
+VERSION: Final = 8
+"""The version of the tables that the sink writes. The catalog shows whether tables are earlier ones."""
 
 SET_REPLICA_IDENTITIES: Final = "\nDO {set_replica_identities}"
 MAKE_HYPERTABLE: Final = "\nDO {make_events_hypertable}"
 UPGRADE: Final = (
     *SUMMARY_UPGRADE,
     ADD_SENDERS,
+    ADD_ROW_COLUMNS,
     *MIGRATION,
     KEEP_FORMER,
     *ADD_FUNCTIONS,
     *KIND_TRIGGERS,
     *ADD_CLOSING_TRIGGERS,
+    *STAMP_TRIGGERS,
+    f"\nCOMMENT ON TABLE {{state}} IS 'Tidegate tables {VERSION}'",  # earlier sinks then refuse the tables
 )
 RELATIONS: Final = EVENT_TABLES | ADDED_TABLES | VIEWS
-_READ_BY_USERS: Final = ("events", "last", "rejected", "complete", "series", "values", *VIEWS)
+_READ_BY_USERS: Final = ("events", "last", "rejected", "complete", "series", *VIEWS)
 
 
 class Schema:
@@ -55,7 +63,7 @@ class Schema:
         self.use_layout(is_packed)
 
     def use_layout(self, is_packed: bool) -> None:
-        """`{values}` is always the table that has the values as rows, and `{all_values}` is the released name."""
+        """`{values}` is the table with the rows of values, and `{all_values}` is the view with the released name."""
         self.is_packed = is_packed
         """Whether the history was compact when `Connection.notice_layout` last checked."""
         self._statements: dict[str, sql.Composed] = {}
@@ -64,13 +72,13 @@ class Schema:
             "columns": sql.SQL(", ").join(map(sql.Identifier, COLUMNS)),
             "given_rows": sql.SQL(unnest_of(COLUMNS)),
         }
-        others = ("former", "queue", "editing", "packed", "unpacked", *FUNCTIONS)
+        others = ("former", "queue", "unpacked", *FUNCTIONS)
         suffixes = {relation: f"_{relation}" for relation in (*RELATIONS, *others)}
-        suffixes |= {"events": "", "all_values": "_values", "values": "_unpacked" if is_packed else "_values"}
+        suffixes |= {"events": "", "all_values": "_values", "values": "_samples"}
         for relation, suffix in suffixes.items():
             self._names[relation] = sql.Identifier(*self._schema, self._name + suffix)
-            self._names[f"{relation}_bare"] = sql.Identifier(self._name + suffix)
             self._names[f"{relation}_name"] = sql.Literal(self.quoted(relation))
+        self._names["values_bare_name"] = sql.Literal(sql.Identifier(self._name + suffixes["values"]).as_string())
         self._names["relation_names"] = sql.SQL("ARRAY[{}]").format(_listed(map(self.quoted, (*RELATIONS, "former"))))
         self._names["inheritances"] = sql.SQL(",").join(
             sql.SQL("\n            ({})").format(
@@ -95,28 +103,26 @@ class Schema:
     def script(self, *, writer: str | None, readers: Iterable[str], deletes_events: bool) -> str:
         """The SQL that creates or upgrades everything, and grants the privileges. It may run more than once."""
         templates = [*EVENT_TABLES.values(), *ADDED_TABLES.values(), MAKE_HYPERTABLE, ADD_HAS_GAPS, ADD_COLUMNS]
-        templates += [*UPGRADE, *self._views_of_layout(), TRIGGER, SET_REPLICA_IDENTITIES]
-        lines = ["BEGIN;", "SET LOCAL lock_timeout = '5s';", self._switching(templates).as_string() + ";\n"]
+        templates += [*UPGRADE, *VIEWS.values(), TRIGGER, SET_REPLICA_IDENTITIES]
+        lines = [
+            "BEGIN;",
+            "SET LOCAL lock_timeout = '5s';",
+            f"{BY_OWNER};",
+            self.switching(templates).as_string() + ";\n",
+        ]
         grants = {reader: dict.fromkeys(_READ_BY_USERS, "SELECT") for reader in readers}
         if writer is not None:
             deleting = {"events": f"{PRIVILEGES['events']}, DELETE"} if deletes_events else {}
             grants[writer] = grants.get(writer, {}) | PRIVILEGES | deleting
         for role, privileges in grants.items():
-            privileges.update(dict.fromkeys(("all_values", "packed") if self.is_packed else (), privileges["values"]))
             to = f"TO {sql.Identifier(role).as_string()};"
             lines += [f"GRANT USAGE ON SCHEMA {sql.Identifier(name).as_string()} {to}" for name in self._schema]
             lines += [f"GRANT {words} ON {self.quoted(relation)} {to}" for relation, words in privileges.items()]
         granting = [self.statement(RESTRICT_FUNCTIONS).as_string() + ";"] if writer is not None else []
         return "\n".join([*lines, *granting, "COMMIT;"])
 
-    def switch_to_layout(self) -> sql.Composed:
-        """Statements that give current tables the layout of this schema."""
-        return self._switching([*ADD_FUNCTIONS, *self._views_of_layout()])
-
-    def _views_of_layout(self) -> list[str]:
-        return [*(ADD_PACKS if self.is_packed else []), *VIEWS.values()]
-
-    def _switching(self, templates: Iterable[str]) -> sql.Composed:
+    def switching(self, templates: Iterable[str]) -> sql.Composed:
+        """As `keeping_rights`. The values also get the layout of this schema, if the templates replace the views."""
         parts = [self.statement(BEGIN_SWITCH), self.keeping_rights(templates), self.statement(END_SWITCH)]
         return sql.SQL(";\n").join(parts)
 

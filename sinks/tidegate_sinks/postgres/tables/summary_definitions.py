@@ -1,8 +1,8 @@
 """The SQL that defines the tables and views of the summaries. `Schema.statement` fills in the names.
 
 The module `hourly` explains summaries, and `holding` explains sensors, points and spans. Writers store neither
-summaries nor spans. They list the hours that they change, and triggers do that for rows that others insert. The view
-computes those hours from their values, until the module `closing` stores them.
+summaries nor spans. They list the hours that they change. The view computes those hours from their values, until the
+module `values/spans.py` stores them.
 """
 
 from typing import Final
@@ -27,8 +27,8 @@ from tidegate_sinks.postgres.tables.holding import (
 )
 from tidegate_sinks.postgres.tables.hourly import SUMMARY_COLUMNS, summary_of
 from tidegate_sinks.postgres.tables.mixes import join_mixes, unless_mixed
-from tidegate_sinks.postgres.tables.packs import VALUE_COLUMNS, if_packed, packs_of, unpacked, values_of
-from tidegate_sinks.postgres.tables.phrases import FIX_SEARCH_PATH, replace_function, replace_trigger
+from tidegate_sinks.postgres.tables.packs import if_packed, packs_of, unpacked, values_of, with_values
+from tidegate_sinks.postgres.tables.shapes import VALUE_COLUMNS, samples_of
 
 SUMMARY_TABLES: Final = {
     # A sum of floats could overflow, which is an error in PostgreSQL.
@@ -108,20 +108,18 @@ def _with_hold(point: str, series: str) -> str:
 
 # Values can be deleted before their spans, or never get one. An hour that has neither still ends the value before it.
 # An hour is packed only after it has got its span, so the neighbours need no pack.
+_LAST_BEFORE: Final = "WHERE event_time < n.hour ORDER BY event_time DESC FETCH FIRST ROW WITH TIES"
 _POINT_BEFORE: Final = f"""
         SELECT max({_with_hold("point", "id.id")})
         FROM unnest(sensor.ids) AS id, LATERAL (SELECT greatest(
-            (
-                SELECT max({point_of("v")}) FROM {{values}} AS v WHERE series = id.id
-                AND event_time = (SELECT max(event_time) FROM {{values}} WHERE series = id.id AND event_time < n.hour)
-            ),
+            (SELECT max({point_of("v")}) FROM {samples_of("id.id", _LAST_BEFORE)} AS v),
             (SELECT last_point FROM {{spans}} WHERE series = id AND hour < n.hour ORDER BY hour DESC LIMIT 1),
             (SELECT ARRAY[{ms("hour")}] FROM {{hours}} WHERE series = id AND hour < n.hour ORDER BY hour DESC LIMIT 1)
         ) AS point OFFSET 0) AS latest"""
+_FIRST_AFTER: Final = "WHERE event_time >= n.hour + interval '1 hour' ORDER BY 1 LIMIT 1"
 _NEXT_MS: Final = f"""
         SELECT min(least(
-            (SELECT {ms("min(event_time)")} FROM {{values}} WHERE series = id.id
-                AND event_time >= n.hour + interval '1 hour'),
+            (SELECT {ms("min(event_time)")} FROM {samples_of("id.id", _FIRST_AFTER, "event_time")} AS v),
             (SELECT start_ms FROM {{spans}} WHERE series = id AND hour > n.hour ORDER BY hour LIMIT 1)
         )) FROM unnest(sensor.ids) AS id"""
 _INSIDE: Final = f"""
@@ -176,29 +174,31 @@ _WEIGHTED: Final = f"""
         min(total_ms / 1000) AS covered_s, min(to_timestamp(until_ms / 1000)) AS held_until
     FROM ({without_jit(_TOTALS, ", ".join(["NULL::float8"] * 5), "n.hour")}
     ) AS one (first, last, total, total_ms, until_ms)"""
-_NEWEST: Final = f"""
-        SELECT series, event_time, id, receive_time, value, bad_quality, text FROM TABLE AS v
-        WHERE series = sibling.id AND event_time = coalesce(
-            (SELECT max(event_time) FROM TABLE AS v WHERE series = sibling.id
-                AND event_time BETWEEN 'epoch' AND now() + {_CLOCK_AHEAD_MAX}),
-            (SELECT max(event_time) FROM TABLE AS v WHERE series = sibling.id AND {is_plausible_time("event_time")})
-        ) ORDER BY receive_time DESC NULLS LAST, {rank_of("v")} DESC LIMIT 1"""
-_LAST_RECEIVED: Final = "(SELECT receive_time FROM TABLE AS v WHERE series = other.id ORDER BY event_time DESC LIMIT 1)"
 HAS_SAME_NAME: Final = """(other.edge, other.device, other.field) = (s.edge, s.device, s.field)
     AND other.is_named AND other.topic <> s.topic AND other.topic NOT LIKE 'spBv1.0/%'"""
 """Whether `other` is a series on another topic, which may have taken over the name of the sensor of `s`."""
 
 
-def _newest_values(series: str) -> str:
-    """The values among which a series has its newest one. No pack is read if a row is newer."""
-    newest_row = f"(SELECT max(event_time) FROM {{values}} WHERE series = {series} AND event_time <= now())"
-    return values_of(series, start=f"coalesce({newest_row}, '-infinity')", nearest="DESC")
+def _newest(series: str, table: str, condition: str) -> str:
+    """A query for the newest value that meets a condition on its time. No pack is read if a row is newer."""
+    if table == "{values}":
+        rows = samples_of(series, "WHERE event_time <= now() ORDER BY 1 DESC LIMIT 1", "event_time")
+        start = if_packed(f"coalesce((SELECT max(event_time) FROM {rows} AS v), '-infinity')", "'-infinity'")
+        table = values_of(series, start=start, nearest="DESC", rest=f"AND {condition}")
+    return f"""(
+        SELECT {VALUE_COLUMNS} FROM {table} AS v WHERE series = {series} AND {condition}
+        ORDER BY event_time DESC, receive_time DESC NULLS LAST, {rank_of("v")} DESC LIMIT 1
+    )"""
 
 
 def newest_of(condition: str, *others: str) -> str:
     """A subquery `newest` for the newest value of the sensor of `s`, if it is in that series. `others` are tables."""
-    newest = " UNION ALL ".join(f"({_NEWEST.replace('TABLE', one)})" for one in (_newest_values("sibling.id"), *others))
-    received = ", ".join(_LAST_RECEIVED.replace("TABLE", one) for one in (_newest_values("other.id"), *others))
+    times = f"event_time BETWEEN 'epoch' AND now() + {_CLOCK_AHEAD_MAX}", is_plausible_time("event_time")
+    tables = "{values}", *others
+    newest = " UNION ALL ".join(
+        f"({' UNION ALL '.join(_newest('sibling.id', table, one) for one in times)} LIMIT 1)" for table in tables
+    )
+    received = ", ".join(f"(SELECT receive_time FROM {_newest('other.id', table, 'true')} AS v)" for table in tables)
     query = f"""
 SELECT event_time, receive_time, value, bad_quality, text, is_dead, death_time, death_received FROM (
     SELECT series, event_time, receive_time, value, bad_quality, text,
@@ -224,10 +224,10 @@ SELECT event_time, receive_time, value, bad_quality, text, is_dead, death_time, 
 
 
 _IS_LATER: Final = f"""event_time >= v.event_time
-            AND (event_time > v.event_time OR ({point_of("w")}, w.id) > ({point_of("v")}, v.id))"""
+            AND (event_time > v.event_time OR ({point_of("r")}, r.id) > ({point_of("v")}, v.id))"""
 _LATER_IN_PACKS: Final = f"""
             UNION ALL SELECT v.next_time WHERE wanted = v.series
-            UNION ALL SELECT event_time FROM ({unpacked(packs_of("wanted", "v.event_time", nearest="ASC"))}) AS w
+            UNION ALL SELECT event_time FROM ({unpacked(packs_of("wanted", "v.event_time", nearest="ASC"))}) AS r
             WHERE (wanted <> v.series OR v.next_time IS NULL) AND {_IS_LATER}"""
 _TIME_MS: Final = ms("v.event_time")
 _HOLD_MS: Final = f"""CASE WHEN next_ms - {_TIME_MS} <= s.shortest_ms THEN s.shortest_ms
@@ -235,7 +235,7 @@ _HOLD_MS: Final = f"""CASE WHEN next_ms - {_TIME_MS} <= s.shortest_ms THEN s.sho
 _NEXT_VALUE: Final = f"""
     SELECT to_timestamp({held_until("s", _TIME_MS, "next_ms", _HOLD_MS)} / 1000) FROM (
         SELECT {ms("min(later.event_time)")} AS next_ms FROM unnest(s.ids) AS wanted, LATERAL (
-            (SELECT event_time FROM {{values}} AS w WHERE series = wanted AND {_IS_LATER} ORDER BY 1 LIMIT 1)
+            SELECT event_time FROM {samples_of("wanted", f"WHERE {_IS_LATER} ORDER BY event_time LIMIT 1")} AS r
             {if_packed(_LATER_IN_PACKS)}
         ) AS later
     ) AS next"""
@@ -247,10 +247,7 @@ HELD_UNTIL: Final = f"""(
 
 def series_and_values(columns: str, series: str = "{series}") -> str:
     """A FROM clause with each series `s` and its values `v`. It can have the columns that `unpacked` has."""
-    computed = {"hour": "date_trunc('hour', event_time, 'UTC') AS hour", "next_time": "NULL::timestamptz AS next_time"}
-    rows = f"SELECT {', '.join(computed.get(name, name) for name in columns.split(', '))} FROM {{values}}"
-    both = f"CROSS JOIN LATERAL ({rows} WHERE series = s.id UNION ALL {unpacked(packs_of('s.id'), columns)}) AS v"
-    return f"{series} AS s " + if_packed(both, f"JOIN ({rows}) AS v ON v.series = s.id")
+    return f"{series} AS s JOIN {{places}} AS place ON place.series = s.id CROSS JOIN {with_values(columns)}"
 
 
 WITH_SENSORS: Final = series_and_values(
@@ -336,21 +333,7 @@ FROM {WITH_SENSORS}
 WHERE {is_plausible("value")} AND {is_plausible_time("event_time")}""",
 }
 
-# An hour that has not ended is listed by its first value, and stays listed for longer than a transaction can last.
 SUMMARY_LITERALS: Final = {
-    "changes_body": """
-BEGIN
-    IF TG_LEVEL = 'STATEMENT' THEN
-        INSERT INTO {changes} SELECT hour, series, hour, hour FROM changed
-        WHERE TG_OP = 'INSERT' OR hour <= clock_timestamp() - interval '1 hour' ON CONFLICT DO NOTHING;
-    ELSE
-        INSERT INTO {changes} SELECT hour, new.series, hour, hour FROM date_trunc('hour', new.event_time, 'UTC') AS hour
-        WHERE hour <= clock_timestamp() - interval '1 hour'
-            OR NOT EXISTS (SELECT FROM {changes} WHERE due = hour AND series = new.series)
-        ON CONFLICT DO NOTHING;
-    END IF;
-    RETURN NULL;
-END""",
     # The indexes have no names, because PostgreSQL then finds some that are free and short enough.
     "index_sensors": f"""
 BEGIN
@@ -370,10 +353,6 @@ END""",
 }
 """Bodies in PL/pgSQL, which become string literals."""
 
-NOTING_TRIGGER: Final = "tidegate_note_change"
-_HAS_NO_NUMBER: Final = """FOR EACH ROW
-WHEN (new.value IS NULL AND current_setting('tidegate.unpacking', true) IS DISTINCT FROM 'on')"""
-_IS_NOT_BY_TRIGGER: Final = "REFERENCING NEW TABLE AS changed WHEN (pg_trigger_depth() = 0)"
 SUMMARY_UPGRADE: Final = [
     # Writers share this lock, so none of them holds one of the tables while it waits for another.
     "\nSELECT pg_advisory_xact_lock(hashtext('tidegate sink: series'), hashtext({events_name}))",
@@ -381,13 +360,7 @@ SUMMARY_UPGRADE: Final = [
     "\nDO {index_sensors}",
     # All these rows change each hour. If a page has room for their next versions, no index entry is written.
     "\nALTER TABLE {complete} SET (fillfactor = 45);\nALTER TABLE {progress} SET (fillfactor = 45)",
-    # The function runs with its owner's rights, so a role that inserts values needs none on the table of changes.
-    # A summary that a trigger stores is no change: its hour has just been closed.
-    FIX_SEARCH_PATH,
-    replace_function("changes"),
-    replace_trigger(NOTING_TRIGGER, "AFTER INSERT", "values", _HAS_NO_NUMBER, "changes"),
-    replace_trigger("tidegate_note_inserts", "AFTER INSERT", "hours", _IS_NOT_BY_TRIGGER, "changes"),
-    replace_trigger("tidegate_note_updates", "AFTER UPDATE", "hours", _IS_NOT_BY_TRIGGER, "changes"),
+    "\nDROP FUNCTION IF EXISTS {changes} CASCADE",  # with its triggers, for sinks that stored summaries themselves
     """
 INSERT INTO {changes} SELECT '-infinity', id, '-infinity', 'infinity' FROM {series}
 WHERE NOT EXISTS (SELECT FROM {spans}) ON CONFLICT DO NOTHING""",

@@ -8,6 +8,7 @@ from tidegate_sinks.postgres.rows import EncodedArray, bigint_array
 from tidegate_sinks.postgres.tables.hourly import RECEIVED, SUMMARY_COLUMNS, TOTALS, added
 from tidegate_sinks.postgres.tables.locks import HOURS_LOCK
 from tidegate_sinks.postgres.tables.packs import unpack
+from tidegate_sinks.postgres.tables.stamps import stamp_of
 
 type Hours = Collection[tuple[int, int]]
 """Distinct pairs of a series' id and an hour, which counts from 1970."""
@@ -45,12 +46,14 @@ COUNT_RETRIED: Final = f"""
 """Adds the `inserted` values of events that were set aside. A stored summary would take them for a replay."""
 
 
-async def open_hours(connection: Connection, hours: Hours) -> None:
-    """Unpack the hours, and keep them from being closed until the transaction ends.
+async def share_hours(connection: Connection, first_hour: int) -> str:
+    """Keep the hours from this one on from being closed. Then return the stamp of the table of changes."""
+    await connection.run(_SHARE_LOCK, first_hour)
+    return str((await connection.fetch(stamp_of("changes")))[0][0])
 
-    Raises:
-        UniqueViolation: a pack has a value that this transaction has already inserted.
-    """
+
+async def open_hours(connection: Connection, hours: Hours) -> None:
+    """Unpack the hours, and keep them from being closed until the transaction ends."""
     if hours:
         await connection.run(_SHARE_LOCK, min(hour for _, hour in hours))
         if connection.schema.is_packed:

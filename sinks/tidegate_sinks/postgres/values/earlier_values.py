@@ -18,9 +18,10 @@ from typing import Final
 from tidegate import Event
 from tidegate.errors import ConfigError
 from tidegate_sinks.postgres.database import Connection
-from tidegate_sinks.postgres.rows import as_arrays, as_lists, storable_text, time_field
+from tidegate_sinks.postgres.messages import field_arrays
+from tidegate_sinks.postgres.rows import Fields, as_arrays, as_lists, storable_text, time_field
 from tidegate_sinks.postgres.tables.packs import values_of
-from tidegate_sinks.postgres.value_rows import REPEATS_END, VALUE_COLUMNS, Origin, event_key
+from tidegate_sinks.postgres.value_rows import REPEATS_END, Origin, event_key
 from tidegate_sinks.postgres.values.problems import layers_json, mapping_key
 from tidegate_sinks.values import TIME_MS_MAX
 from tidegate_values.mappings import TopicMapping, TopicMappings, mapping_for
@@ -82,7 +83,7 @@ async def remember_mappings(connection: Connection, events: Iterable[Event]) -> 
 async def read_otherwise(
     connection: Connection,
     events: Sequence[Event],
-    rows: Sequence[bytes],
+    rows: Sequence[Fields],
     hosts: Iterable[tuple[Origin, str]],
 ) -> set[int]:
     """Return the index of each event that has a stored value which is not among the encoded `rows`.
@@ -103,7 +104,7 @@ async def read_otherwise(
     ranges = [(origin, one) for origin, times in times_ms.items() if times for one in _ranges(times)]
     names = as_lists(tuple(map(storable_text, origin)) for origin, _ in ranges)
     bounds = as_arrays([b"\0\2" + time_field(first) + time_field(last) for _, (first, last) in ranges], _RANGE_COLUMNS)
-    primary_keys = as_arrays(rows, dict(list(VALUE_COLUMNS.items())[:3]))
+    primary_keys = field_arrays(rows)[:3]
     blocks = as_lists(
         (index, key, key // REPEATS_END + step, storable_text(event.edge), storable_text(event.stream))
         for index, (event, key) in enumerate(zip(events, map(event_key, events), strict=True))

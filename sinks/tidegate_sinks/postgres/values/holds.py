@@ -57,7 +57,8 @@ END_HOLDS: Final = f"""
     WITH cut AS (
         SELECT id, last_ms, end_ms, held.*
         FROM unnest($1::bigint[]) AS given (id), {ms("$2::timestamptz")} AS end_ms, greatest(
-            (SELECT {ms("max(event_time)")} FROM {values_of("given.id", end="$2", nearest="DESC")} AS v
+            (SELECT {ms("max(event_time)")}
+                FROM {values_of("given.id", end="$2", nearest="DESC", rest="AND event_time < $2")} AS v
                 WHERE v.series = given.id AND event_time < $2),
             (SELECT max(last_point[1]) FROM {{spans}} WHERE series = id AND last_point[1] < end_ms)
         ) AS last_ms, LATERAL (

@@ -14,7 +14,7 @@ from tidegate_sinks.postgres.tables.holding import HOUR_MS, sibling_ids
 from tidegate_sinks.postgres.tables.packs import values_of
 from tidegate_sinks.postgres.tables.phrases import columns_of
 from tidegate_sinks.postgres.value_rows import Series
-from tidegate_sinks.postgres.values.changes import QUEUE_UNCOUNTED, Hours
+from tidegate_sinks.postgres.values.changes import QUEUE_UNCOUNTED
 from tidegate_sinks.postgres.values.spans import WHERE_WHOLE
 from tidegate_values.counters import counter_of
 from tidegate_values.mapping_fields import ALWAYS_MS, Meaning
@@ -77,11 +77,15 @@ async def store_kinds(connection: Connection, all_series: Sequence[Series], *, i
         await connection.send_rows(template, rows)
 
 
-async def queue_counters(connection: Connection, all_series: Sequence[Series], hours: Hours) -> None:
+async def queue_counters(connection: Connection, all_series: Sequence[Series]) -> None:
     """Queue the hours in which counters get values."""
-    if starts := {one.id: one.earliest_ms for one in all_series if one.meanings and any(map(counter_of, one.meanings))}:
-        rows = [(one, max(starts[one], hour * HOUR_MS), Extent.APPENDED) for one, hour in hours if one in starts]
-        await connection.send_rows(QUEUE_UNCOUNTED, rows)
+    rows = {
+        (one.id, max(one.earliest_ms, time_ms - time_ms % HOUR_MS), Extent.APPENDED)
+        for one in all_series
+        if one.is_counter
+        for time_ms, *_ in one.points
+    }
+    await connection.send_rows(QUEUE_UNCOUNTED, sorted(rows))
 
 
 def _corrected(timeline: _Timeline, meanings: Mapping[Meaning | None, int]) -> _Timeline:

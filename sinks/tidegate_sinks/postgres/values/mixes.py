@@ -11,6 +11,7 @@ from typing import Final
 from tidegate import Event
 from tidegate_sinks.postgres.database import Connection
 from tidegate_sinks.postgres.rows import storable_text
+from tidegate_sinks.postgres.tables.shapes import samples_of
 from tidegate_sinks.postgres.value_rows import Series, digest, received_ms
 from tidegate_values.mapping_fields import ALWAYS_MS
 from tidegate_values.mappings import LATEST_MS, TopicMappings, mapping_for
@@ -19,12 +20,13 @@ from tidegate_values.sensors.doubts import Mix, verdict_on
 from tidegate_values.sensors.joined import shortened
 
 _SECONDS: Final = {ALWAYS_MS: float("-inf"), LATEST_MS: float("inf")}
+_LAST_BEFORE: Final = "WHERE event_time < to_timestamp(since) ORDER BY event_time DESC LIMIT 1"
 # After a restart, the advisor only knows that a replaced id has ended before the new one began.
-_STORE: Final = """
-    INSERT INTO {mixes} AS old
+_STORE: Final = f"""
+    INSERT INTO {{mixes}} AS old
     SELECT series, key, to_timestamp(since), coalesce((
-        SELECT max(event_time) FROM {values}
-        WHERE series = given.series AND event_time < to_timestamp(since) AND round(1000 * (since - until)) = 1
+        SELECT max(event_time) FROM {samples_of("given.series", _LAST_BEFORE)} AS v
+        WHERE round(1000 * (since - until)) = 1
     ), to_timestamp(until)), 'open', place, known, kind, detail, 1, to_timestamp(received), to_timestamp(received)
     FROM unnest(
         $1::bigint[], $2::bigint[], $3::float8[], $4::float8[], $5::float8[], $6::text[], $7::text[], $8::text[],

@@ -19,7 +19,8 @@ from tidegate_sinks.postgres.room import room_for, step_rows
 from tidegate_sinks.postgres.tables.creation import switch_layout
 from tidegate_sinks.postgres.tables.holding import HOUR_VALUES_MAX, point_of
 from tidegate_sinks.postgres.tables.hourly import BEGIN_CLOSING, LAST_DUE
-from tidegate_sinks.postgres.tables.packs import pack, unpack
+from tidegate_sinks.postgres.tables.packs import pack, unpack, values_in_hour
+from tidegate_sinks.postgres.tables.shapes import BY_KEY, samples_of
 from tidegate_sinks.postgres.turns import series_pages, turn
 from tidegate_sinks.postgres.values.changes import GIVEN_HOURS, UNPACK, Hours, hour_arrays
 from tidegate_sinks.postgres.values.spans import is_closed
@@ -32,36 +33,34 @@ _PASS_HOURS: Final = 24
 _UNPACKED_BYTES: Final = 200
 """The most room that a value takes as a row, with its index entry and its write-ahead log."""
 
+_FIRST_AFTER: Final = "WHERE event_time >= found.hour + interval '1 hour' ORDER BY event_time LIMIT 1"
 # The recursion skips from hour to hour. An hour that has just got a value waits, because the next one would unpack it
 # again. That is the rule for a device whose clock is slow.
 _FIND_CLOSED: Final = f"""
-    SELECT series, (extract(epoch FROM hour) / 3600)::bigint, count FROM unnest($1::bigint[]) AS wanted, LATERAL (
+    SELECT series, (extract(epoch FROM hour) / 3600)::bigint, count
+    FROM unnest($1::bigint[]) WITH ORDINALITY AS page (wanted, number), LATERAL (
         WITH RECURSIVE found (series, hour) AS (
             SELECT wanted, timestamptz 'epoch' - interval '1 hour'
             UNION ALL SELECT series, next.hour FROM found, LATERAL (
-                SELECT date_trunc('hour', event_time, 'UTC') AS hour FROM {{values}}
-                WHERE series = wanted AND event_time >= found.hour + interval '1 hour' ORDER BY event_time LIMIT 1
+                SELECT date_trunc('hour', min(event_time), 'UTC') AS hour FROM {samples_of("wanted", _FIRST_AFTER)} AS v
             ) AS next WHERE next.hour <= {LAST_DUE}
         ) SELECT * FROM found, coalesce(
             (SELECT count + others FROM {{spans}} WHERE (series, hour) = (wanted, found.hour) AND count + others > 0),
-            (SELECT count(*) FROM {{values}}
-                WHERE series = wanted AND event_time >= found.hour AND event_time < found.hour + interval '1 hour')
+            (SELECT count(*) {values_in_hour("wanted", "found.hour")})
         ) AS count
         WHERE hour >= 'epoch' AND count <= {HOUR_VALUES_MAX} AND (SELECT {is_closed("found")} AND NOT EXISTS (
             SELECT FROM {{hours}} WHERE (series, hour) = (wanted, found.hour)
             AND last_received BETWEEN now() - interval '6 minutes' AND now() + interval '6 minutes'
         )) LIMIT {_PASS_HOURS}
-    ) AS closed ORDER BY hour, series
+    ) AS closed ORDER BY hour, number
 """
-_BEGIN_PACKING: Final = f"""
-    {BEGIN_CLOSING};
-    SET LOCAL enable_seqscan = off; SET LOCAL enable_hashjoin = off; SET LOCAL enable_mergejoin = off
-"""
+_BEGIN_PACKING: Final = f"{BEGIN_CLOSING}; {BY_KEY}"
 _PACK: Final = pack(f"SELECT * FROM {GIVEN_HOURS} WHERE {is_closed('given')} OFFSET 0", f"{point_of('v')}, id")
 _FIND_PACKS: Final = f"""
-    SELECT series, (extract(epoch FROM hour) / 3600)::bigint, cardinality(offsets) FROM unnest($1::bigint[]) AS wanted,
+    SELECT series, (extract(epoch FROM hour) / 3600)::bigint, cardinality(offsets)
+    FROM unnest($1::bigint[]) WITH ORDINALITY AS page (wanted, number),
         LATERAL (SELECT * FROM {{packed}} WHERE series = wanted ORDER BY hour LIMIT {_PASS_HOURS}) AS packs
-    ORDER BY hour, series
+    ORDER BY hour, number
 """
 _UNPACK_WITHOUT_SERIES: Final = unpack(
     "SELECT series, hour FROM {packed} WHERE NOT EXISTS (SELECT FROM {series} WHERE id = series) LIMIT 100"

@@ -20,8 +20,9 @@ from tidegate_sinks.postgres.values.problems import Findings
 from tidegate_sinks.postgres.values.series import SeriesCatalog
 from tidegate_values.quality import AT_FULL_SCALE, ENDED, LINK, SWITCH, Past
 
-_PLACE: Final = f"event_time, {in_ms('coalesce(receive_time, event_time)')} AS receive_ms, {rank_of('v')} AS rank"
-_LAST: Final = "ORDER BY event_time DESC, receive_ms DESC, rank DESC LIMIT 1"
+_RECEIVED_MS: Final = in_ms("coalesce(receive_time, event_time)")
+_IS_EARLIER: Final = f"""AND {_RECEIVED_MS} <= received_ms
+                AND (event_time, {_RECEIVED_MS}, {rank_of("r")}) < (own.time, received_ms, {rank_of("given")})"""
 _READ: Final = f"""
     SELECT coalesce(since_ms, {NEVER_MS}), coalesce(switch_ms, {NEVER_MS}), receive_ms, value,
         bad_quality IS NOT NULL AND text IS NOT NULL
@@ -33,14 +34,9 @@ _READ: Final = f"""
     ) AS sensor, LATERAL (
         SELECT min(since_ms) AS since_ms, min(switch_ms) AS switch_ms FROM {{numeric}} WHERE series = ANY(ids)
     ) AS firsts LEFT JOIN LATERAL (
-        SELECT last.* FROM unnest(ids) AS wanted, LATERAL (
-            SELECT * FROM (
-                SELECT {_PLACE}, value, bad_quality, text
-                FROM {values_of("wanted", end="own.time", nearest="DESC")} AS v
-                WHERE series = wanted AND event_time <= own.time
-            ) AS v WHERE receive_ms <= received_ms
-            AND (event_time, receive_ms, rank) < (own.time, received_ms, {rank_of("given")}) {_LAST}
-        ) AS last {_LAST}
+        SELECT {_RECEIVED_MS} AS receive_ms, value, bad_quality, text FROM unnest(ids) AS wanted,
+            LATERAL {values_of("wanted", end="own.time", nearest="DESC", rest=_IS_EARLIER)} AS r
+        WHERE true {_IS_EARLIER} ORDER BY event_time DESC, 1 DESC, {rank_of("r")} DESC LIMIT 1
     ) AS previous ON true ORDER BY number
 """
 _STORE: Final = """

@@ -37,9 +37,11 @@ DESCRIBE_GAPS: Final = """
 """A text that changes with nearly every change of the gaps."""
 
 IS_SUMMARIZED: Final = """(event_time > now() OR NOT EXISTS (
-        SELECT FROM {changes} AS c WHERE c.due IN ('-infinity', date_trunc('hour', event_time, 'UTC'))
-        AND c.series = {values}.series
-    ) AND NOT EXISTS (SELECT FROM {uncounted} WHERE series = {values}.series AND since <= event_time))"""
+        SELECT FROM {places} JOIN {changes} USING (series)
+        WHERE shape = {values}.shape AND due IN ('-infinity', date_trunc('hour', event_time, 'UTC'))
+    ) AND NOT EXISTS (
+        SELECT FROM {places} JOIN {uncounted} USING (series) WHERE shape = {values}.shape AND since <= event_time
+    ))"""
 """Whether retention may delete a row of the table of values."""
 
 

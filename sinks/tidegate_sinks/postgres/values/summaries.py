@@ -24,6 +24,7 @@ OF_SERIES: Final = (
     "numeric",
     "mixes",
     "histories",
+    "places",
 )
 """The tables whose rows go with their series. The triggers of the earlier ones add rows to the later ones."""
 
@@ -74,7 +75,7 @@ async def delete_empty_series(connection: Connection, series_ids: list[int]) -> 
 
 async def forget(connection: Connection, series_ids: list[int]) -> None:
     """Delete the summaries of series that are deleted."""
-    for table in OF_SERIES:
+    for table in OF_SERIES if series_ids else ():
         await connection.run(f"DELETE FROM {{{table}}} WHERE series = ANY($1::bigint[])", series_ids)
 
 

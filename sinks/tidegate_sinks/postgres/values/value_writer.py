@@ -1,13 +1,12 @@
 """Writes the values of events, with their series and problems, inside the caller's transaction.
 
-Writing an event again changes nothing. The primary key keeps a value out that the table has, and only the hour of a
+Writing an event again changes nothing. A value that the table has is left out, and only the hour of a
 value that was inserted is listed as changed. An event that was read differently before keeps the values that it has.
 
 Rows are locked in the order of their keys, so that several sinks don't deadlock.
 """
 
-import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable
 from itertools import chain
 from typing import Final, NamedTuple
 
@@ -16,18 +15,17 @@ from tidegate_sinks.postgres.database import Connection
 from tidegate_sinks.postgres.erasing.ledger import Ledger
 from tidegate_sinks.postgres.overlap import overlap
 from tidegate_sinks.postgres.parsed_events import ParsedEvents
-from tidegate_sinks.postgres.rows import COPY_HEADER, COPY_TRAILER, as_arrays, unnest_of
+from tidegate_sinks.postgres.rows import Fields, as_arrays, unnest_of
 from tidegate_sinks.postgres.settings import PostgresSettings
+from tidegate_sinks.postgres.tables.stamps import stamp_of
 from tidegate_sinks.postgres.value_rows import (
-    SENT_COLUMNS,
-    VALUE_COLUMNS,
+    Kept,
     Memory,
     Senders,
     Series,
     ValueEncoder,
     received_ms,
 )
-from tidegate_sinks.postgres.values.changes import COUNT_RETRIED, HOUR_NUMBER, Hours, list_hours, open_hours
 from tidegate_sinks.postgres.values.earlier_values import read_otherwise, remember_mappings
 from tidegate_sinks.postgres.values.holds import store_holds
 from tidegate_sinks.postgres.values.kinds import queue_counters, store_kinds
@@ -35,25 +33,16 @@ from tidegate_sinks.postgres.values.mixes import recall_ids, store_ids, store_mi
 from tidegate_sinks.postgres.values.pasts import answer, store_first_numbers
 from tidegate_sinks.postgres.values.problems import Findings
 from tidegate_sinks.postgres.values.series import SeriesCatalog
+from tidegate_sinks.postgres.values.storing import copy_messages, insert_missing
 from tidegate_sinks.postgres.values.summaries import mark_parallel
 from tidegate_values.payloads.clocks import Clocks
 from tidegate_values.sensors import Doubt
 from tidegate_values.sensors.advisor import Advisor
 
-_CHUNK_VALUES: Final = 600
-"""Rows are sent in chunks, so that the server inserts one chunk while the sink encodes the next."""
+_STEP_VALUES: Final = 600
 _STATEMENT_VALUES: Final = 150_000
+_KEPT_MAX: Final = 500_000
 
-_COPY: Final = f"COPY {{values}} ({', '.join(VALUE_COLUMNS)}) FROM STDIN (FORMAT binary)"
-_COPY_WITH_SENDERS: Final = f"COPY {{values}} ({', '.join(SENT_COLUMNS)}) FROM STDIN (FORMAT binary)"
-_INSERTED: Final = f"""
-    WITH inserted AS (
-        INSERT INTO {{values}} ({", ".join(SENT_COLUMNS)}) SELECT * FROM {unnest_of(SENT_COLUMNS)}
-        ON CONFLICT (series, event_time, id) DO NOTHING RETURNING series, event_time, receive_time, value
-    )"""
-_COUNT_BY_HOUR: Final = f"SELECT series, {HOUR_NUMBER}, count(*) FROM inserted GROUP BY 1, 2"
-_INSERT_NEW: Final = f"{_INSERTED} {_COUNT_BY_HOUR}"
-_INSERT_RETRIED: Final = f"{_INSERTED}, counted AS ({COUNT_RETRIED}) {_COUNT_BY_HOUR}"
 _KEY_COLUMNS: Final = {"event_time": "timestamptz", "id": "text"}
 # A device can publish any JSON under a Sparkplug topic, so the cast is guarded. A row's time may have microseconds.
 _INSERT_TIMES: Final = f"""
@@ -80,9 +69,12 @@ class _Admitted(NamedTuple):
     encoder: ValueEncoder
     findings: Findings
 
+    def values(self) -> list[Fields]:
+        return [one for message in self.encoder.messages.values() for one in message.values()]
+
 
 class ValueWriter:
-    """Writes values for one connection. What it remembers is only a hint, so a rollback or restore does no harm."""
+    """Writes values for one connection. The caller calls `forget` after a rollback or a restore."""
 
     def __init__(self, settings: PostgresSettings, ledger: Ledger) -> None:
         """The caller keeps `ledger` up to date."""
@@ -92,6 +84,11 @@ class ValueWriter:
         self._catalog = SeriesCatalog(settings, self._advisor)
         self._clocks = Clocks()
         self._senders = Senders()
+        self._kept = Kept()
+
+    def forget(self) -> None:
+        """Check every series again, because the tables may lack a write that did not expect duplicates."""
+        self._kept = Kept()
 
     async def write(
         self,
@@ -116,61 +113,58 @@ class ValueWriter:
         await connection.notice_layout()
         remaining, had_duplicates, parsed = iter(events), False, parsed or ParsedEvents()
         for first in remaining:  # each statement takes as many of the remaining events as fit
-            encoder = self._encoder(streams=not expects_duplicates)
-            steps = encoder.add(chain([first], remaining), parsed, _CHUNK_VALUES, _STATEMENT_VALUES)
+            encoder = self._encoder(Kept() if expects_duplicates else await self._still_kept(connection))
+            steps = encoder.add(chain([first], remaining), parsed, _STEP_VALUES, _STATEMENT_VALUES)
             if before:
                 await overlap(before(), steps)
+            list(steps)
             async with connection.transaction() as savepoint:
-                if expects_duplicates:
-                    list(steps)
-                else:
-                    await self._copy_while_encoding(connection, encoder.ready, steps)
                 admitted = await self._admit(connection, encoder)
-                again = await self._to_encode_again(connection, admitted, expects_duplicates=expects_duplicates)
-                savepoint.force_rollback = again is not None
-            if again is not None:
-                had_duplicates |= len(again) < len(encoder.events)
+                values = admitted.values() if expects_duplicates else []
+                hosts = {(one.sent.origin, one.origin[2]) for one in encoder.series}
+                stored = await read_otherwise(connection, encoder.events, values, hosts) if values else set()
+                savepoint.force_rollback = bool(stored)
+            if stored:
                 await self._store_times(connection, encoder)
-                admitted = await self._admit(connection, self._encoded(again))
+                others = (event for index, event in enumerate(encoder.events) if index not in stored)
+                admitted = await self._admit(connection, self._encoded(others))
                 admitted.encoder.advice[:0] = encoder.advice
-            await store_first_numbers(connection, self._catalog, admitted.encoder.series)
-            series = self._merged(admitted)
-            await store_kinds(connection, series, is_remap=False)
-            await store_holds(connection, series, is_remap=False)
-            await mark_parallel(connection, series)
-            await queue_counters(connection, series, hours := admitted.encoder.hours())
-            if expects_duplicates:
-                had_duplicates |= await self._insert_new(connection, series, hours, is_retry=is_retry)
-            else:
-                await self._copy_rest(connection, series, hours)
+                had_duplicates, values = True, admitted.values()
+            series = await self._store_traits(connection, admitted, is_remap=False)
+            await queue_counters(connection, series)
+            messages = admitted.encoder.messages.values()
+            if values:
+                had_duplicates |= await insert_missing(connection, messages, values, is_retry=is_retry)
+            elif not expects_duplicates:
+                await copy_messages(connection, messages)
             await self._store_remarks(connection, admitted, may_repeat=expects_duplicates)
+            admitted.encoder.settle()
         return had_duplicates
 
-    async def resolve(self, connection: Connection, events: Iterable[Event]) -> list[Series]:
-        """Store all that `write` stores, except the values and their summaries. Return the series with their rows."""
+    async def resolve(self, connection: Connection, events: Iterable[Event]) -> tuple[list[Series], list[Fields]]:
+        """Store all that `write` stores, except the values and their summaries. Return the series and the values."""
         await connection.notice_layout()
         admitted = await self._admit(connection, self._encoded(events))
         await self._store_remarks(connection, admitted, may_repeat=False)
-        await store_first_numbers(connection, self._catalog, admitted.encoder.series)
-        series = self._merged(admitted)
-        await store_kinds(connection, series, is_remap=True)
-        await store_holds(connection, series, is_remap=True)
-        return series
+        return await self._store_traits(connection, admitted, is_remap=True), admitted.values()
 
     async def introduce(self, connection: Connection, events: Iterable[Event]) -> None:
         """Add the series of events that will be written later."""
         admitted = await self._admit(connection, self._encoded(events))
         await admitted.findings.store(connection, self._settings, may_repeat=True)
 
-    def _encoder(self, *, streams: bool) -> ValueEncoder:
-        catalog = self._catalog
-        memory = Memory(
-            catalog.known, catalog.without_numbers, self._senders, self._clocks, self._advisor, self._ledger.erasures
-        )
-        return ValueEncoder(memory, streams=streams)
+    async def _still_kept(self, connection: Connection) -> Kept:
+        ((stamp,),) = await connection.fetch(stamp_of("series"))
+        if stamp != self._kept.stamp or self._kept.size > _KEPT_MAX:
+            self._kept = Kept(stamp)
+        return self._kept
+
+    def _encoder(self, kept: Kept) -> ValueEncoder:
+        hints = self._catalog.known, self._catalog.without_numbers, self._senders
+        return ValueEncoder(Memory(*hints, kept, self._clocks, self._advisor, self._ledger.erasures))
 
     def _encoded(self, events: Iterable[Event]) -> ValueEncoder:
-        encoder = self._encoder(streams=False)
+        encoder = self._encoder(Kept())
         list(encoder.add(events, ParsedEvents(), _STATEMENT_VALUES))
         return encoder
 
@@ -178,72 +172,20 @@ class ValueWriter:
         if encoder.questions:
             await answer(connection, self._catalog, list(encoder.questions.values()))
         encoder.add_answered()
-        if encoder.ready:
-            await self._copy_while_encoding(connection, encoder.ready, iter(()))
         await recall_ids(connection, encoder.new_topics(), self._advisor)
         findings = Findings()
         await self._catalog.admit(connection, encoder.series, findings)
+        encoder.take_ids()
         return _Admitted(encoder, findings)
 
-    async def _to_encode_again(
-        self, connection: Connection, admitted: _Admitted, *, expects_duplicates: bool
-    ) -> list[Event] | None:
-        """If a remembered id was wrong, or some events must be left out, return the events that are to be written."""
-        encoder, ready = admitted.encoder, admitted.encoder.ready
-        if not expects_duplicates:
-            if stale := {
-                one.id for one in encoder.series if one.rows is ready and not (one.known and one.known.id == one.id)
-            }:
-                self._catalog.forget(stale)
-            return encoder.events if stale else None
-        rows = [row for one in _with_ids(admitted) for row in one.rows]
-        hosts = {(one.sent.origin, one.origin[2]) for one in encoder.series}
-        stored = await read_otherwise(connection, encoder.events, rows, hosts) if encoder.series else None
-        return [event for index, event in enumerate(encoder.events) if index not in stored] if stored else None
-
-    def _merged(self, admitted: _Admitted) -> list[Series]:
-        """One series for each id, with the rows that are not written yet, in `SENT_COLUMNS`."""
-        merged: dict[int, Series] = {}
-        for one in _with_ids(admitted):
-            if one.rows:
-                one.rows = one.rows_with_sender()
-            if (first := merged.setdefault(one.id, one)) is not one:
-                if one.rows:  # `ready` is empty now, and must stay so
-                    first.rows = first.rows or []
-                    first.rows += one.rows
-                first.points += one.points
-                first.earliest_ms = min(first.earliest_ms, one.earliest_ms)
-                first.sends_only_changes |= one.sends_only_changes
-                later = {key: max(ms, first.meanings.get(key, ms)) for key, ms in one.meanings.items()}
-                first.meanings = {**first.meanings, **later}
-        return list(merged.values())
-
-    async def _copy_rest(self, connection: Connection, series: Sequence[Series], hours: Hours) -> None:
-        if rows := [row for one in series for row in one.rows]:
-            async with connection.cursor().copy(connection.schema.statement(_COPY_WITH_SENDERS)) as copy:
-                await copy.write(b"".join([COPY_HEADER, *rows, COPY_TRAILER]))
-        await open_hours(connection, hours)
-        await list_hours(connection, hours)
-
-    async def _copy_while_encoding(self, connection: Connection, ready: list[bytes], steps: Iterator[None]) -> None:
-        async with connection.cursor().copy(connection.schema.statement(_COPY)) as copy:
-            await copy.write(COPY_HEADER)
-            for _ in chain([None], steps, [None]):
-                await copy.write(b"".join(ready))
-                ready.clear()
-                await asyncio.sleep(0)
-            await copy.write(COPY_TRAILER)
-
-    async def _insert_new(
-        self, connection: Connection, series: Sequence[Series], hours: Hours, *, is_retry: bool
-    ) -> bool:
-        """Insert the rows that the table lacks. Return whether it had any."""
-        if not (rows := [row for one in series for row in one.rows]):
-            return False
-        await open_hours(connection, hours)
-        inserted = await connection.fetch(_INSERT_RETRIED if is_retry else _INSERT_NEW, *as_arrays(rows, SENT_COLUMNS))
-        await list_hours(connection, [row[:2] for row in inserted])
-        return sum(row[2] for row in inserted) < len(rows)
+    async def _store_traits(self, connection: Connection, admitted: _Admitted, *, is_remap: bool) -> list[Series]:
+        """Store what the values tell about their series, and return one series for each id."""
+        await store_first_numbers(connection, self._catalog, admitted.encoder.series)
+        series = _merged(admitted.encoder.series)
+        await store_kinds(connection, series, is_remap=is_remap)
+        await store_holds(connection, series, is_remap=is_remap)
+        await mark_parallel(connection, series)
+        return series
 
     async def _store_times(self, connection: Connection, encoder: ValueEncoder) -> None:
         if keys := encoder.sparkplug_keys:
@@ -264,10 +206,13 @@ class ValueWriter:
         await findings.store(connection, self._settings, may_repeat=may_repeat)
 
 
-def _with_ids(admitted: _Admitted) -> Iterator[Series]:
-    """Yield the series that the table has, each with its right id."""
-    for one in admitted.encoder.series:
-        if one.known:
-            if one.known.id != one.id:
-                one.move_to(one.known.id)
-            yield one
+def _merged(all_series: list[Series]) -> list[Series]:
+    merged: dict[int, Series] = {}
+    for one in all_series:
+        if one.id and (first := merged.setdefault(one.id, one)) is not one:
+            first.points += one.points
+            first.earliest_ms = min(first.earliest_ms, one.earliest_ms)
+            first.sends_only_changes |= one.sends_only_changes
+            later = {key: max(ms, first.meanings.get(key, ms)) for key, ms in one.meanings.items()}
+            first.meanings = {**first.meanings, **later}
+    return list(merged.values())

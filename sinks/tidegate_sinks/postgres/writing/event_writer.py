@@ -92,7 +92,7 @@ class EventWriter:
         """The tables are earlier ones, so the events are only queued for their values."""
         self._settings = settings
         self._limit = limit
-        self._values = ValueWriter(settings, ledger)
+        self.values = ValueWriter(settings, ledger)
         self._replayed_up_to_ms = 0  # of an event that was received by then, only the values may be left in the tables
 
     async def check_rights(self, connection: Connection) -> None:
@@ -108,6 +108,7 @@ class EventWriter:
 
     async def expect_replay(self, connection: Connection) -> None:
         """Check the next events for stored values, until a batch has only events that are newer than the tables."""
+        self.values.forget()
         if newest := await connection.fetch(_READ_NEWEST):
             self.expects_duplicates, self._replayed_up_to_ms = True, newest[0][0]
 
@@ -145,7 +146,7 @@ class EventWriter:
                 stored += held
         if stored:
             light = await self._without_heavy(connection, await defer(connection, stored, takes_all=self.defers_values))
-            had_values = await self._values.write(
+            had_values = await self.values.write(
                 connection, light, parsed, store_copied, expects_duplicates=not can_copy, is_retry=is_retry
             )
             if not is_retry:
@@ -199,13 +200,13 @@ class EventWriter:
         await insert_anywhere(connection, _INSERT, rows)
         await connection.run(UPDATE_LAST, *as_arrays(rows))
         light = [] if self.defers_values else await self._without_heavy(connection, [event])
-        await self._values.write(connection, light, expects_duplicates=True)
+        await self.values.write(connection, light, expects_duplicates=True)
 
     async def blame_values(self, connection: Connection, event: Event) -> None:
         """Leave the event's values out, unless one value alone times out too, as it does in a table that is locked."""
         async with transaction(connection, rolls_back=True):
             await connection.run(_BEGIN_WRITING)
             control = replace(event, payload=b"1", mappings=None, sparkplug_context=None)
-            await self._values.write(connection, [control], expects_duplicates=True)
+            await self.values.write(connection, [control], expects_duplicates=True)
         self._limit.blame(event, time.monotonic())
         _log.warning("sink_values_left_out", id=event.id, topic=event.topic[:200], reason=_TOO_HEAVY)

@@ -10,8 +10,8 @@ aside if `Refusals` finds that it is to blame.
 """
 
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from itertools import filterfalse
 from typing import Final
@@ -405,7 +405,7 @@ class PostgresTarget:
         self, connection: Connection, batch: Batch, *, with_json: bool = True, rejection: str | None = None
     ) -> None:
         """Run one transaction, and count its events after it has committed."""
-        async with transaction(connection):
+        async with self._writing(connection):
             batch, erased = await self._begin(connection, batch)
             before = await advance_offsets(connection, batch.sources, dict.fromkeys(batch.next_offsets, 0))
             self._check_offsets(before)
@@ -430,6 +430,15 @@ class PostgresTarget:
         self.counts.written += written
         self.counts.rejected += rejected
         self.counts.duplicates += len(batch.events) - inserted
+
+    @asynccontextmanager
+    async def _writing(self, connection: Connection) -> AsyncIterator[None]:
+        try:
+            async with transaction(connection):
+                yield
+        except BaseException:
+            self._writer.values.forget()
+            raise
 
     async def _begin(self, connection: Connection, batch: Batch) -> tuple[Batch, Sequence[Event]]:
         """Let partitions change first. Return the batch in which erased events count as filtered, and those events."""
