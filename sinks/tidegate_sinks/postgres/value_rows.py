@@ -477,9 +477,8 @@ class ValueEncoder:
                 series = self._with_unit(series, unit)
             if time_ms != last_ms or value_id != last_id:
                 last_ms, last_id, hour = time_ms, value_id, time_ms // 3_600_000
-                if (message := self.messages.get(place := (sending, time_ms, value_id))) is None:
-                    own = stamp if value_id == event_id else (value_id, *stamp[1:])
-                    message = self.messages[place] = Message(sending, event, time_ms, own)
+                new = Message(sending, event, time_ms, stamp if value_id == event_id else (value_id, *stamp[1:]))
+                message = self.messages.setdefault((sending, time_ms, value_id), new)
             message.numbers[series] = NULL if number is None else _number_field(8, number)
             if word is not None or (number is None and quality != "good"):
                 is_good = number is not None or quality == "good"

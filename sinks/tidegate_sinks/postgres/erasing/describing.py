@@ -8,7 +8,8 @@ from tidegate_sinks.postgres.database import Connection
 from tidegate_sinks.postgres.erasing.erasure import Erasure, Mark, digest_of, fewest_marks
 from tidegate_sinks.postgres.erasing.scope import END, HAS_NAME, IN_PERIOD, IS_EVENT, START, Scope
 from tidegate_sinks.postgres.stored_event import in_ms
-from tidegate_sinks.postgres.tables.packs import ALL_COLUMNS, values_of
+from tidegate_sinks.postgres.tables.packs import values_of
+from tidegate_sinks.postgres.tables.shapes import ALL_COLUMNS
 from tidegate_sinks.values import TIME_MS_MIN
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)

@@ -92,7 +92,13 @@ def packs_of(series: str, start: str = "", end: str = "", nearest: Literal["", "
 
 
 def values_of(
-    series: str, start: str = "", end: str = "", nearest: Literal["", "ASC", "DESC"] = "", *, rest: str = ""
+    series: str,
+    start: str = "",
+    end: str = "",
+    nearest: Literal["", "ASC", "DESC"] = "",
+    *,
+    rest: str = "",
+    columns: str = VALUE_COLUMNS,
 ) -> str:
     """A relation that has at least the values of a series from `start` up to and including `end`. It needs an alias.
 
@@ -101,8 +107,8 @@ def values_of(
     """
     bounds = "".join(f" AND event_time {sign} {time}" for sign, time in ((">=", start), ("<=", end)) if time)
     limit = f"ORDER BY event_time {nearest} FETCH FIRST ROW WITH TIES" if nearest else "OFFSET 0"
-    rows = samples_of(series, f"WHERE true{bounds} {rest} {limit}")
-    return if_packed(f"({rows} UNION ALL {unpacked(packs_of(series, start, end, nearest))})", rows)
+    rows = samples_of(series, f"WHERE true{bounds} {rest} {limit}", columns)
+    return if_packed(f"({rows} UNION ALL {unpacked(packs_of(series, start, end, nearest), columns)})", rows)
 
 
 def values_in_hour(series: str, hour: str) -> str:
