@@ -137,10 +137,12 @@ def test_a_rollback_brings_the_previous_interpreter_back_without_the_repository(
 
 def test_the_site_and_the_server_go_back_to_the_release(lab, pump):
     server, plant = lab["server"], lab["plant-1"]
+    server.run("sudo tidegate sink postgres uninstall")
     follow(lab, "operate/downgrade", "Downgrade Tidegate", on="server", replacing={"VERSION": f"0.6.0-1+deb{DEBIAN}"})
+    follow(lab, "operate/downgrade", "The PostgreSQL sink", on="server")
     wait_for_installer(plant, RELEASE.tree() / "edge/tidegate_edge/upgrade/installer.py")
     assert_is_whole(plant, "0.6.0")
     assert {python_of(plant), *(python_of(server, unit) for unit in SERVICES)} == {SYSTEM_PYTHON}
-    assert_table_is_complete(lab, pump)
+    assert_table_is_complete(lab, pump, "readings2")
     lab.power_cycle("server", "plant-1")
-    assert_table_is_complete(lab, pump)
+    assert_table_is_complete(lab, pump, "readings2")
