@@ -318,12 +318,29 @@ class Consumer:
         """
         events_max = self._options.limits.batch_events_max if events_max is None else events_max
         limits = BatchLimits(events_max, bytes_max, wait_s, yield_empty, self._options.limits.buffered_bytes_max)
-        return BatchIterator(lambda: self._next_batch(limits))
+        meter = BatchMeter(limits)
+        return BatchIterator(partial(self._next_batch, limits, meter), partial(self._read_ahead, meter))
 
-    async def _next_batch(self, limits: BatchLimits) -> list[Event]:
+    async def _read_ahead(self, meter: BatchMeter) -> list[Event]:
+        """A reading with an error or with work for a hook stays pending, so that the next `_read` picks it up."""
+        buffer = self._buffer
+        while True:
+            count, is_full = meter.fit(buffer.events, buffer.yielded)
+            if is_full:
+                return buffer.events[buffer.yielded : buffer.yielded + count]
+            if self._finished or self._stopping or await self._open_thread().is_held_up(0.0):
+                return []
+            await asyncio.wait([pending := self._start_reading(self._options.limits.batch_events_max, _POLL_TIMEOUT_S)])
+            if pending.exception() or (reading := pending.result()).revoked or reading.rewinds or reading.held:
+                return []
+            buffer.extend(reading)
+            self._reading, self._finished, self._polled_bytes = None, reading.finished, 0
+            self._refill_at_s = 0.0  # the next list begins with a `_read`, which commits and frees the current one
+
+    async def _next_batch(self, limits: BatchLimits, meter: BatchMeter) -> tuple[list[Event], bool]:
         buffer = self._buffer
         buffer.handled = buffer.yielded
-        began_s, has_read, meter = time.monotonic(), False, BatchMeter(limits)
+        began_s, has_read = time.monotonic(), False
         first_event_s: float | None = None
         while not self._stopping:
             count, is_full = meter.fit(buffer.events, buffer.yielded)
@@ -335,8 +352,7 @@ class Consumer:
             if is_ready or (count and self._finished) or (is_full and (has_read or now_s <= self._refill_at_s)):
                 if await self._may_deliver():
                     buffer.yielded += count
-                    return buffer.events[buffer.yielded - count : buffer.yielded]
-                meter = BatchMeter(limits)
+                    return buffer.events[buffer.yielded - count : buffer.yielded], is_full
                 continue
             if self._finished:
                 break
@@ -404,20 +420,28 @@ class Consumer:
         self._check_not_awaited()
         self._buffer.record(self._buffer.yielded)
         thread, held = self._open_thread(), []
-        if self._auto_commit and time.monotonic() - self._committed_s > _AUTO_COMMIT_INTERVAL_S:
-            await self._commit_automatically()
+        if not (was_pending := self._reading is not None):
+            await self._commit_if_due()
         if self._reading is not None or not await thread.is_held_up(timeout_s):
-            if self._reading is None:
-                commits = self._buffer.progress.uncommitted() if self._auto_commit else {}
-                self._reading = thread.start_call(lambda: thread.read(events_max, timeout_s, commits))
+            self._start_reading(events_max, timeout_s)
             held = await self._finish_reading()
         starts = await self._hooks.call(held)
         if held:
             if self._options.group is not None:
                 self._buffer.notes.track(partition for partition in held if partition in starts)
             await self._call(lambda: self._open_reader().begin(held, starts))
+        if was_pending:  # only now is it known whether that reading has lost partitions, or has gone back
+            await self._commit_if_due()
 
-    async def _commit_automatically(self) -> None:
+    def _start_reading(self, events_max: int, timeout_s: float) -> asyncio.Future[Reading]:
+        if self._reading is None:
+            thread, commits = self._open_thread(), self._buffer.progress.uncommitted() if self._auto_commit else {}
+            self._reading = thread.start_call(lambda: thread.read(events_max, timeout_s, commits))
+        return self._reading
+
+    async def _commit_if_due(self) -> None:
+        if not self._auto_commit or time.monotonic() - self._committed_s <= _AUTO_COMMIT_INTERVAL_S:
+            return
         thread, deadline = self._open_thread(), self._commit_deadline()
         try:
             is_due = self._buffer.progress.uncommitted() and not await thread.is_held_up(0.0)

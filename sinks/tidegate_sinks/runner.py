@@ -22,6 +22,7 @@ from tidegate.errors import (
 )
 from tidegate.gap import Gap
 from tidegate.kafka_admin import KafkaAdmin
+from tidegate.reading.batching import BatchIterator
 from tidegate.reading.mapping_follower import MappingUse
 from tidegate.sink_report import CLIENT_ID, MAPPINGS_UNREAD, SinkGaps, SinkNotice, SinkReport
 from tidegate_admin.cluster.stream_selection import StreamSelection
@@ -98,6 +99,7 @@ class Runner:
         start: Literal["earliest", "latest"] = "earliest",
         reads_values: bool = False,
         waits_for_mappings: bool = False,
+        reads_ahead: bool = False,
         defaults_to_all: Callable[[], Awaitable[bool]] | None = None,
         disk: DiskWatch | None = None,
         reloaded_offset: ReloadedOffset | None = None,
@@ -105,6 +107,7 @@ class Runner:
         """`defaults_to_all` asks the opened destination whether a sink without the setting `stream` copies all.
 
         `waits_for_mappings` is for a destination that can't add an event's values later.
+        With `reads_ahead` the target uses `Batch.upcoming`, so two batches share the setting `batch_bytes_max`.
         """
         self.selection = StreamSelection(settings)
         self.sources: dict[str, Source] = {}
@@ -120,6 +123,8 @@ class Runner:
         self._defaults_to_all = defaults_to_all
         self._mapping_use: MappingUse = "optional" if reads_values else "ignored"
         self._waits_for_mappings = waits_for_mappings
+        self._batch_bytes_max = settings.batch_bytes_max // (2 if reads_ahead else 1)
+        self._batches: BatchIterator | None = None
         self._has_other_streams = False
         self._rereads = 0  # since a batch was last written
         self._consumer: Consumer | None = None
@@ -271,12 +276,13 @@ class Runner:
                     self._announce()
                     self._announce = None
                     _log.info("sink_started", streams=self.selection.names, to=self._target.name, group=self._group)
-                async for events in consumer.batches(
+                self._batches = consumer.batches(
                     settings.batch_events_max,
-                    bytes_max=settings.batch_bytes_max,
+                    bytes_max=self._batch_bytes_max,
                     wait_s=settings.batch_wait_s,
                     yield_empty=True,
-                ):
+                )
+                async for events in self._batches:
                     await self._write(consumer, events)
                     del events  # frees this batch while the next one is collected
                 if settings.until_end:
@@ -286,7 +292,7 @@ class Runner:
                 holding.cancel()
                 reporting.cancel()
                 watching.cancel()
-                self._consumer, self._unwritten, self._batch_began_s = None, (), None
+                self._consumer, self._batches, self._unwritten, self._batch_began_s = None, None, (), None
                 self._earlier_unreadable += consumer.skipped_events
                 self._earlier_expired += consumer.expired_events
 
@@ -345,6 +351,7 @@ class Runner:
             sources=self.sources,
             next_offsets=offsets,
             checkpoints=consumer.checkpoints if events else {},
+            upcoming=self._upcoming,
         )
         if time.monotonic() - self._sources_checked_s > SOURCES_CHECK_INTERVAL_S and not self._stopping:
             with suppress(UnreachableError):
@@ -358,6 +365,14 @@ class Runner:
         if selected:
             self._rereads = 0
             self._write_seconds.observe(time.monotonic() - began_s)
+
+    async def _upcoming(self) -> Sequence[Event]:
+        return self._split_by_topic(await self._batches.upcoming())[0] if self._batches else ()
+
+    def is_draining(self) -> bool:
+        """Whether the sink is writing a backlog now. It is not while it waits for its destination or for room."""
+        is_waiting = self._target_problem or self._disk.paused_since_ms
+        return self._batches is not None and self._batches.was_full and not is_waiting
 
     async def _with_mappings(self, consumer: Consumer, events: Sequence[Event]) -> list[Event]:
         """Return the events with the consumer's present mappings, if those give all of them their values."""

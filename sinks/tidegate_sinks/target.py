@@ -1,7 +1,7 @@
 """The interface between the runner and a destination."""
 
 import ipaddress
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple, Protocol
 
@@ -54,6 +54,8 @@ class Batch:
     """The offsets before `next_offsets` whose events the consumer could not get."""
     checkpoints: Mapping[StreamPartition, str] = field(default_factory=dict)
     """`next_offsets` with their evidence."""
+    upcoming: Callable[[], Awaitable[Sequence[Event]]] | None = None
+    """Reads the events that the next batch will probably have. The call has to end before `Target.write` does."""
 
 
 @dataclass(slots=True)

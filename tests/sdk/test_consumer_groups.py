@@ -99,6 +99,39 @@ async def test_a_batch_counts_as_delivered(core: Core, stream: str) -> None:
         assert numbers(await take(consumer, 1)) == [batch[-1].json()["sequence"] + 1]
 
 
+async def test_reading_ahead_delivers_and_commits_nothing(
+    core: Core, stream: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tidegate.consumer._AUTO_COMMIT_INTERVAL_S", 0)
+    limits = ConsumerLimits(batch_events_max=2)
+    async with asyncio.timeout(TIMEOUT_S), member(core, stream, auto_commit=True, limits=limits) as consumer:
+        batches = consumer.batches(5, wait_s=TIMEOUT_S)
+        await anext(batches)
+        upcoming = await batches.upcoming()
+        assert numbers(upcoming) == [6, 7, 8, 9, 10]
+        assert await anext(batches) == upcoming
+        assert numbers(await batches.upcoming()) == [11, 12, 13, 14, 15]
+        assert [*consumer.next_offsets.values(), *(await consumer.lag()).values()] == [10, 10]
+    async with member(core, stream) as consumer:
+        assert numbers(await take(consumer, 1)) == [6]
+
+
+@pytest.mark.slow
+async def test_a_rebalance_during_reading_ahead_waits_for_the_next_list(core: Core) -> None:
+    stream, revoked = core.new_stream(partitions=2), list[Any]()
+    core.produce(stream, 6, partitions=2)
+    async with asyncio.timeout(TIMEOUT_S), member(core, stream, on_revoke=revoked.extend) as first:
+        batches = first.batches(4, wait_s=TIMEOUT_S)
+        await anext(batches)
+        async with member(core, stream) as second:
+            joining = asyncio.ensure_future(anext(second))
+            assert (await batches.upcoming(), revoked, len(first.next_offsets)) == ([], [], 2)
+            core.produce(stream, 8, partitions=2, first=7)
+            events = await anext(batches)
+            assert {one.partition for one in events} == {0, 1} - {revoked[0].partition}
+            await joining
+
+
 async def test_automatic_commits_cover_what_the_loop_went_past(core: Core, stream: str) -> None:
     async with asyncio.timeout(TIMEOUT_S), member(core, stream, auto_commit=True) as consumer:
         async for event in consumer:

@@ -213,9 +213,8 @@ async def test_the_sink_leaves_nothing_in_its_session_and_lets_the_database_free
                 assert await (await session.execute(leftovers)).fetchall() == []
 
 
-async def test_a_batch_may_take_several_statements(dsn, monkeypatch):
-    monkeypatch.setattr("tidegate_sinks.postgres.writing.event_writer._STATEMENT_BYTES", 500)
-    monkeypatch.setattr("tidegate_sinks.postgres.writing.event_writer._CHUNK_BYTES", 200)
+async def test_a_batch_with_large_rows_takes_several_transactions(dsn, monkeypatch):
+    monkeypatch.setattr("tidegate_sinks.postgres.parsed_events.ROWS_BYTES_MAX", 500)
     events, moved = [event(offset) for offset in range(50)], {"events": Source("events", "another cluster", "")}
     async with opened(dsn) as target:
         await target.write(batch_of(events[:25]))
@@ -223,6 +222,7 @@ async def test_a_batch_may_take_several_statements(dsn, monkeypatch):
         await target.write(replace(batch_of(events), sources=moved))
     assert (sequences(dsn), query(dsn, "SELECT sequence FROM readings_last")) == (list(range(1, 51)), [(50,)])
     assert (target.counts.written, target.counts.duplicates) == (50, 25)
+    assert query(dsn, "SELECT max(count) FROM (SELECT count(*) FROM readings GROUP BY xmin::text) AS sizes") == [(5,)]
 
 
 async def test_a_device_that_a_new_constraint_bans_blocks_nothing(dsn):

@@ -59,11 +59,27 @@ class BatchMeter:
 class BatchIterator:
     """The asynchronous iterator that `Consumer.batches` returns."""
 
-    def __init__(self, next_batch: Callable[[], Awaitable[list[Event]]]) -> None:
-        self._next_batch = next_batch
+    def __init__(
+        self,
+        next_batch: Callable[[], Awaitable[tuple[list[Event], bool]]],
+        read_ahead: Callable[[], Awaitable[list[Event]]],
+    ) -> None:
+        self.was_full = False
+        """Whether the last list has reached a limit, which shows that the consumer is working through a backlog."""
+        self._next_batch, self._read_ahead = next_batch, read_ahead
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> list[Event]:
-        return await self._next_batch()
+        events, self.was_full = await self._next_batch()
+        return events
+
+    async def upcoming(self) -> list[Event]:
+        """After a full list, read the next full one without delivering it. Return an empty list if there is none.
+
+        The events are only a forecast, because a rebalance or a rewind may still drop them. No hook is called, no
+        position moves, and the current list does not count as handled. The call may be cancelled. It must have ended
+        before the loop asks for the next list.
+        """
+        return await self._read_ahead() if self.was_full else []

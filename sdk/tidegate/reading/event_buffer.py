@@ -62,7 +62,12 @@ class EventBuffer:
         for rewind in reading.rewinds:
             self.notes.rewind(rewind)
         self.yielded = self.handled = self._recorded = 0
-        self.events = waiting + reading.events
+        self.events = waiting
+        self.extend(reading)
+
+    def extend(self, reading: Reading) -> None:
+        """Add the events of a reading that has lost no partition. The application may still work on earlier ones."""
+        self.events += reading.events
         self.read_up_to, self._evidence, self.checked = reading.positions, reading.evidence, reading.checked
 
     def move(self, partition: StreamPartition, offset: int) -> None:

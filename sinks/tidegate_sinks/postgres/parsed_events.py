@@ -1,49 +1,67 @@
-"""Keeps what was parsed for an event's row until its values are encoded, so that each payload is read once."""
+"""Parses and encodes the events of a transaction before it begins, so that each payload is read once.
 
-from collections.abc import Iterable, Iterator
+The work needs no database, so the sink does it for the next transaction while PostgreSQL runs the current one. It is
+only a cache: an event that is missing from it is parsed when it is needed.
+"""
+
+import asyncio
+from collections.abc import Sequence
+from operator import is_
 from typing import Final
 
 from tidegate import Event
+from tidegate_sinks.postgres.rows import Fields, Headers, RowEncoder
 from tidegate_values.event import origin_and_position
 from tidegate_values.payloads import PayloadValues, read_values
-from tidegate_values.payloads.flat import FlatValues
 
-Headers = tuple[tuple[object, ...], tuple[int, int] | None]
-"""The result of `origin_and_position`."""
-
-PARSED_VALUES_MAX: Final = 120_000
-"""This many values may wait in memory between the rows of their events and their own."""
-_STEP_VALUES: Final = 1_000
+ROWS_BYTES_MAX: Final = 8 * 1024 * 1024
+"""A transaction takes rows up to about this size. Decoded Sparkplug B can be far larger than its payload."""
+_STEP_BYTES: Final = 32 * 1024
+"""After so much, the running transaction gets its turn."""
 
 
 class ParsedEvents:
-    """Holds about `values_max` values at most. The events beyond that are parsed when they are taken."""
+    """The events of one transaction."""
 
-    def __init__(self, values_max: int = 0) -> None:
-        self._room = values_max
-        self._kept: dict[int, tuple[PayloadValues, Headers, Event]] = {}  # holding the event keeps its `id` unique
+    def __init__(self, events: Sequence[Event] = ()) -> None:
+        self.events = events
+        """It keeps the events alive, so that the `id` of each stays unique."""
+        self.all_taken = asyncio.Event()
+        self._encoder = RowEncoder()
+        self._kept: dict[int, tuple[PayloadValues, Headers, Fields]] = {}
+        self._count = self._size_bytes = 0
 
-    def keep(self, event: Event) -> tuple[bool, Headers]:
-        """Return whether the payload is known to be strict JSON, and the headers."""
-        if (kept := self._kept.get(id(event))) is None:
-            if self._room <= 0:
-                return False, origin_and_position(event)
-            kept = self._kept[id(event)] = read_values(event), origin_and_position(event), event
-            # Flat values stay columns, so counting them must not build their objects.
-            self._room -= 1 + len(read.numbers if isinstance(read := kept[0], FlatValues) else read.values)
-        return kept[0].is_json, kept[1]
+    def begins(self, events: Sequence[Event]) -> bool:
+        """Whether these events begin with its own."""
+        return 0 < len(self.events) <= len(events) and all(map(is_, self.events, events, strict=False))
 
-    def keep_in_steps(self, events: Iterable[Event]) -> Iterator[None]:
-        """Parse events before they are needed, for `overlap`."""
-        step_end = self._room - _STEP_VALUES
-        for event in events:
-            if self._room <= 0:
-                return
-            self.keep(event)
-            if self._room <= step_end:
-                step_end = self._room - _STEP_VALUES
-                yield
+    async def parse(self) -> None:
+        """Parse the events, and drop those beyond the limit. After a cancellation, the next call continues."""
+        step_end = 0
+        for event in self.events[self._count :]:
+            if self._size_bytes >= ROWS_BYTES_MAX:
+                self.events = self.events[: self._count]
+                break
+            if self._size_bytes >= step_end:
+                step_end = self._size_bytes + _STEP_BYTES
+                await asyncio.sleep(0)
+            read, headers = read_values(event), origin_and_position(event)
+            fields = self._encoder.fields(event, headers, read.is_json)
+            self._kept[id(event)] = read, headers, fields
+            self._count += 1
+            self._size_bytes += sum(map(len, fields))
 
-    def take(self, event: Event) -> tuple[PayloadValues, Headers, Event]:
-        """Return the event with its values and headers, and forget them."""
-        return self._kept.pop(id(event), None) or (read_values(event), origin_and_position(event), event)
+    def headers(self, event: Event) -> Headers:
+        """Return the event's headers."""
+        return kept[1] if (kept := self._kept.get(id(event))) else origin_and_position(event)
+
+    def fields(self, events: Sequence[Event], *, with_json: bool) -> list[Fields]:
+        """Return the fields of each event."""
+        encode, get = RowEncoder(with_json=with_json).fields, (self._kept if with_json else {}).get
+        return [kept[2] if (kept := get(id(one))) else encode(one, self.headers(one), False) for one in events]
+
+    def take(self, event: Event) -> tuple[PayloadValues, Headers, Fields]:
+        """Return the event's values and headers, and forget them."""
+        if len(self._kept) == 1:
+            self.all_taken.set()
+        return self._kept.pop(id(event), None) or (read_values(event), origin_and_position(event), ())

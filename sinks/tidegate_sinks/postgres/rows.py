@@ -1,6 +1,5 @@
 """Encodes events as rows of PostgreSQL's binary COPY format. No text of an event ever becomes part of a statement."""
 
-import math
 import re
 import struct
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -10,8 +9,8 @@ from typing import Final
 from psycopg.postgres import types
 
 from tidegate import Event
-from tidegate_sinks.postgres.parsed_events import ParsedEvents
 from tidegate_sinks.values import SEQUENCE_MAX, TIME_MS_MAX, json_of, storable_sequence, storable_time_ms
+from tidegate_values.event import origin_and_position
 
 COLUMNS: Final = {
     "edge": "text",
@@ -54,6 +53,8 @@ _length_and_version = struct.Struct("!ib").pack
 
 Fields = tuple[bytes, ...]
 """The encoded fields of an event's row, in the order of `COLUMNS`. An array's elements have the same format."""
+Headers = tuple[tuple[object, ...], tuple[int, int] | None]
+"""The result of `origin_and_position`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,52 +103,46 @@ def unnest_of(kinds: Mapping[str, str]) -> str:
     return f"unnest({arrays}) AS given ({', '.join(kinds)})"
 
 
-class RowEncoder:
-    """Encodes the events of one statement, in one or more calls."""
+def rows_of(fields: Iterable[Fields]) -> list[bytes]:
+    """The fields of each event as one row."""
+    return [_ROW_START + b"".join(one) for one in fields]
 
-    def __init__(self, *, with_json: bool = True, parsed: ParsedEvents | None = None) -> None:
-        self.size_bytes = 0
-        """The size of all rows so far."""
-        self.encoded: list[tuple[Event, Fields]] = []
-        """The events so far."""
-        self.with_json = with_json
-        self._parsed = parsed or ParsedEvents()
+
+class RowEncoder:
+    """Encodes events, and remembers the names that it has encoded."""
+
+    def __init__(self, *, with_json: bool = True) -> None:
+        self._with_json = with_json
         self._names: dict[tuple[object, ...], tuple[bytes, bytes, bytes, bytes, bytes]] = {}
 
-    def encode(self, events: Iterable[Event], bytes_max: float = math.inf) -> list[bytes]:
-        """The row of each event. It takes no more events from an iterator once the rows have `bytes_max`."""
-        rows: list[bytes] = []
-        size_bytes = 0
-        for event in events:
-            is_json, (origin, position) = self._parsed.keep(event)
-            edge, stream, device, topic, id_start = self._names.get(origin) or self._add_names(origin, event)
-            receive_ms, sequence = position or (0, 0)
-            event_ms, payload = event.event_time_ms, event.payload
-            if (
-                id_start
-                and event.__class__ is Event  # a `StoredEvent` has its own id
-                and 0 < sequence <= SEQUENCE_MAX
-                and 0 <= event_ms <= TIME_MS_MAX >= receive_ms
-            ):
-                event_id = b"%b%d/%d" % (id_start, sequence, receive_ms)  # `event.id` would parse the headers again
-                number = _length_and_bigint(8, sequence)
-                event_time = _length_and_bigint(8, event_ms * 1000 - POSTGRES_EPOCH_US)
-                receive_time = _length_and_bigint(8, receive_ms * 1000 - POSTGRES_EPOCH_US)
-            else:  # the general and slower form of the same
-                event_id, number = encoded(event.id), _bigint(storable_sequence(event))
-                event_time, receive_time = time_field(event_ms), time_field(event.receive_time_ms)
-            json = NULL
-            if self.with_json:
-                json = _jsonb_field(payload if is_json and event.sparkplug_context is None else json_of(event))
-            event_id, payload = _length(len(event_id)) + event_id, _length(len(payload)) + payload
-            fields = edge, stream, device, topic, event_id, number, event_time, receive_time, payload, json
-            self.encoded.append((event, fields))
-            rows.append(row := _ROW_START + b"".join(fields))
-            size_bytes += len(row)
-            if size_bytes >= bytes_max:
-                break
-        self.size_bytes += size_bytes
-        return rows
+    def encode(self, events: Iterable[Event]) -> list[bytes]:
+        """The row of each event."""
+        return rows_of(self.fields(event, origin_and_position(event), False) for event in events)
+
+    def fields(self, event: Event, headers: Headers, is_json: bool) -> Fields:
+        """The fields of an event. With `is_json`, its payload is already known to be strict JSON."""
+        origin, position = headers
+        edge, stream, device, topic, id_start = self._names.get(origin) or self._add_names(origin, event)
+        receive_ms, sequence = position or (0, 0)
+        event_ms, payload = event.event_time_ms, event.payload
+        if (
+            id_start
+            and event.__class__ is Event  # a `StoredEvent` has its own id
+            and 0 < sequence <= SEQUENCE_MAX
+            and 0 <= event_ms <= TIME_MS_MAX >= receive_ms
+        ):
+            event_id = b"%b%d/%d" % (id_start, sequence, receive_ms)  # `event.id` would parse the headers again
+            number = _length_and_bigint(8, sequence)
+            event_time = _length_and_bigint(8, event_ms * 1000 - POSTGRES_EPOCH_US)
+            receive_time = _length_and_bigint(8, receive_ms * 1000 - POSTGRES_EPOCH_US)
+        else:  # the general and slower form of the same
+            event_id, number = encoded(event.id), _bigint(storable_sequence(event))
+            event_time, receive_time = time_field(event_ms), time_field(event.receive_time_ms)
+        json = NULL
+        if self._with_json:
+            json = _jsonb_field(payload if is_json and event.sparkplug_context is None else json_of(event))
+        event_id, payload = _length(len(event_id)) + event_id, _length(len(payload)) + payload
+        return edge, stream, device, topic, event_id, number, event_time, receive_time, payload, json
 
     def _add_names(self, origin: tuple[object, ...], event: Event) -> tuple[bytes, bytes, bytes, bytes, bytes]:
         """Encode the first four columns, and the start of the ids."""

@@ -20,7 +20,7 @@ from tidegate_sinks.new_gaps import gaps_before
 from tidegate_sinks.postgres.database import Connection, transaction
 from tidegate_sinks.postgres.erasing.ledger import Ledger
 from tidegate_sinks.postgres.losses.core_losses import CoreLosses
-from tidegate_sinks.postgres.losses.holes import note_sequences, source_key
+from tidegate_sinks.postgres.losses.holes import source_key
 from tidegate_sinks.postgres.rows import storable_text
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.target import Batch
@@ -96,7 +96,6 @@ async def store_gaps(connection: Connection, batch: Batch, stored: Mapping[Strea
             why = "were deleted before the sink read them" if cause == "expired" else "can't be decoded"
             parameters = [key, partition.stream, max(first, stored[partition]), last, cause, partition.partition, why]
             await connection.run(_STORE_GAP, *parameters)
-    await note_sequences(connection, batch, stored)
 
 
 class LossCopier:

@@ -4,11 +4,10 @@ If a user's trigger may change or drop rows, the values come from the rows that 
 rows, so it finds the same values and does not add them again.
 """
 
-import asyncio
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
-from itertools import chain
+from itertools import filterfalse
 from typing import Final
 
 import psycopg
@@ -24,7 +23,7 @@ from tidegate_sinks.postgres.database import (
 from tidegate_sinks.postgres.erasing.ledger import Ledger
 from tidegate_sinks.postgres.parsed_events import ParsedEvents
 from tidegate_sinks.postgres.partitions.rerouting import insert_anywhere
-from tidegate_sinks.postgres.rows import COPY_HEADER, COPY_TRAILER, Fields, RowEncoder, as_arrays, event_arrays
+from tidegate_sinks.postgres.rows import COPY_HEADER, COPY_TRAILER, Fields, RowEncoder, as_arrays, event_arrays, rows_of
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.stored_event import STORED_COLUMNS, as_stored, in_ms
 from tidegate_sinks.postgres.tables.locks import SERIES_LOCK
@@ -34,13 +33,7 @@ from tidegate_sinks.postgres.values.problems import record_problem
 from tidegate_sinks.postgres.values.value_writer import ValueWriter
 from tidegate_sinks.postgres.writing.batch_limit import BatchLimit
 from tidegate_sinks.postgres.writing.last_values import UPDATE_LAST, store_last
-from tidegate_values.payloads import Problem
-
-_CHUNK_BYTES: Final = 128 * 1024
-"""Rows are sent in chunks, so that the server inserts one chunk while the sink encodes the next."""
-
-_STATEMENT_BYTES: Final = 8 * 1024 * 1024
-"""A statement takes rows up to about this size, because decoded Sparkplug B can be far larger than its payload."""
+from tidegate_values.payloads import Problem, why_withheld
 
 _COPY_TO_EVENTS: Final = "COPY {events} ({columns}) FROM STDIN (FORMAT binary)"
 _INSERT: Final = "INSERT INTO {events} ({columns}) SELECT * FROM {given_rows}"
@@ -108,7 +101,6 @@ class EventWriter:
 
     async def expect_replay(self, connection: Connection) -> None:
         """Check the next events for stored values, until a batch has only events that are newer than the tables."""
-        self.values.forget()
         if newest := await connection.fetch(_READ_NEWEST):
             self.expects_duplicates, self._replayed_up_to_ms = True, newest[0][0]
 
@@ -122,37 +114,34 @@ class EventWriter:
         is_retry: bool = False,
     ) -> int:
         """Insert the events and values that the tables lack, and return the number of new events."""
-        reads_back = forbids_copy = had_values = False
-        if events:
-            ((reads_back, forbids_copy, *_),) = await connection.fetch(_BEGIN_WRITING)
+        if not events:
+            return 0
+        ((reads_back, forbids_copy, *_),) = await connection.fetch(_BEGIN_WRITING)
         can_copy = not (self.expects_duplicates or reads_back or forbids_copy)  # COPY can't skip duplicates
-        inserted, remaining, stored = 0, iter(events), list(events) if can_copy else []
-        copied: list[tuple[Event, Fields]] = []
+        inserted, stored, had_values = len(events), events, False
+        uncopied = parsed.fields(events, with_json=with_json)
+        if not can_copy:
+            inserted, stored = await self._insert_new(connection, events, uncopied, reads_back, with_json=with_json)
+            uncopied = []
 
-        async def store_copied() -> None:
-            await store_last(connection, copied)
-            copied.clear()
+        async def copy_once() -> None:
+            if uncopied:
+                async with connection.cursor().copy(connection.schema.statement(_COPY_TO_EVENTS)) as copy:
+                    await copy.write(b"".join([COPY_HEADER, *rows_of(uncopied), COPY_TRAILER]))
+                await store_last(connection, zip(events, uncopied, strict=True))
+                uncopied.clear()
 
-        for first in remaining:  # each statement takes as many of the remaining events as fit
-            rest, encoder = chain([first], remaining), RowEncoder(with_json=with_json, parsed=parsed)
-            if can_copy:
-                await store_copied()
-                await self._copy(connection, rest, encoder)
-                copied = encoder.encoded
-                inserted += len(copied)
-            else:
-                count, held = await self._insert_new(connection, rest, encoder, reads_back=reads_back)
-                inserted += count
-                stored += held
         if stored:
-            light = await self._without_heavy(connection, await defer(connection, stored, takes_all=self.defers_values))
+            readable = [] if self.defers_values else list(filterfalse(why_withheld, stored))
+            light = await self._without_heavy(connection, readable)
             had_values = await self.values.write(
-                connection, light, parsed, store_copied, expects_duplicates=not can_copy, is_retry=is_retry
+                connection, light, parsed, copy_once, expects_duplicates=not can_copy, is_retry=is_retry
             )
+            await copy_once()  # unless that has run while the values were encoded
+            await defer(connection, stored, takes_all=self.defers_values)
             if not is_retry:
                 await move_marker(connection, stored[-1])
-        await store_copied()  # unless that has run while the values were encoded
-        if not can_copy and events:
+        if not can_copy:
             is_old = any(0 < (event.receive_time_ms or 0) <= self._replayed_up_to_ms for event in events)
             self.expects_duplicates = had_values or inserted < len(events) or is_old
         return inserted
@@ -164,35 +153,32 @@ class EventWriter:
             events = [event for event in events if not self._limit.is_too_heavy(event)]
         return events
 
-    async def _copy(self, connection: Connection, events: Iterator[Event], encoder: RowEncoder) -> None:
-        async with connection.cursor().copy(connection.schema.statement(_COPY_TO_EVENTS)) as copy:
-            await copy.write(COPY_HEADER)
-            while encoder.size_bytes < _STATEMENT_BYTES and (rows := encoder.encode(events, _CHUNK_BYTES)):
-                await copy.write(b"".join(rows))
-                await asyncio.sleep(0)
-            await copy.write(COPY_TRAILER)
-
     async def _insert_new(
-        self, connection: Connection, events: Iterator[Event], encoder: RowEncoder, *, reads_back: bool
-    ) -> tuple[int, list[Event]]:
-        """Insert as many events as fit in a statement. Return how many were new, and those that the table holds."""
-        rows = encoder.encode(events, _STATEMENT_BYTES)
-        held, arrays = [one[0] for one in encoder.encoded], event_arrays(one[1] for one in encoder.encoded)
+        self,
+        connection: Connection,
+        events: Sequence[Event],
+        fields: list[Fields],
+        reads_back: bool,
+        *,
+        with_json: bool,
+    ) -> tuple[int, Sequence[Event]]:
+        """Return how many events were new, and those that the table holds."""
+        arrays = event_arrays(fields)
         if reads_back:
             old_ids = {row[0] for row in await connection.fetch(_READ_ROWS, *arrays)}
-            found = await insert_anywhere(connection, _INSERT_AND_READ, rows)
-            if len(found) < len(rows):  # duplicates, and rows that a trigger has moved to a child table
+            found = await insert_anywhere(connection, _INSERT_AND_READ, rows_of(fields))
+            if len(found) < len(events):  # duplicates, and rows that a trigger has moved to a child table
                 found += await connection.fetch(_READ_ROWS, *arrays)
-            held, new_ids = as_stored(held, found), {row[0] for row in found} - old_ids
-            (encoder := RowEncoder(with_json=encoder.with_json)).encode(held)
+            events, new_ids = as_stored(events, found), {row[0] for row in found} - old_ids
+            fields = ParsedEvents().fields(events, with_json=with_json)
         else:
             new_ids = {row[0] for row in await connection.fetch(_INSERT_NEW, *arrays)}
         if new_ids:  # a replay has brought an event that was set aside before
             await connection.run(_FORGET_REJECTED, list(new_ids))
         for is_replay in (True, False):
-            some = (one for one in encoder.encoded if (one[0].id in new_ids) != is_replay)
+            some = (one for one in zip(events, fields, strict=True) if (one[0].id in new_ids) != is_replay)
             await store_last(connection, some, is_replay=is_replay)
-        return len(new_ids), held
+        return len(new_ids), events
 
     async def store_one(self, connection: Connection, event: Event, with_json: bool) -> None:
         """Insert one event as a trial, even if the table has it."""

@@ -57,7 +57,7 @@ _REFILL_LAST: Final = f"""
 async def store_last(
     connection: Connection, encoded: Iterable[tuple[Event, Fields]], *, is_replay: bool = False
 ) -> None:
-    """Store the newest events of `RowEncoder.encoded`. With `is_replay`, the events were stored before."""
+    """Store the newest events among these. With `is_replay`, the events were stored before."""
     if rows := list(_newest(encoded)):
         await connection.run(_REFILL_LAST if is_replay else UPDATE_LAST, *event_arrays(rows))
 

@@ -7,6 +7,10 @@ event's id keeps duplicates out.
 
 A batch with too many values takes several transactions, as `BatchLimit` decides. A row that the table refuses is set
 aside if `Refusals` finds that it is to blame.
+
+The sink and the server work at the same time. While the server inserts a transaction's events, the sink encodes their
+values. It then reads and parses the events of the next transaction. Those are only a forecast: the next call decides
+what is written, so a failure, a rebalance or a rewind merely wastes the work.
 """
 
 import time
@@ -24,6 +28,7 @@ from tidegate import Event, StreamPartition
 from tidegate.checkpoint import Checkpoint
 from tidegate.errors import TidegateError
 from tidegate.sink_report import TABLES_WAIT, SinkNotice
+from tidegate_runtime.tasks import spawn
 from tidegate_sinks.postgres.database import (
     Connection,
     Database,
@@ -38,8 +43,8 @@ from tidegate_sinks.postgres.erasing.site_names import forget_last_events
 from tidegate_sinks.postgres.lease import COUNT_FOR_RELOAD
 from tidegate_sinks.postgres.losses.completeness import withdraw_times
 from tidegate_sinks.postgres.losses.gaps import gaps_before_start, store_gaps
-from tidegate_sinks.postgres.overlap import overlap
-from tidegate_sinks.postgres.parsed_events import PARSED_VALUES_MAX, ParsedEvents
+from tidegate_sinks.postgres.losses.holes import note_sequences
+from tidegate_sinks.postgres.parsed_events import ParsedEvents
 from tidegate_sinks.postgres.partitions.partitioner import Partitioner
 from tidegate_sinks.postgres.retention.enforcement import Retention
 from tidegate_sinks.postgres.rows import RowEncoder, as_arrays
@@ -119,6 +124,7 @@ class PostgresTarget:
         self._writer = EventWriter(settings, self._limit, self._ledger)
         self._refusals = Refusals(self._writer.store_one)
         self._unwritten: tuple[Batch, Sequence[Event]] | None = None  # a batch that failed midway, and its rest
+        self._parsed = self._parsed_next = ParsedEvents()
         self._checked_s = 0.0
         self._prepared: Connection | None = None
         self._offsets: dict[StreamPartition, int] = {}  # the stored next offsets, as last seen
@@ -233,6 +239,8 @@ class PostgresTarget:
         return {partition: offset or "earliest" for partition, offset in stored.items()}
 
     async def _reconcile_erasures(self) -> None:
+        """Call it whenever the database or the core may have been restored."""
+        self._writer.values.forget()
         await self.prepare()
         if self._reconcile is not None:
             self._erase_notices = await self._reconcile(self._settings, self.identity)
@@ -274,9 +282,19 @@ class PostgresTarget:
         unwritten = self._unwritten[1] if self._unwritten and self._unwritten[0] is batch else batch.events
         rest = replace(batch, events=unwritten, next_offsets=moved, gaps=gaps)
         while True:
-            count = self._limit.fitting(rest.events, time.monotonic())
+            if not self._parsed_next.begins(rest.events):
+                self._plan_next(rest.events)
+            self._parsed, self._parsed_next = self._parsed_next, ParsedEvents()
+            await self._parsed.parse()
+            count = len(self._parsed.events)
             part, later = _first_part(rest, count), rest.events[count:]
-            if await self._write_in_time(part, later):
+            parsing = spawn(self._parse_next(batch, later))
+            try:
+                is_written = await self._write_in_time(part, later)
+            finally:
+                parsing.cancel()
+                self._parsed = ParsedEvents()
+            if is_written:
                 self._unwritten = (batch, later) if later else None
                 if not later:
                     break
@@ -285,6 +303,15 @@ class PostgresTarget:
             with suppress(TargetUnavailableError):
                 async with self._database.connection() as connection:
                     await self._read_notices(connection)
+
+    def _plan_next(self, events: Sequence[Event]) -> None:
+        self._parsed_next = ParsedEvents(events[: self._limit.fitting(events, time.monotonic())])
+
+    async def _parse_next(self, batch: Batch, later: Sequence[Event]) -> None:
+        """The current values come first, so only one transaction's parsed values are in memory."""
+        await self._parsed.all_taken.wait()
+        self._plan_next(later if later or not batch.upcoming else await batch.upcoming())
+        await self._parsed_next.parse()
 
     async def _read_notices(self, connection: Connection) -> None:
         if not self._upgrade.obstacle:
@@ -411,13 +438,14 @@ class PostgresTarget:
             self._check_offsets(before)
             offsets: Mapping[tuple[str, int], int] = dict((self._offsets | before).items())
             events = [event for event in batch.events if event.offset >= offsets[event.stream, event.partition]]
-            parsed = ParsedEvents(PARSED_VALUES_MAX if rejection is None else 0)
             if await is_table_lost(connection):
                 raise TableLostError(connection.schema.table)
-            await overlap(store_gaps(connection, batch, before), parsed.keep_in_steps(events))
+            await store_gaps(connection, batch, before)
+            if await note_sequences(connection, batch, before, self._parsed):  # retention may have left only values
+                await self._writer.expect_replay(connection)
             await forget_last_events(connection, self._ledger.erasures, {one.edge for one in erased})
             if rejection is None:
-                inserted = await self._writer.insert(connection, events, parsed, with_json=with_json)
+                inserted = await self._writer.insert(connection, events, self._parsed, with_json=with_json)
             else:
                 parameters = [*as_arrays(RowEncoder(with_json=with_json).encode(events)), rejection]
                 inserted = await connection.run(_INSERT_REJECTED, *parameters)
