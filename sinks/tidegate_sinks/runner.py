@@ -494,7 +494,7 @@ class Runner:
         service = self._holding.inherited
         return self._status.update(
             batch_age_s=self._batch_age_s(),
-            problem=self._target_problem,
+            problem=self._target_problem or (self._disk.problem if self._disk.paused_since_ms else None),
             set_aside=self._target.counts.rejected
             + self._earlier_unreadable
             + (consumer.skipped_events if consumer else 0),

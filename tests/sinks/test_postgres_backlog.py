@@ -1,15 +1,17 @@
 """A backlog: the sink works ahead, notices events that were sent again, and puts off the closing of hours."""
 
 import asyncio
+from contextlib import aclosing
 from dataclasses import replace
 
 import pytest
 
-from tests.sinks.postgres_rig import add_trigger, message, opened, sequences
+from tests.sinks.postgres_rig import HOUR_MS, add_trigger, message, opened, reading, sequences
 from tests.sinks.rig import DEADLINE_S, batch_of, create_stream
 from tests.support.postgres import query, row_count
-from tidegate_sinks.postgres import parsed_events
+from tidegate_sinks.postgres import parsed_events, upkeep
 from tidegate_sinks.postgres.settings import PostgresSettings
+from tidegate_sinks.postgres.values import spans
 from tidegate_sinks.postgres.writing.target import PostgresTarget
 from tidegate_sinks.runner import Runner
 
@@ -87,3 +89,20 @@ async def test_only_a_sequence_that_does_not_rise_takes_the_careful_path(dsn, nu
         query(dsn, "ALTER TABLE readings ADD statement text DEFAULT current_query()")
         await target.write(batch_of([message(at, {"c": 1}, sequence=one) for at, one in enumerate(numbers, 1)]))
     assert query(dsn, "SELECT statement ~ '^COPY' FROM readings ORDER BY receive_time DESC LIMIT 1") != [(is_careful,)]
+
+
+@pytest.mark.parametrize("ends", ["backlog", "patience"])
+async def test_hours_stay_open_during_a_backlog_but_not_for_ever(dsn, monkeypatch, ends):
+    monkeypatch.setattr(spans, "PAGE_HOURS", 1)
+    monkeypatch.setattr(upkeep, "CLOSING_DELAY_S_MAX", 3600 if ends == "backlog" else 2)
+    settings, backlog = PostgresSettings(core=["127.0.0.1:1"], dsn=dsn), [True]
+    async with opened(dsn) as target, aclosing(upkeep.Upkeep(settings, is_draining=lambda: bool(backlog))) as work:
+        await target.write(batch_of([reading(hour, 1, 1_700_000_000_000 + hour * HOUR_MS) for hour in range(5)]))
+        await work.run_once()
+        assert row_count(dsn, "readings_spans") == 1
+        if ends == "backlog":
+            backlog.clear()
+        else:
+            await asyncio.sleep(2)
+        await work.run_once()
+    assert row_count(dsn, "readings_spans") == 5

@@ -134,12 +134,13 @@ async def _copy(settings: PostgresSettings, target: PostgresTarget) -> Mapping[s
         settings,
         target,
         reads_values=True,
+        reads_ahead=True,
         defaults_to_all=defaults_to_all,
         disk=disk,
         reloaded_offset=target.reloaded_offset,
     )
     complete_table = CompleteTable(settings, runner.selection, lambda: runner.sources)
-    upkeep = Upkeep(settings, retention=target.retention, packing=target.packing)
+    upkeep = Upkeep(settings, retention=target.retention, packing=target.packing, is_draining=runner.is_draining)
     async with aclosing(runner.selection), aclosing(complete_table), aclosing(upkeep), aclosing(storage):
         # The tracker has to see the streams' ends before a consumer that stops at them.
         copying = runner.run(before_reading=complete_table.update if settings.until_end else None)

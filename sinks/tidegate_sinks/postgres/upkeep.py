@@ -47,6 +47,8 @@ from tidegate_values.mappings import TopicMappings
 INTERVAL_S: Final = 2.0
 SLOW_INTERVAL_S: Final = 60.0
 """The least time between two rounds of retention, and between two attempts to change a table that is in use."""
+CLOSING_DELAY_S_MAX: Final = 600.0
+"""The closing of hours waits at most this long for a backlog, because retention and packing need closed hours."""
 _COUNTING_S: Final = 10.0
 """After this time, a backlog of counters gives way to the other steps."""
 _SHRINK_INTERVAL_S: Final = 86_400.0
@@ -106,8 +108,12 @@ class Upkeep:
         mappings: Callable[[], Awaitable[TopicMappings]] | None = None,
         retention: Retention | None = None,
         packing: Packing | None = None,
+        *,
+        is_draining: Callable[[], bool] = bool,
     ) -> None:
         """`mappings` returns the gateway's mappings. By default, it reads them from the core."""
+        self._is_draining = is_draining
+        self._closing_due_s = math.inf
         self._read_mappings = mappings or (lambda: read_mappings(",".join(settings.core), settings.login()))
         self._mappings = TopicMappings()
         self._mappings_due_s = 0.0
@@ -257,7 +263,12 @@ class Upkeep:
         self._copied_gaps = None
         await self._follow_gaps(connection)
         async for _ in close_hours(connection):
+            if self._is_draining():  # the backlog comes first, and would change these hours again
+                self._closing_due_s = min(self._closing_due_s, time.monotonic() + CLOSING_DELAY_S_MAX)
+                if time.monotonic() < self._closing_due_s:
+                    return
             await self._follow_gaps(connection)
+        self._closing_due_s = math.inf
 
     async def _count(self, duration_s: float) -> None:
         await self._attempt(partial(count_queued, duration_s=duration_s), "count")
