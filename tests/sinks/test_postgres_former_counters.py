@@ -1,4 +1,4 @@
-"""The counters in tables that the sink of 0.6.0 has written, and that sink beside this one."""
+"""The counters in tables that the sink of 0.6.0 has written."""
 
 import asyncio
 import os
@@ -131,30 +131,12 @@ async def test_a_counter_without_a_rate_keeps_its_figures_and_resumes_with_the_c
     assert await notices(dsn) == []
 
 
-async def test_the_owners_script_upgrades_beside_a_sink_of_0_6_0_and_a_role_without_rights_finishes(dsn):
+async def test_the_owners_script_upgrades_and_a_role_without_rights_finishes(dsn):
     readings = [(600 * n, M + n) for n in range(36)]
-    as_released(dsn, writing(RATELESS, readings[:9]), "await keep_up(dsn)", writing(RATELESS, readings[9:15]))
+    as_released(dsn, writing(RATELESS, readings[:9]), "await keep_up(dsn)", writing(RATELESS, readings[9:]))
     query(dsn, f"CREATE USER {(role := f'r{uuid4().hex}')} PASSWORD '{PASSWORD}'")
     for _ in range(2):
         query(dsn, Schema("readings").script(writer=role, readers=[], deletes_events=False))
-    as_released(dsn, writing(RATELESS, readings[15:27]), "await keep_up(dsn)", writing(RATELESS, readings[27:]))
     await keep_up(dsn.replace("tidegate:", f"{role}:"))
     assert query(dsn, HOURLY) == [(0, 5), *((n, 6) for n in range(1, 6))]
     assert not has_former_view(dsn)
-
-
-@pytest.mark.parametrize("runs_script", [False, True])
-async def test_what_a_sink_of_0_6_0_writes_after_a_downgrade_is_counted_after_the_next_upgrade(dsn, runs_script):
-    readings = [(600 * n, 500 + n / 4) for n in range(30)]
-    await write(dsn, PLUG, readings[:12])
-    await delete_values(dsn)
-    await write(dsn, PLUG, readings[12:15])
-    await keep_up(dsn)
-    set_complete(dsn, DAY_S)
-    as_released(dsn, writing(PLUG, readings[15:24]))
-    assert query(dsn, FINAL) == [(0, 1.25, True), (1, 1.5, True), (2, None, False)]
-    script = "query(dsn, Schema('readings').script(writer=None, readers=[], deletes_events=False))"
-    as_released(dsn, *[script] * runs_script, "await keep_up(dsn)", writing(PLUG, readings[24:]))
-    async with opened(dsn):
-        await keep_up(dsn)
-    assert query(dsn, FINAL) == [(0, 1.25, True), *((n, 1.5, True) for n in range(1, 5))]

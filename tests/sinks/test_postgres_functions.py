@@ -59,6 +59,7 @@ async def test_a_sink_closes_those_of_0_6_0_and_the_roles_keep_what_they_could_d
     assert [executable(dsn, role) for role in ("public", user, writer)] == [[], [], CALLED]
     query(inserting, "INSERT INTO readings VALUES ('e', 's', 1, 'd', 't', now(), now(), '2', '2', 'i')")
     await keep_up(writing, partition_tables=True)
-    write_as_released(V0_6_0.python_path(), writing, [message(1, {"a": 3})])
+    async with opened(writing) as target:
+        await target.write(batch_of([message(1, {"a": 3})]))
     assert query(dsn, "SELECT relkind FROM pg_class WHERE relname = 'readings_values'") == [("p",)]
     assert query(dsn, "SELECT sum(value) FROM readings_fields") == [(6,)]

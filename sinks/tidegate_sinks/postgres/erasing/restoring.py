@@ -20,7 +20,7 @@ from tidegate_sinks.postgres.erasing.core_copy import Copies, read_copies, share
 from tidegate_sinks.postgres.erasing.erase import erase_again
 from tidegate_sinks.postgres.erasing.erasure import Erasure, digest_of
 from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_sinks.postgres.tables.upgrade import take_events
+from tidegate_sinks.postgres.tables.creation import tables_state
 
 INTERVAL_S: Final = 20.0
 ERASE_FAILS: Final = "erase_fails"
@@ -67,7 +67,7 @@ async def _exchange(settings: PostgresSettings, identity: str, copies: Copies) -
     """Give each side the erasures that it lacks. Return the pending ones, the oldest first."""
     address = digest_of(identity)
     async with connected(settings) as connection, transaction(connection):
-        if not await take_events(connection):
+        if not (await tables_state(connection)).takes_events:
             return []
         addresses = await ledger.note_address(connection, address)
         erasures = dict((await ledger.read_erasures(connection)).by_key)

@@ -34,10 +34,9 @@ from tidegate_sinks.postgres.losses.deadbands import Deadbands
 from tidegate_sinks.postgres.losses.gaps import LossCopier
 from tidegate_sinks.postgres.losses.pacing import Pacing, StoredTime
 from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_sinks.postgres.tables.creation import are_current
+from tidegate_sinks.postgres.tables.creation import tables_state
 from tidegate_sinks.postgres.tables.locks import LOCK_COMPLETE
 from tidegate_sinks.postgres.tables.marker import is_table_lost
-from tidegate_sinks.postgres.tables.upgrade import take_events
 from tidegate_sinks.postgres.writing.offsets import READ_OFFSETS, stored_offsets
 from tidegate_sinks.target import Source, TargetUnavailableError
 
@@ -178,7 +177,7 @@ class CompleteTable:
     async def _update(self, tracker: CompletenessTracker, sources: Mapping[str, Source]) -> None:
         async with self._database.connection() as connection:
             async with transaction(connection):
-                if not await take_events(connection):  # the runner reports that
+                if not (state := await tables_state(connection)).takes_events:  # the runner reports that
                     return
                 offsets = await stored_offsets(connection, sources)
                 copied = {row[0] for row in await connection.fetch(READ_OFFSETS)}
@@ -208,7 +207,7 @@ class CompleteTable:
                 current = await stored_offsets(connection, sources)
                 if any(current.get(partition, 0) < offset for partition, offset in offsets.items()):
                     return
-                if await are_current(connection) and not await is_table_lost(connection):
+                if state.is_current and not await is_table_lost(connection):
                     if deleted:
                         await connection.run(_STORE_DELETED, sorted(deleted))
                     await self._ledger.refresh(connection)

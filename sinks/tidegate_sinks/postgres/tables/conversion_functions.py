@@ -132,7 +132,7 @@ END"""
 _WAIT: Final = """
 BEGIN
     RAISE lock_not_available USING MESSAGE = format(
-        'a time from %s on has to wait until the table is partitioned. After a downgrade, run twice: SELECT %s(%L)',
+        'a time from %s on has to wait until the table is partitioned. If no sink does that, run twice: SELECT %s(%L)',
         left(TG_ARGV[0], 10), {convert_name}, TG_ARGV[1]
     );
 END"""

@@ -5,7 +5,7 @@ counting an hour can settle the steps of earlier hours. A row of the table of in
 were settled while the hour `counted_in` was counted. So counting an hour again replaces exactly its own rows. The steps
 of readings that still wait are `counted_in` infinity. The row in which both hours are the same also has a checkpoint.
 
-The table of **uncounted** hours is the sink's queue. Writers append to it. Triggers add what a sink of 0.6.0 changes.
+The table of **uncounted** hours is the sink's queue. Writers append to it. Triggers add others' changes.
 
 Each function takes SQL expressions, and returns a template for `Schema.statement`. A template may refer to `sensor`,
 which has the series' `ids`. The module `holding` explains sensors and points.
@@ -14,7 +14,7 @@ which has the series' `ids`. The module `holding` explains sensors and points.
 from enum import IntEnum
 from typing import Final
 
-from tidegate_sinks.postgres.tables.holding import point_of, sibling_ids
+from tidegate_sinks.postgres.tables.holding import point_of
 from tidegate_sinks.postgres.tables.hourly import LAST_DUE, summary_of
 from tidegate_sinks.postgres.tables.kind_views import (
     CHANGED,
@@ -47,7 +47,7 @@ class Extent(IntEnum):
     ONWARD = 2
     """The same holds for all later hours. From -infinity, this begins with the day of the oldest value."""
     FORMER = 3
-    """The figures that the view of 0.6.0 computes are not stored yet, from `since` on. See the module `migration`."""
+    """The figures that the view of 0.6.0 computes are not stored yet, from `since` on. See `former_figures`."""
 
 
 COUNTER_TABLES: Final = {
@@ -102,10 +102,6 @@ def start_before(hour: str, is_resumed: str = "false") -> str:
         ORDER BY point DESC, state LIMIT 1"""
 
 
-def _counted_in(hour: str) -> str:
-    return f"(SELECT max(count) {of_sensor('{increases}', f'counted_in = {hour}')})"
-
-
 _LIST: Final = "INSERT INTO {uncounted} SELECT"
 _IS_FORMER: Final = (
     f"(SELECT true FROM {{uncounted}} WHERE series = changed.series AND extent = {Extent.FORMER} LIMIT 1)"
@@ -127,19 +123,11 @@ BEGIN
             ) AS one)) RETURNING series, counted_in
         ) {_LIST} series, counted_in, {Extent.HOUR} FROM gone
         WHERE current_setting('tidegate.upkeep', true) IS DISTINCT FROM 'on' ON CONFLICT DO NOTHING;
-    ELSIF EXISTS (SELECT FROM {{kinds}}) THEN
-        {_LIST} series, hour, {Extent.HOUR} FROM changed, LATERAL (
-            SELECT {sibling_ids("s")} AS ids FROM {{series}} AS s WHERE id = series AND {is_counter("s.id")} OFFSET 0
-        ) AS sensor
-        WHERE {_counted_in("changed.hour")}
-            IS DISTINCT FROM (SELECT sum(count) {of_sensor("{hours}", "hour = changed.hour")})
-        ON CONFLICT DO NOTHING;
-        IF to_regclass({{former_name}}) IS NOT NULL THEN
-            INSERT INTO {{marks}} (series, event_time, id, receive_time, value) SELECT v.* FROM changed, LATERAL (
-                SELECT series, event_time, id, receive_time, value {values_in_hour("changed.series", "changed.hour")}
-                AND {_IS_FORMER} OFFSET 0
-            ) AS v ON CONFLICT DO NOTHING;
-        END IF;
+    ELSIF to_regclass({{former_name}}) IS NOT NULL THEN
+        INSERT INTO {{marks}} (series, event_time, id, receive_time, value) SELECT v.* FROM changed, LATERAL (
+            SELECT series, event_time, id, receive_time, value {values_in_hour("changed.series", "changed.hour")}
+            AND {_IS_FORMER} OFFSET 0
+        ) AS v ON CONFLICT DO NOTHING;
     END IF;
     RETURN NULL;
 END"""
@@ -147,13 +135,7 @@ COUNTER_FUNCTIONS: Final = {
     "tallying": (f"() RETURNS trigger {AS_OWNER} SET jit = off SET enable_seqscan = off", _NOTICE)
 }
 
-# A sink of 0.6.0 lists an hour only as changed.
-_STALE_HOURS: Final = f"""
-    SELECT array_agg(hour) FROM (
-        SELECT date_trunc('hour', since, 'UTC') {of_sensor("{uncounted}", "true")}
-        UNION SELECT due FROM ({CHANGED} AND due <= now() - interval '1 hour' OFFSET 0) AS listed
-        WHERE nullif({readings_in("due")}, 0) IS DISTINCT FROM {_counted_in("due")}
-    ) AS hours (hour)"""
+_STALE_HOURS: Final = f"SELECT array_agg(DISTINCT date_trunc('hour', since, 'UTC')) {of_sensor('{uncounted}', 'true')}"
 _COUNTS: Final = "rollovers", "resets", "left_out", "unexplained"
 
 

@@ -8,56 +8,41 @@ from psycopg import errors, sql
 from tidegate.errors import ConfigError
 from tidegate_sinks.postgres.database import Connection, can_continue
 from tidegate_sinks.postgres.rows import COLUMNS
-from tidegate_sinks.postgres.tables.definitions import (
-    ADD_COLUMNS,
-    ADD_FUNCTIONS,
-    ADD_HAS_GAPS,
-    ADDED_TABLES,
-    EVENT_TABLES,
-    PRIVILEGES,
-    TRIGGER,
-    VIEWS,
-)
-from tidegate_sinks.postgres.tables.former_figures import HAS_FORMER_RULES
-from tidegate_sinks.postgres.tables.kind_definitions import KIND_VIEWS
+from tidegate_sinks.postgres.tables.definitions import ADD_FUNCTIONS, ADDED_TABLES, PRIVILEGES, TRIGGER, VIEWS
 from tidegate_sinks.postgres.tables.layouts import reads
+from tidegate_sinks.postgres.tables.migration import REFUSING_TRIGGER
 from tidegate_sinks.postgres.tables.schema import (
     MAKE_HYPERTABLE,
     RELATIONS,
     SET_REPLICA_IDENTITIES,
+    TABLES,
     UPGRADE,
     VERSION,
     Schema,
 )
-from tidegate_sinks.postgres.tables.summary_definitions import SUMMARY_VIEWS
 
 _MAKE_VALUES_HYPERTABLE: Final = "\nDO {make_values_hypertable}"
 _READ_ABSENT: Final = "SELECT name FROM unnest($1::text[]) AS name WHERE to_regclass(name) IS NULL"
-_HAS_COLUMNS: Final = (
-    """
-    SELECT EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass({complete_name}) AND attname = 'has_gaps'),
-        EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass({series_name}) AND attname = 'may_be_mixed'),
-        EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass({series_name}) AND attname = 'plain_field')
-        AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass({values_name}) AND attname = 'more_texts'),
-        to_regproc({convert_name}) IS NOT NULL,
-        EXISTS (SELECT FROM pg_trigger WHERE tgrelid = to_regclass({changes_name}) AND tgname = 'tidegate_close_hours')
-        AND NOT """
-    + HAS_FORMER_RULES
-)
+_FOR_EVENTS: Final = ("losses", "seen", "progress", "pending", "state", "repairs")
+"""Storing an event needs these beside the tables that every version has."""
 _NEEDED: Final = """
     unnest($1::text[], $2::text[]) AS needed (name, privileges), unnest(string_to_array(privileges, ', ')) privilege,
     has_table_privilege(to_regclass(name), privilege) AS is_granted
 """
 """`is_granted` is null if the table does not exist."""
+# An upgrade is one transaction, so its last trigger stands for all of it. A dump of only tables lacks it too.
 # A later version whose tables this one must not write says so in the comment on the table of the state.
 _STATE: Final = f"""
     SELECT to_regclass({{events_name}}) IS NOT NULL,
-        NOT (SELECT true = ALL(ARRAY[a, b, c, d, e]) FROM ({_HAS_COLUMNS}) AS has (a, b, c, d, e))
+        NOT EXISTS (
+            SELECT FROM pg_trigger WHERE (tgrelid, tgname) = (to_regclass({{offsets_name}}), '{REFUSING_TRIGGER}')
+        )
         OR EXISTS (SELECT FROM {_NEEDED} WHERE is_granted IS NULL),
         coalesce(substring(
             obj_description(to_regclass({{state_name}}), 'pg_class') FROM '^Tidegate tables ([0-9]+)$'
         )::numeric > {VERSION}, false),
         (SELECT min(privilege || ' on ' || name) FROM {_NEEDED} WHERE NOT is_granted),
+        ARRAY(SELECT name FROM {_NEEDED} WHERE is_granted IS NOT TRUE) && $3::text[],
         current_user, current_database()
 """
 # Queries queue behind a waiting ALTER. Giving up within `deadlock_timeout` also keeps them from being cancelled.
@@ -73,6 +58,8 @@ class TablesState(NamedTuple):
     is_later: bool
     missing_right: str | None
     """A right that the role lacks on an existing table, such as `DELETE on x`."""
+    lacks_event_tables: bool
+    """Whether one of `_FOR_EVENTS` is missing, or a right on it."""
     role: str
     database: str
 
@@ -80,6 +67,11 @@ class TablesState(NamedTuple):
     def is_current(self) -> bool:
         """Whether the tables are those of this version, and the role may write to them."""
         return not (self.is_earlier or self.is_later or self.missing_right)
+
+    @property
+    def takes_events(self) -> bool:
+        """Whether the role can store events and gaps, even if the tables are earlier ones."""
+        return not (self.is_later or self.lacks_event_tables)
 
 
 async def create_tables(connection: Connection, *, is_partitioned: bool) -> tuple[list[str], psycopg.Error | None]:
@@ -98,26 +90,25 @@ async def create_tables(connection: Connection, *, is_partitioned: bool) -> tupl
             hint="create one with: createdb --encoding UTF8 --template template0 NAME",
         )
     await connection.execute("SELECT pg_advisory_xact_lock(hashtext('tidegate sink: create tables'))")
-    await connection.notice_layout()
-    schema = connection.schema
+    schema, state = connection.schema, await tables_state(connection)
     absent = await connection.fetch(_READ_ABSENT, list(map(schema.quoted, RELATIONS)))
     missing = [relation for relation in RELATIONS if (schema.quoted(relation),) in absent]
     if "values" in missing and "all_values" not in missing:
         missing.remove("values")  # the switch gives the earlier table that name
-    if "events" not in missing:
+    if state.has_events:
         await _check_events_table(connection)
-    created = [relation for relation in missing if relation in EVENT_TABLES]
-    if created:
-        await connection.execute(schema.joined(map(EVENT_TABLES.__getitem__, created)))
-    additions = await _additions(connection, missing)
-    additions += [MAKE_HYPERTABLE] if "events" in missing or "values" in missing else []
-    additions += [_MAKE_VALUES_HYPERTABLE] if "values" in missing and is_partitioned else []
-    additions += [TRIGGER, SET_REPLICA_IDENTITIES] if "events" in created else []
-    error = await _add(connection, schema.switching(additions)) if additions else None
-    if error is None:
+    if not (missing or state.is_earlier):
+        return [], None
+    # The views of tables 1 read the events. `Upkeep` replaces them when their values are complete.
+    kept = ("fields", "metrics") if await connection.fetch(f"SELECT WHERE {reads('fields', 'events')}") else ()
+    steps = [TABLES[name] for name in missing if name in TABLES]
+    steps += [*UPGRADE, *(text for view, text in VIEWS.items() if view not in kept)]
+    steps += [MAKE_HYPERTABLE, TRIGGER, SET_REPLICA_IDENTITIES] if "events" in missing else []
+    steps += [_MAKE_VALUES_HYPERTABLE] if "values" in missing and is_partitioned else []
+    if (error := await _add(connection, schema.switching(steps))) is None:
         return missing, None
-    if isinstance(error, errors.InsufficientPrivilege) or "events" not in missing:
-        return created, error
+    if state.has_events:
+        return [], error
     if isinstance(error, errors.UndefinedColumn | errors.UndefinedFunction | errors.WrongObjectType):
         names = ", ".join(schema.quoted(name) for name in ADDED_TABLES if name not in missing)
         raise ConfigError(
@@ -125,19 +116,6 @@ async def create_tables(connection: Connection, *, is_partitioned: bool) -> tupl
             hint="rename your table or view, and the sink creates its own",
         ) from error
     raise error
-
-
-async def _additions(connection: Connection, missing: list[str]) -> list[str]:
-    ((has_gaps, _, *has_additions),) = await connection.fetch(_HAS_COLUMNS)
-    tables = [ADDED_TABLES[relation] for relation in missing if relation in ADDED_TABLES]
-    views, columns = set(missing), [] if has_gaps else [ADD_HAS_GAPS]
-    if tables or not all(has_additions):
-        columns += [ADD_COLUMNS, *UPGRADE]
-        views |= {*SUMMARY_VIEWS, *KIND_VIEWS, "problems", "timeline", "all_values"}
-        # The view of tables 1 reads the events. `Upkeep` replaces it when their values are complete.
-        if await connection.fetch(f"SELECT WHERE NOT {reads('fields', 'events')}"):
-            views.add("fields")
-    return [*tables, *columns, *(text for view, text in VIEWS.items() if view in views)]
 
 
 async def switch_layout(connection: Connection, *, is_packed: bool) -> psycopg.Error | None:
@@ -170,7 +148,7 @@ async def tables_state(connection: Connection) -> TablesState:
     await connection.notice_layout()
     needed = ("complete", *ADDED_TABLES)
     names, privileges = list(map(connection.schema.quoted, needed)), [PRIVILEGES[relation] for relation in needed]
-    (row,) = await connection.fetch(_STATE, names, privileges)
+    (row,) = await connection.fetch(_STATE, names, privileges, list(map(connection.schema.quoted, _FOR_EVENTS)))
     return TablesState(*row)
 
 

@@ -7,6 +7,7 @@ from tidegate_sinks.postgres.tables.former_figures import FORMER_LITERALS
 from tidegate_sinks.postgres.tables.hourly import HOUR_FUNCTIONS
 from tidegate_sinks.postgres.tables.kind_definitions import KIND_FUNCTIONS, KIND_TABLES, KIND_VIEWS
 from tidegate_sinks.postgres.tables.layouts import LAYOUT_LITERALS, MERGING_TABLES
+from tidegate_sinks.postgres.tables.migration import MIGRATION_FUNCTIONS
 from tidegate_sinks.postgres.tables.mixes import MIX_TABLES
 from tidegate_sinks.postgres.tables.packs import PACKED_TABLE
 from tidegate_sinks.postgres.tables.partition_functions import IS_NOT_DUE, IS_NOT_SUMMARIZED, PARTITION_FUNCTIONS
@@ -23,7 +24,6 @@ from tidegate_sinks.postgres.tables.summary_definitions import (
     series_and_values,
 )
 from tidegate_sinks.postgres.tables.value_view import EDIT_FUNCTIONS, VALUE_VIEW
-from tidegate_values.sensors.sender import WITHOUT_SOURCE
 
 EVENT_COLUMNS: Final = """
     edge text NOT NULL,
@@ -128,12 +128,6 @@ CREATE TABLE IF NOT EXISTS {findings} (
     is_open boolean NOT NULL, mapping bigint NOT NULL, limits text NOT NULL, noticed_time timestamptz NOT NULL,
     PRIMARY KEY (edge, key)
 ) WITH (fillfactor = 50)""",
-    # Nothing uses this table, but a sink of 0.6.0 takes tables without it for earlier ones.
-    "doubts": """
-CREATE TABLE IF NOT EXISTS {doubts} (
-    key bigint PRIMARY KEY, recent bytea NOT NULL, receive_ms bigint NOT NULL, sequence bigint NOT NULL,
-    noticed_time timestamptz NOT NULL
-) WITH (fillfactor = 50)""",
     # As JSON: what a sink of 0.5.0 has decided about a topic's sensors, or the last steady id of a sensor, whose `site`
     # also stands for the topic. The row stays while `series` exists.
     "histories": """
@@ -148,24 +142,6 @@ CREATE TABLE IF NOT EXISTS {mappings} (
 }
 """The tables for values, gaps and problems, which tables 1 lack."""
 
-# The defaults describe a series that a sink of tables 2 has added.
-ADD_COLUMNS: Final = """
-ALTER TABLE {series} ADD COLUMN IF NOT EXISTS source text NOT NULL DEFAULT '',
-    ADD COLUMN IF NOT EXISTS is_shared boolean NOT NULL DEFAULT false,
-    ADD COLUMN IF NOT EXISTS is_unit_open boolean NOT NULL DEFAULT true,
-    ADD COLUMN IF NOT EXISTS may_be_mixed boolean NOT NULL DEFAULT true;
-ALTER TABLE {state} ADD COLUMN IF NOT EXISTS copies_all_streams boolean NOT NULL DEFAULT false"""
-_PREFIX: Final = f"coalesce(nullif(source, ''), '{WITHOUT_SOURCE}') || '/'"
-# `plain_field` is generated, so it is also right in the series that an upgrade finds.
-ADD_SENDERS: Final = f"""
-ALTER TABLE {{series}} ADD COLUMN IF NOT EXISTS source_id text,
-    ADD COLUMN IF NOT EXISTS is_declared boolean NOT NULL DEFAULT false,
-    ADD COLUMN IF NOT EXISTS is_named boolean NOT NULL DEFAULT false,
-    ADD COLUMN IF NOT EXISTS plain_field text GENERATED ALWAYS AS (
-        CASE WHEN is_shared AND starts_with(field, {_PREFIX})
-        THEN substr(field, length({_PREFIX}) + 1) ELSE field END
-    ) STORED"""
-ADD_HAS_GAPS: Final = "\nALTER TABLE {complete} ADD COLUMN IF NOT EXISTS has_gaps boolean"
 
 NEEDS_ATTENTION: Final = "(is_open AND (kind = 'mixed' OR noticed_time > now() - interval '1 day'))"
 PROBLEMS: Final = f"""
@@ -284,9 +260,15 @@ TRIGGER: Final = ";".join(
 )
 """Queues the events that a user inserts, so that the sink adds their values."""
 
-FUNCTIONS: Final = (
-    PARTITION_FUNCTIONS | CONVERSION_FUNCTIONS | KIND_FUNCTIONS | HOUR_FUNCTIONS | EDIT_FUNCTIONS | STAMP_FUNCTIONS
-)
+FUNCTIONS: Final = {
+    **PARTITION_FUNCTIONS,
+    **CONVERSION_FUNCTIONS,
+    **KIND_FUNCTIONS,
+    **HOUR_FUNCTIONS,
+    **EDIT_FUNCTIONS,
+    **STAMP_FUNCTIONS,
+    **MIGRATION_FUNCTIONS,
+}
 ADD_FUNCTIONS: Final = [
     FIX_SEARCH_PATH,
     *(replace_function(name, signature) for name, (signature, _) in FUNCTIONS.items()),

@@ -13,14 +13,11 @@ from tidegate_sinks.postgres.tables.layouts import reads
 from tidegate_sinks.postgres.tables.phrases import AS_OWNER
 from tidegate_sinks.postgres.tables.shapes import PUT_BACK, taken
 
-HAS_FORMER_RULES: Final = reads("hourly_counters", "marks")
-"""Whether the views are those of 0.6.0. That version's script also restores them in upgraded tables."""
-
 # A logical replica gets the figures from its publisher.
 FORMER_LITERALS: Final = {
     "keep_former": f"""
 BEGIN
-    IF {HAS_FORMER_RULES}
+    IF {reads("hourly_counters", "marks")}
     AND NOT EXISTS (SELECT FROM pg_subscription_rel WHERE srrelid = {{kinds_name}}::regclass) THEN
         EXECUTE format('CREATE OR REPLACE VIEW %s AS %s', {{former_name}}, pg_get_viewdef({{hourly_counters_name}}));
         EXECUTE format(

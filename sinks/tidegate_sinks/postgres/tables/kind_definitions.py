@@ -17,7 +17,7 @@ CREATE TABLE IF NOT EXISTS {kinds} (
     low double precision, high double precision, rate_per_ms double precision,
     PRIMARY KEY (series, since_ms)
 )""",
-    # Only version 0.6.0 uses `follows`, for the marks of counters.
+    # `follows` is a documented column, which only the view of `former_figures` reads.
     "marks": """
 CREATE TABLE IF NOT EXISTS {marks} (
     series bigint, event_time timestamptz, id bigint, receive_time timestamptz,

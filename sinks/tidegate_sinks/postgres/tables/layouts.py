@@ -42,7 +42,7 @@ BY_OWNER: Final = "SET LOCAL tidegate.by_owner = on"
 
 _OBSTACLE: Final = f"""CASE
         WHEN {is_replicated("former")} AND current_setting('tidegate.by_owner', true) IS DISTINCT FROM 'on'
-            THEN 'it takes part in logical replication'
+            THEN 'it takes part in logical replication, and its subscribers need the script first'
         WHEN (SELECT relrowsecurity FROM pg_class WHERE oid = former) THEN 'it has row-level security'
         ELSE (
             SELECT format('it has your %s %I', kind, name) FROM (

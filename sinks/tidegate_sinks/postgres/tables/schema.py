@@ -7,10 +7,7 @@ from psycopg import sql
 
 from tidegate_sinks.postgres.rows import COLUMNS, unnest_of
 from tidegate_sinks.postgres.tables.definitions import (
-    ADD_COLUMNS,
     ADD_FUNCTIONS,
-    ADD_HAS_GAPS,
-    ADD_SENDERS,
     ADDED_TABLES,
     CONDITIONS,
     EVENT_COLUMNS,
@@ -26,7 +23,7 @@ from tidegate_sinks.postgres.tables.former_figures import KEEP_FORMER
 from tidegate_sinks.postgres.tables.hourly import ADD_CLOSING_TRIGGERS
 from tidegate_sinks.postgres.tables.kind_definitions import KIND_TRIGGERS
 from tidegate_sinks.postgres.tables.layouts import BEGIN_SWITCH, BY_OWNER, END_SWITCH
-from tidegate_sinks.postgres.tables.migration import MIGRATION
+from tidegate_sinks.postgres.tables.migration import ADD_COLUMNS, KEEP_HOLDS, REFUSE_EARLIER
 from tidegate_sinks.postgres.tables.packs import for_layout
 from tidegate_sinks.postgres.tables.rights import INHERITANCES, KEEP_RIGHTS, KEEP_RIGHTS_BODY, REMEMBER_RELATIONS
 from tidegate_sinks.postgres.tables.shapes import ADD_ROW_COLUMNS
@@ -39,18 +36,19 @@ VERSION: Final = 8
 SET_REPLICA_IDENTITIES: Final = "\nDO {set_replica_identities}"
 MAKE_HYPERTABLE: Final = "\nDO {make_events_hypertable}"
 UPGRADE: Final = (
+    ADD_COLUMNS,
     *SUMMARY_UPGRADE,
-    ADD_SENDERS,
     ADD_ROW_COLUMNS,
-    *MIGRATION,
+    KEEP_HOLDS,
     KEEP_FORMER,
     *ADD_FUNCTIONS,
     *KIND_TRIGGERS,
     *ADD_CLOSING_TRIGGERS,
     *STAMP_TRIGGERS,
-    f"\nCOMMENT ON TABLE {{state}} IS 'Tidegate tables {VERSION}'",  # earlier sinks then refuse the tables
+    REFUSE_EARLIER,
 )
-RELATIONS: Final = EVENT_TABLES | ADDED_TABLES | VIEWS
+TABLES: Final = EVENT_TABLES | ADDED_TABLES
+RELATIONS: Final = TABLES | VIEWS
 _READ_BY_USERS: Final = ("events", "last", "rejected", "complete", "series", *VIEWS)
 
 
@@ -72,7 +70,7 @@ class Schema:
             "columns": sql.SQL(", ").join(map(sql.Identifier, COLUMNS)),
             "given_rows": sql.SQL(unnest_of(COLUMNS)),
         }
-        others = ("former", "queue", "unpacked", *FUNCTIONS)
+        others = ("former", "queue", "unpacked", "doubts", *FUNCTIONS)
         suffixes = {relation: f"_{relation}" for relation in (*RELATIONS, *others)}
         suffixes |= {"events": "", "all_values": "_values", "values": "_samples"}
         for relation, suffix in suffixes.items():
@@ -102,14 +100,8 @@ class Schema:
 
     def script(self, *, writer: str | None, readers: Iterable[str], deletes_events: bool) -> str:
         """The SQL that creates or upgrades everything, and grants the privileges. It may run more than once."""
-        templates = [*EVENT_TABLES.values(), *ADDED_TABLES.values(), MAKE_HYPERTABLE, ADD_HAS_GAPS, ADD_COLUMNS]
-        templates += [*UPGRADE, *VIEWS.values(), TRIGGER, SET_REPLICA_IDENTITIES]
-        lines = [
-            "BEGIN;",
-            "SET LOCAL lock_timeout = '5s';",
-            f"{BY_OWNER};",
-            self.switching(templates).as_string() + ";\n",
-        ]
+        templates = [*TABLES.values(), MAKE_HYPERTABLE, *UPGRADE, *VIEWS.values(), TRIGGER, SET_REPLICA_IDENTITIES]
+        lines = ["BEGIN;", f"SET LOCAL lock_timeout = '5s'; {BY_OWNER};", self.switching(templates).as_string() + ";\n"]
         grants = {reader: dict.fromkeys(_READ_BY_USERS, "SELECT") for reader in readers}
         if writer is not None:
             deleting = {"events": f"{PRIVILEGES['events']}, DELETE"} if deletes_events else {}

@@ -354,9 +354,6 @@ END""",
 """Bodies in PL/pgSQL, which become string literals."""
 
 SUMMARY_UPGRADE: Final = [
-    # Writers share this lock, so none of them holds one of the tables while it waits for another.
-    "\nSELECT pg_advisory_xact_lock(hashtext('tidegate sink: series'), hashtext({events_name}))",
-    "\nALTER TABLE {series} ADD COLUMN IF NOT EXISTS is_parallel boolean NOT NULL DEFAULT false",
     "\nDO {index_sensors}",
     # All these rows change each hour. If a page has room for their next versions, no index entry is written.
     "\nALTER TABLE {complete} SET (fillfactor = 45);\nALTER TABLE {progress} SET (fillfactor = 45)",

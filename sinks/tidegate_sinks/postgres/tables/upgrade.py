@@ -25,10 +25,7 @@ from tidegate_sinks.postgres.tables.schema import Schema
 
 RETRY_S: Final = Backoff(first=1.0, longest=600.0)
 
-_CHANGED: Final = ("complete", *ADDED_TABLES, *VIEWS)
-_FOR_EVENTS: Final = ("losses", "seen", "progress", "pending", "state", "repairs")
-"""Storing an event needs these beside the tables that every version has."""
-_MAY_WRITE: Final = "SELECT has_table_privilege(to_regclass(name), 'INSERT') FROM unnest($1::text[]) AS name"
+_CHANGED: Final = ("offsets", "complete", *ADDED_TABLES, *VIEWS)
 _READ_OIDS: Final = "SELECT oid FROM unnest($1::text[]) AS name JOIN pg_class ON oid = to_regclass(name)"
 
 
@@ -65,7 +62,7 @@ class Upgrade:
                 self._delay_s = 0.0 if state.is_current else RETRY_S.after(self._delay_s)
                 self._retry_s = time.monotonic() + self._delay_s
             self.obstacle = None if state.is_current else self._failure(connection.schema, state)
-        if self.obstacle and not await take_events(connection):
+        if self.obstacle and not state.takes_events:
             raise self.obstacle
         return created
 
@@ -82,12 +79,6 @@ class Upgrade:
             f"the upgrade of the tables of {schema.table} has failed: {reason_of(error)}",
             hint=f"remove or rename what is in the way; then restart the sink, or, {_run_the_script(schema, state)}",
         )
-
-
-async def take_events(connection: Connection) -> bool:
-    """Whether the role can store events and gaps in the tables, even if those are earlier ones."""
-    rights = await connection.fetch(_MAY_WRITE, list(map(connection.schema.quoted, _FOR_EVENTS)))
-    return set(rights) == {(True,)} and not (await tables_state(connection)).is_later
 
 
 async def _is_in_long_use(connection: Connection) -> bool:

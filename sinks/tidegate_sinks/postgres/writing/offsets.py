@@ -16,11 +16,12 @@ from tidegate_sinks.target import Source
 from tidegate_sinks.values import TIME_MS_MAX, TIME_MS_MIN
 from tidegate_values.event import event_id
 
+# The alias tells this statement from that of earlier sinks, which `tables/migration.py` refuses.
 _ADVANCE: Final = """
-    INSERT INTO {offsets} AS old (stream, cluster_id, stream_id, partition, next_offset)
+    INSERT INTO {offsets} AS stored (stream, cluster_id, stream_id, partition, next_offset)
     SELECT * FROM unnest($1::text[], $2::text[], $3::text[], $4::integer[], $5::bigint[]) ORDER BY 1, 4
     ON CONFLICT (stream, cluster_id, stream_id, partition)
-    DO UPDATE SET next_offset = greatest(old.next_offset, excluded.next_offset)
+    DO UPDATE SET next_offset = greatest(stored.next_offset, excluded.next_offset)
     RETURNING stream, partition, next_offset
 """
 READ_OFFSETS: Final = "SELECT stream, cluster_id, stream_id, partition, next_offset FROM {offsets}"
