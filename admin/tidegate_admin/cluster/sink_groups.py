@@ -72,7 +72,7 @@ async def hold(admin: KafkaAdmin, group: str, report: SinkReport) -> bool:
 
 
 async def report_waiting(admin: KafkaAdmin, group: str, report: SinkReport) -> None:
-    """Store the time and the notices of a sink that has not joined its group. No offset changes.
+    """Store the time, the problem and the notices of a sink that has not joined its group. No offset changes.
 
     A process that is a member stores its own reports, and then the cluster would refuse this one.
     """
@@ -80,6 +80,7 @@ async def report_waiting(admin: KafkaAdmin, group: str, report: SinkReport) -> N
         await hold(admin, group, report)
         commits = {key: one for key, one in (await read_commits(admin, group)).items() if one.offset >= 0}
         fields: dict[str, Any] = {"time_ms": report.time_ms, "notices": report.notices, "more_notices": 0}
+        fields |= {"problem": report.problem, "stuck_since_ms": report.stuck_since_ms}
         await _commit(admin, group, _changed(commits, lambda old: replace(old, **fields)))
 
 

@@ -11,6 +11,7 @@ from typing import Final
 from tidegate import sink_report
 from tidegate.alarms import ALARMS_GROUP
 from tidegate_admin.observe.state.alarm_causes import alarm_service
+from tidegate_admin.observe.state.database_outage import database_outage
 from tidegate_admin.observe.state.desired_causes import differing_sites, unpublished_accounts
 from tidegate_admin.observe.state.disks.findings import filling_disks, has_countdown, paused_sinks
 from tidegate_admin.observe.state.disks.full import are_reports_refused
@@ -376,7 +377,12 @@ def sinks(snapshot: Snapshot) -> Iterator[Finding]:
         sink = f"The {reports[0].sink} sink of group {group.name}"
         hint = f"{where_services_are_managed()}, {read_log(str(sink_service(group)))}."
         held, release = held_text(group), release_hint(group)
-        if reason := awaited_tables(group, now_ms):
+        if outage := database_outage(group, now_ms):
+            report, state, remedy = outage
+            text = f"{sink} is stuck, because its database {state}.{held}"
+            remedy += " The sink resumes by itself."
+            yield Finding(causes.SINK_STUCK, subject, text, remedy + release, report.stuck_since_ms)
+        elif reason := awaited_tables(group, now_ms):
             text = f"{sink} waits, and stores nothing: {reason}.{held}"
             yield Finding(causes.SINK_STUCK, subject, text, "The sink continues by itself when it can use its tables.")
         elif _is_stopped_sink(group):

@@ -2,6 +2,8 @@
 
 from typing import Final
 
+import psycopg
+
 from tidegate_runtime.disks.usage import RETENTION_DAYS, StoreUsage
 from tidegate_sinks.postgres.database import Connection, transaction
 from tidegate_sinks.postgres.partitions.catalog import read_table
@@ -27,24 +29,31 @@ _PAGES_BY_AGE: Final = """
 
 async def with_ages(connection: Connection, store: StoreUsage) -> StoreUsage:
     """Add what the advice needs to the measurement of a kind of rows, outside any transaction."""
+    try:
+        async with transaction(connection):
+            return await _sampled(connection, store)
+    except psycopg.ProgrammingError, psycopg.NotSupportedError:  # the tables wait for an upgrade, or are compressed
+        return store
+
+
+async def _sampled(connection: Connection, store: StoreUsage) -> StoreUsage:
     kept, table_bytes, shrinks = dict.fromkeys(RETENTION_DAYS, 0.0), 0, True
-    async with transaction(connection):
-        now_s = (await read_clock(connection)).agreed_s()
-        for relation, time in _TIMES[store.name].items():
-            if relation == "packed" and not store.is_compact:
-                continue
-            table = await read_table(connection, relation)
-            ((pages,),) = await connection.fetch(_COUNT_PAGES, [one.oid for one in table.partitions])
-            if not pages:
-                continue
-            size_bytes, sampled = sum(one.size_bytes for one in table.partitions), min(pages, _SAMPLED_PAGES)
-            template = _PAGES_BY_AGE.replace("TABLE ", f"{{{relation}}} ").replace("TIME", time)
-            ages = await connection.fetch(template, sampled / pages, now_s)
-            for days in kept:
-                # Expired rows may wait for the end of their partition.
-                kept_days = days if table.kind == "plain" else days + max(1, days / 8)
-                kept[days] += size_bytes * sum(count for age, count in ages if age < kept_days) / sampled
-            table_bytes += size_bytes
-            shrinks &= table.kind != "plain" or await can_shrink(connection, table.oid)
+    now_s = (await read_clock(connection)).agreed_s()
+    for relation, time in _TIMES[store.name].items():
+        if relation == "packed" and not store.is_compact:
+            continue
+        table = await read_table(connection, relation)
+        ((pages,),) = await connection.fetch(_COUNT_PAGES, [one.oid for one in table.partitions])
+        if not pages:
+            continue
+        size_bytes, sampled = sum(one.size_bytes for one in table.partitions), min(pages, _SAMPLED_PAGES)
+        template = _PAGES_BY_AGE.replace("TABLE ", f"{{{relation}}} ").replace("TIME", time)
+        ages = await connection.fetch(template, sampled / pages, now_s)
+        for days in kept:
+            # Expired rows may wait for the end of their partition.
+            kept_days = days if table.kind == "plain" else days + max(1, days / 8)
+            kept[days] += size_bytes * sum(count for age, count in ages if age < kept_days) / sampled
+        table_bytes += size_bytes
+        shrinks &= table.kind != "plain" or await can_shrink(connection, table.oid)
     percents = tuple(round(100 * one / (table_bytes or 1)) for one in kept.values())
     return store._replace(table_bytes=table_bytes, kept_percents=percents, can_shrink=shrinks)

@@ -5,8 +5,10 @@ from collections.abc import Collection, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from tidegate.sink_report import SinkReport
+from tidegate_admin.observe.state.database_outage import database_outage
 from tidegate_admin.observe.state.disks.forecast import BACKUPS, DAY_S, STREAMS, Forecast, Store
 from tidegate_admin.observe.state.disks.outlook import OTHER, PARQUET, POSTGRES, outlooks, unread_events, without_room
+from tidegate_admin.observe.state.disks.relief import missing_bytes, relief
 from tidegate_admin.observe.state.finding import Finding
 from tidegate_admin.observe.state.model import GroupView, Snapshot
 from tidegate_admin.observe.state.sink_causes import failing_retentions, sink_service
@@ -19,7 +21,6 @@ from tidegate_runtime.disks.usage import SinkUsage
 _PAGE: Final = "`tidegate manual operate/disk-space`"
 _BY_HAND: Final = {PARQUET: "Move older Parquet files to another disk.", OTHER: "Find the other files with du."}
 _REPAIR_RETENTION: Final = "First repair the retention that fails in PostgreSQL; the notice about its sink says why."
-_USUAL_EVENTS_DAYS: Final = 7
 _URGENT_DAYS: Final = 2
 """If a disk is full sooner, the proposed command confirms its retention, so that it also works without a terminal."""
 _PACKS_SHARE: Final = 1 / 3
@@ -73,11 +74,13 @@ def _retention_options(forecast: Forecast, kinds: Collection[str]) -> defaultdic
     plan, fits = forecast.proposal()
     options: defaultdict[str, dict[str, str]] = defaultdict(dict)
     for before, store in zip(forecast.stores, plan.stores, strict=True):
-        if (days := store.retention_days) == before.retention_days:
+        if (days := min(store.retention_days, store.needed_days)) == before.retention_days:
             continue
         if store.kind == STREAMS and (fits or list(kinds) == [STREAMS]):
             options[store.command][store.name] = f"--retention {format_duration(round(days * DAY_MS))}"
-        elif store.kind == POSTGRES and (fits or (POSTGRES in kinds and store.name != "hourly")):
+        elif store.kind == POSTGRES and (
+            fits or days == store.needed_days or (POSTGRES in kinds and store.name != "hourly")
+        ):
             options[store.command][store.name] = f"--set {store.name}_retention_days={days:g}"
     return options
 
@@ -146,20 +149,36 @@ def paused_sinks(snapshot: Snapshot) -> Iterator[Finding]:
 
 
 def _sql_remedy(snapshot: Snapshot, group: GroupView, usage: SinkUsage) -> str:
-    """Without a steady load there is no forecast, and so no retention that is known to fit."""
-    command = sink_service(group).install_command
+    if database_outage(group, snapshot.now_ms):
+        return "First bring the database back; the notice about its outage says how."
+    wal = next((one for one in usage.stores if one.name == "wal"), None)
+    if wal and wal.holder:
+        return (
+            f"PostgreSQL keeps its write-ahead log for {wal.holder}, and deleting rows would add to that log. "
+            "Repair or remove that first, and run CHECKPOINT."
+        )
     if failing_retentions(group):
         return _REPAIR_RETENTION
-    proposals = (
-        _retention_options(forecast, _main_growth(forecast, days)) for _, _, days, forecast in outlooks(snapshot)
-    )
-    if any(command in options for options in proposals):
-        return "Free some space, or set the retention that the notice about its disk proposes."
-    kept_days = next((one.retention_ms / DAY_MS for one in usage.stores if one.name == "events"), -1)
-    if 0 <= kept_days <= 1:
-        return "Free some space, or enlarge the disk."
-    days = _USUAL_EVENTS_DAYS if kept_days < 0 else max(1, int(kept_days / 2))
-    return f"Free some space, or delete older raw events with `{command} --set events_retention_days={days} --yes`."
+    by_hand = f"Free {size(missing_bytes(usage))} or more, or enlarge the disk"
+    if not (tables := [one for one in usage.stores if one.kept_percents]):
+        return f"{by_hand}."
+    if found := relief(usage, unread_events(group).total()):
+        freed = f"about {size(found.freed_bytes)}"
+        if not found.days:
+            return (
+                f"The retention in force gives {freed} back, and the sink is working on that. "
+                "If the free space does not grow, read the sink's log, and look for a long transaction."
+            )
+        options = " ".join(f"--set {name}_retention_days={days}" for name, days in found.days.items())
+        command = f"{sink_service(group).install_command} {options} --yes"
+        return f"{by_hand}. Or delete older data, which frees {freed}: `{command}`."
+    if relief(usage._replace(stores=tuple(one._replace(can_shrink=True) for one in tables)), 0):
+        return f"{by_hand}. No retention gives space back, because the sink may not compact its tables."
+    tables_size = size(sum(one.size_bytes for one in tables))
+    remedy = f"{by_hand}. No retention of a day or more frees that much, and the sink's tables take {tables_size}."
+    if wal and (wal_bytes := min(wal.size_bytes, wal.size_bytes_max)) > missing_bytes(usage):
+        remedy += f" The write-ahead log takes up to {size(wal_bytes)}, which a lower max_wal_size reduces."
+    return remedy
 
 
 class _Deadline(NamedTuple):

@@ -48,6 +48,8 @@ class Store:
     """What may outlive a shorter retention, because it shares a file with newer data."""
     choices_days: tuple[float, ...] = ()
     """The retentions that may be proposed."""
+    needed_days: float = math.inf
+    """The longest retention that ends a sink's pause. It follows from the stored rows, and not from the rate."""
     worth: float = 1
     """A proposal divides the room in proportion to this."""
     can_compact: bool = False

@@ -12,12 +12,13 @@ from shlex import quote
 from typing import Final, NamedTuple
 
 from tidegate_admin.observe.state.disks.forecast import DAY_S, STREAMS, Backups, Forecast, Store
+from tidegate_admin.observe.state.disks.relief import WORTH, relief
 from tidegate_admin.observe.state.model import BackupsView, GroupView, Snapshot
 from tidegate_admin.observe.state.sink_causes import failing_retentions, sink_kind, sink_service, streams_of
 from tidegate_runtime.causes import DISK_FORECAST_MS
 from tidegate_runtime.disks.rates import DAY_MS, WINDOWS
 from tidegate_runtime.disks.room import headroom_bytes
-from tidegate_runtime.disks.usage import Disk, NodeUsage, SinkUsage, StreamUsage
+from tidegate_runtime.disks.usage import RETENTION_DAYS, Disk, NodeUsage, SinkUsage, StreamUsage
 from tidegate_runtime.hints import as_root
 from tidegate_wire.internal_streams import OWN_PREFIXES
 
@@ -32,10 +33,9 @@ _ESTABLISHED_MS: Final = 3 * DAY_MS
 _FIRST_FORECAST_MS: Final = 15 * 60_000
 """Until a node knows its usual load, a window of this length stands in for it."""
 
-_DAYS: Final = (730, 365, 180, 90, 60, 30, 21, 14, 10, 7, 5, 3, 2, 1)
-_STREAM_DAYS: Final = (*_DAYS, *(minutes / 1440 for minutes in (720, 360, 180, 60, 30, 10, 5, 2, 1)))
-_TABLES: Final = {"events": (1, 1 / 8, 1), "values": (1, 1 / 8, 4), "hourly": (0, 0, 16)}
-"""What a partition spans, in days and as a share of the retention, and the data's worth."""
+_STREAM_DAYS: Final = (*RETENTION_DAYS, *(minutes / 1440 for minutes in (720, 360, 180, 60, 30, 10, 5, 2, 1)))
+_TABLES: Final = {"events": (1, 1 / 8), "values": (1, 1 / 8), "hourly": (0, 0)}
+"""What a partition spans, in days and as a share of the retention."""
 
 
 class Outlook(NamedTuple):
@@ -210,8 +210,9 @@ class _Load:
         # Each process sees the tables grow by the events of all, and counts only its own.
         writers = max(1, sum(bool(one.partitions) for one in group.members)) if is_sql else 1
         failing = failing_retentions(group)
+        needed = relief(usage, unread.total()) if usage.paused_since_ms and not failing else None
         for store in usage.stores:
-            late_days, late_share, worth = _TABLES.get(store.name, (0, 0, 1))
+            late_days, late_share = _TABLES.get(store.name, (0, 0))
             yield Store(
                 kind=POSTGRES if is_sql else PARQUET,
                 name=store.name,
@@ -224,8 +225,9 @@ class _Load:
                 late_days=late_days,
                 late_share=late_share,
                 size_bytes_max=_limit(store.size_bytes_max),
-                choices_days=_DAYS if is_sql and store.name in _TABLES.keys() - failing else (),
-                worth=worth,
+                choices_days=RETENTION_DAYS if is_sql and store.name in _TABLES.keys() - failing else (),
+                needed_days=needed.days.get(store.name, math.inf) if needed else math.inf,
+                worth=WORTH.get(store.name, 1),
                 can_compact=store.can_compact,
             )
 
