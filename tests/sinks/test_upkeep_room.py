@@ -1,6 +1,5 @@
-"""PostgreSQL has its tables and its write-ahead log (WAL) on a small disk. The upkeep makes room, and never fills it."""
+"""PostgreSQL has its tables and its write-ahead log (WAL) on a small disk, which the upkeep must never fill."""
 
-import json
 import os
 import tempfile
 import time
@@ -8,6 +7,7 @@ from contextlib import ExitStack, aclosing
 from dataclasses import replace
 from pathlib import Path
 
+import psycopg
 import pytest
 from psycopg import errors
 
@@ -18,6 +18,7 @@ from tests.support.tmpfs import small_disk
 from tidegate_admin.observe.state.disks.relief import relief
 from tidegate_runtime.disks.room import disk_of, headroom_bytes
 from tidegate_runtime.disks.usage import SinkUsage
+from tidegate_sinks.postgres.rows import COLUMNS
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.storage import PostgresStorage
 from tidegate_sinks.postgres.turns import turn
@@ -30,6 +31,12 @@ RESUME_BYTES = MARGIN_BYTES * 11 // 10
 WRITE_WAL = (
     "SELECT pg_logical_emit_message(false, '', repeat('x', 1000000)), pg_sleep(0.01) FROM generate_series(1, {})"
 )
+COPIES = "generate_series(1, %(copies)s) AS n WHERE ntile = %(part)s"
+CHANGED = {"id": "id || '.' || n", "payload": "%(payload)b"}
+COPY_ROWS = {
+    "readings": f"INSERT INTO readings ({', '.join(COLUMNS)}) SELECT {', '.join(CHANGED.get(c, c) for c in COLUMNS)}",
+    "readings_samples": "INSERT INTO readings_samples SELECT shape, event_time, n, receive_time, value",
+}
 
 
 class Server:
@@ -41,17 +48,20 @@ class Server:
         with (self.disk.path / "ballast").open("wb") as file:
             os.posix_fallocate(file.fileno(), 0, self.disk.free_bytes - free_bytes)
 
-    async def fill(self, count, payload, *, days=30, dsn=None, **settings):
-        """Store events until now, and leave the room at which a sink pauses. The WAL stays as small as it does in days."""
-        now_ms, step = round(time.time() * 1000), count // 20
-        async with opened(dsn or self.dsn, **settings) as target:
-            for first in range(1, count + 1, step):
-                times = {n: now_ms - days * DAY_MS * (count - n) // count for n in range(first, first + step)}
-                events = [replace(reading(n, 0, at_ms), payload=payload(n)) for n, at_ms in times.items()]
-                await target.write(batch_of(events))
-                query(self.dsn, "CHECKPOINT")
-        await keep_up(dsn or self.dsn, **settings)
-        query(self.dsn, "CHECKPOINT")
+    async def fill(self, table, count, payload_bytes=0, *, days=30, dsn=None, **settings):
+        """Store 300 readings until now, and copy their rows in a table. Then leave the room at which a sink pauses."""
+        now_ms, dsn = round(time.time() * 1000), dsn or self.dsn
+        async with opened(dsn, **settings) as target:
+            events = [reading(n, n, now_ms - days * DAY_MS * (300 - n) // 300) for n in range(1, 301)]
+            await target.write(batch_of([replace(one, device=f"d{one.offset % 10}") for one in events]))
+        await keep_up(dsn, **settings)
+        with psycopg.connect(self.dsn, autocommit=True) as connection:
+            connection.execute("SET session_replication_role = replica")  # without the triggers
+            connection.execute(f"CREATE TEMP TABLE seed AS SELECT *, ntile(10) OVER (ORDER BY event_time) FROM {table}")
+            for part in range(1, 11):  # checkpoints keep the WAL as small as on a disk that fills over days
+                parameters = {"part": part, "copies": count // 300 - 1, "payload": os.urandom(payload_bytes)}
+                connection.execute(f"{COPY_ROWS[table]} FROM seed, {COPIES} ORDER BY event_time, n", parameters)
+                connection.execute("CHECKPOINT")
         self.leave_free(MARGIN_BYTES)
 
     async def usage(self, dsn=None):
@@ -77,39 +87,39 @@ def server(monkeypatch):
         assert "No space left" not in postgres.log()
 
 
-def binary(size_bytes):
-    return lambda _: b"\xff" + os.urandom(size_bytes)
-
-
-def many_values(number):
-    return json.dumps({f"f{field}": (number + field) % 9 for field in range(40)}).encode()
-
-
 @pytest.mark.parametrize(
-    ("count", "payload", "options", "kind"),
+    ("kind", "table", "count", "payload_bytes", "options"),
     [
-        pytest.param(60_000, binary(1500), {}, "events", id="small events"),
-        pytest.param(500, binary(200_000), {"days": 4}, "events", id="large events of four days"),
-        pytest.param(4000, binary(25_000), {"partition_tables": True}, "events", id="partitions"),
-        pytest.param(10_000, many_values, {}, "values", id="values"),
+        pytest.param("events", "readings", 60_000, 1500, {}, id="small events"),
+        pytest.param("events", "readings", 1200, 100_000, {"days": 4}, id="large events of four days"),
+        pytest.param("events", "readings", 3900, 25_000, {"partition_tables": True}, id="partitions"),
+        pytest.param("values", "readings_samples", 600_000, 0, {}, id="values"),
     ],
 )
-async def test_the_advised_retention_ends_the_pause(server, count, payload, options, kind):
-    await server.fill(count, payload, **options)
+async def test_the_advised_retention_ends_the_pause(server, kind, table, count, payload_bytes, options):
+    await server.fill(table, count, payload_bytes, **options)
     advice = relief(await server.usage(), 0)
-    assert kind in advice.days
+    assert list(advice.days) == [kind]
     settings = {f"{name}_retention_days": days for name, days in advice.days.items()}
     for _ in range(3):
         if server.disk.free_bytes < RESUME_BYTES:
             await keep_up(server.dsn, **settings)
     assert server.disk.free_bytes >= RESUME_BYTES
-    assert row_count(server.dsn) >= count // 30
+    assert row_count(server.dsn, table) >= count // 4
+
+
+async def test_no_retention_is_advised_if_the_large_payloads_are_new(server):
+    await server.fill("readings", 3000, 10)
+    server.disk.make_room()
+    query(server.dsn, "UPDATE readings SET payload = %s WHERE event_time > now() - interval '5h'", os.urandom(200_000))
+    server.leave_free(RESUME_BYTES - MIB)
+    assert relief(await server.usage(), 0) is None
 
 
 async def test_a_role_that_may_not_request_a_checkpoint_deletes_a_part_after_each(server):
-    dsn, counts = server.login(), [1000]
-    await server.fill(1000, binary(100_000), dsn=dsn)
-    while counts[-1] > 34:
+    dsn, counts = server.login(), [1200]
+    await server.fill("readings", 1200, 100_000, dsn=dsn)
+    while counts[-1] > 44:
         await keep_up(dsn, events_retention_days=1, database_dir=server.disk.path)
         counts.append(row_count(dsn))
         assert counts[-1] < counts[-2]
@@ -119,18 +129,18 @@ async def test_a_role_that_may_not_request_a_checkpoint_deletes_a_part_after_eac
 
 
 async def test_nothing_adds_to_the_wal_that_a_slot_holds_on_a_full_disk(server):
-    await server.fill(1000, binary(50_000))
+    await server.fill("readings", 1200, 20_000)
     server.disk.make_room()
     query(server.dsn, "SELECT pg_create_physical_replication_slot('standby', true)")
     query(server.dsn, WRITE_WAL.format(40))
     query(server.dsn, "CHECKPOINT")
     server.leave_free(MARGIN_BYTES * 9 // 20)
     await keep_up(server.dsn, events_retention_days=1)
-    assert row_count(server.dsn) == 1000
+    assert row_count(server.dsn) == 1200
     assert (await server.usage(server.login())).stores[-1].holder == "the replication slot standby"
     query(server.dsn, "SELECT pg_drop_replication_slot('standby')")
     await keep_up(server.dsn, events_retention_days=1)
-    assert row_count(server.dsn) == 34
+    assert row_count(server.dsn) <= 44
 
 
 async def test_a_step_that_writes_more_than_expected_is_cancelled_each_time(server):

@@ -275,6 +275,7 @@ class Upkeep:
         await self._attempt(partial(self._merge, duration_s=duration_s), "convert")
 
     async def _merge(self, connection: Connection, duration_s: float) -> None:
+        self._is_merging = False  # if it fails for lack of room, compaction must not wait for it
         self._is_merging = await merge_values(connection, duration_s)
 
     async def _refresh_mappings(self) -> None:

@@ -12,6 +12,7 @@ import structlog
 
 from tidegate_sinks.postgres.database import Connection, transaction
 from tidegate_sinks.postgres.partitions.catalog import IS_GIVEN_HYPERTABLE, read_table
+from tidegate_sinks.postgres.room import step_rows
 from tidegate_sinks.postgres.tables.shapes import ALL_COLUMNS, BY_KEY, gathered
 from tidegate_sinks.postgres.turns import turn
 
@@ -68,11 +69,12 @@ async def merge_values(connection: Connection, duration_s: float) -> bool:
             return False
         table = await read_table(connection, "values")
     while time.monotonic() < end_s:
+        values = min(PAGE_VALUES, await step_rows(connection))
         async with turn(connection):
             if table.kind == "hypertable":
                 await connection.run(_SKIP_COMPRESSED, table.oid)
             await connection.run(BY_KEY)
-            if not (found := await connection.fetch(_MERGE, PAGE_VALUES)):
+            if not (found := await connection.fetch(_MERGE, values)):
                 _log.info("sink_values_converted")
                 return False
         reached = found[0][0] or reached
