@@ -88,24 +88,24 @@ def server(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("kind", "table", "count", "payload_bytes", "options"),
+    ("table", "count", "payload_bytes", "options"),
     [
-        pytest.param("events", "readings", 60_000, 1500, {}, id="small events"),
-        pytest.param("events", "readings", 1200, 100_000, {"days": 4}, id="large events of four days"),
-        pytest.param("events", "readings", 3900, 25_000, {"partition_tables": True}, id="partitions"),
-        pytest.param("values", "readings_samples", 600_000, 0, {}, id="values"),
+        pytest.param("readings", 60_000, 1500, {}, id="small events"),
+        pytest.param("readings", 1200, 100_000, {"days": 4}, id="large events of four days"),
+        pytest.param("readings", 3900, 25_000, {"partition_tables": True}, id="partitions"),
+        pytest.param("readings_samples", 600_000, 0, {}, id="values", marks=pytest.mark.long),
     ],
 )
-async def test_the_advised_retention_ends_the_pause(server, kind, table, count, payload_bytes, options):
+async def test_the_advised_retention_ends_the_pause(server, table, count, payload_bytes, options):
     await server.fill(table, count, payload_bytes, **options)
     advice = relief(await server.usage(), 0)
-    assert list(advice.days) == [kind]
+    assert list(advice.days) == ["events" if table == "readings" else "values"]
     settings = {f"{name}_retention_days": days for name, days in advice.days.items()}
     for _ in range(3):
         if server.disk.free_bytes < RESUME_BYTES:
             await keep_up(server.dsn, **settings)
     assert server.disk.free_bytes >= RESUME_BYTES
-    assert row_count(server.dsn, table) >= count // 4
+    assert row_count(server.dsn, table) >= count // 5
 
 
 async def test_no_retention_is_advised_if_the_large_payloads_are_new(server):

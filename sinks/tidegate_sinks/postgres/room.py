@@ -24,7 +24,7 @@ from psycopg import errors
 from tidegate.errors import TidegateError
 from tidegate_runtime.disks.room import disk_of, headroom_bytes, margin_bytes
 from tidegate_runtime.disks.usage import Disk
-from tidegate_runtime.tasks import spawn
+from tidegate_runtime.tasks import spawn_awaited
 from tidegate_sinks.postgres.database import Connection, Database, transaction
 from tidegate_sinks.postgres.location import folder_of
 
@@ -104,16 +104,18 @@ async def room_for(connection: Connection, takes_bytes: float | None = 0, margin
         raise errors.DiskFull(f"the database's disk is nearly full, and {left_bytes / 2**20:,.0f} MiB must stay free")
     if wal_disk.free_bytes < _AMPLE_BYTES:
         await _renew_budget(connection, wal_disk)
-    has_cancelled = asyncio.Event()
-    watching = spawn(_watch(connection, has_cancelled))
+    ended = asyncio.get_running_loop().create_future()
+    watching = spawn_awaited(_watch(connection, ended))
     try:
-        yield
+        try:
+            yield
+        finally:
+            ended.set_result(None)
+            has_cancelled = await watching
     except errors.QueryCanceled as error:
-        if has_cancelled.is_set():
+        if has_cancelled:
             raise errors.DiskFull("the write-ahead log would have filled the database's disk") from error
         raise
-    finally:
-        watching.cancel()
 
 
 async def _renew_budget(connection: Connection, disk: Disk) -> None:
@@ -134,17 +136,17 @@ async def _renew_budget(connection: Connection, disk: Disk) -> None:
             ) from None
 
 
-async def _watch(connection: Connection, has_cancelled: asyncio.Event) -> None:
-    """A request to cancel is lost between two statements, so it is repeated until the step ends."""
-    database = Database(connection.settings)
+async def _watch(connection: Connection, ended: asyncio.Future[None]) -> bool:
+    """Return whether the step was cancelled. A request to cancel is lost between two statements, so it is repeated."""
+    database, has_cancelled = Database(connection.settings), False
     try:
-        while True:
-            await asyncio.sleep(_WATCH_INTERVAL_S)
+        while not (await asyncio.wait([ended], timeout=_WATCH_INTERVAL_S))[0]:
             if (disks := await _disks(connection)) and disks[1].free_bytes < _AMPLE_BYTES:
                 with suppress(TidegateError):  # the step meets the same failure
                     async with database.connection() as other:
-                        if (await read_wal(other)).recent_bytes > 2 * budget_bytes(disks[1]):
-                            has_cancelled.set()
+                        if (await read_wal(other)).recent_bytes > 2 * budget_bytes(disks[1]) and not ended.done():
+                            has_cancelled = True
                             await connection.cancel_safe()
     finally:
         await database.close()
+    return has_cancelled

@@ -49,6 +49,7 @@ _SWITCH_TRIGGERS: Final = f"""
 """
 # TimescaleDB lets nobody disable a chunk's trigger. So the sink's own are silenced by their WHEN conditions instead.
 _BEGIN_MOVING: Final = "SET CONSTRAINTS ALL IMMEDIATE; SET LOCAL tidegate.writes_values = on"
+_TOAST_SIZE: Final = "SELECT pg_relation_size(nullif(reltoastrelid, 0)) FROM pg_class WHERE oid = $1::oid"
 _READ_INDEXES: Final = """
     SELECT indexrelid::regclass::text, indisvalid FROM pg_index JOIN pg_class ON oid = indexrelid
     WHERE indrelid = $1::oid AND NOT indisexclusion AND (indisvalid OR relname ~ '_cc(new|old)[0-9]*$')
@@ -137,6 +138,7 @@ class Compaction:
             if not files or not compaction_plan.may_move_rows(files):
                 return False
             switches = await connection.fetch(_SWITCH_TRIGGERS, oid, [TRIGGER_NAME])
+            toast = await connection.fetch(_TOAST_SIZE, oid)
             async with connection.transaction() as savepoint:
                 try:
                     await connection.execute("; ".join([_BEGIN_MOVING, *(off for off, _ in switches)]))
@@ -151,10 +153,11 @@ class Compaction:
                         INSERT INTO {files.name} ({files.columns}) OVERRIDING SYSTEM VALUE TABLE taken RETURNING ctid
                     ) SELECT FROM put WHERE ctid >= '({pages.start},0)' LIMIT 1
                 """)
-                savepoint.force_rollback = bool(cursor.rowcount)
+                # A large payload is in a second file. If it went to that file's end, nothing could be truncated there.
+                savepoint.force_rollback = bool(cursor.rowcount) or await connection.fetch(_TOAST_SIZE, oid) != toast
                 for _, switch_on in switches:
                     await connection.execute(switch_on)
-        return not cursor.rowcount
+        return not savepoint.force_rollback
 
     async def _reindex(
         self, connection: Connection, oid: int, files: Files, entries_bytes: float, *, is_past: bool, is_all: bool
