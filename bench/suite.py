@@ -31,6 +31,7 @@ from bench import (
     restart,
     sdk,
     sink,
+    sink_growth,
     sink_queries,
     sink_size,
     spread,
@@ -45,7 +46,8 @@ BENCHMARKS: Final[dict[str, ModuleType]] = {
     for module in (
         *(puback, sustained, fanout, drain, compression, wear, commits, link, link_bytes, alarm_link, completeness),
         *(kafka, apache_kafka, cluster, cluster_kafka, failover, restart, alarms),
-        *(latency, commands, sdk, frames, frame_rate, sink, sink_queries, sink_size, startup, memory, monitor),
+        *(latency, commands, sdk, frames, frame_rate, sink, sink_growth, sink_queries, sink_size),
+        *(startup, memory, monitor),
         fleet,
         overload,
         spread,

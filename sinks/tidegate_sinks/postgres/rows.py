@@ -4,6 +4,7 @@ import re
 import struct
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from json import dumps
 from typing import Final
 
 from psycopg.postgres import types
@@ -92,9 +93,15 @@ def event_arrays(rows: Iterable[Fields]) -> list[EncodedArray]:
     return list(map(array_of, COLUMNS.values(), zip(*rows, strict=True), strict=True))
 
 
-def as_lists(rows: Iterable[Sequence[object]]) -> list[list[object]]:
-    """One or more rows as one list for each column."""
-    return list(map(list, zip(*rows, strict=True)))
+def as_lists(rows: Iterable[Sequence[object]]) -> list[object]:
+    """Rows of texts, numbers, booleans and nulls as one parameter for each column. The statement casts it to an array.
+
+    JSON without an escape has the same elements as an array's literal. For a list, psycopg takes ten times as long.
+    """
+    return [
+        list(column) if "\\" in (text := dumps(column, ensure_ascii=False)) else f"{{{text[1:-1]}}}"
+        for column in zip(*rows, strict=True)
+    ]
 
 
 def unnest_of(kinds: Mapping[str, str]) -> str:
@@ -174,7 +181,7 @@ def encoded(text: str) -> bytes:
 
 def storable_text(text: str) -> str:
     """The text as a column holds it."""
-    return encoded(text).decode()
+    return text if text.isprintable() else encoded(text).decode()
 
 
 def text_field(text: str | None) -> bytes:

@@ -54,6 +54,7 @@ _KEY: Final = f"mod((extract(epoch FROM receive_time) * 1000 * {GOLDEN_RATIO} + 
 _VALUE: Final = "stream, topic, coalesce(receive_time, event_time) AS received, v.id"
 # The summaries tell which hours have values that were received with the selected events.
 # A sort puts each value after its event. A join could take quadratic time, because the planner can't estimate its rows.
+# For that reason the one join is FULL, which is never a nested loop.
 _COUNT: Final = f"""
     WITH chosen_events AS MATERIALIZED (
         SELECT stream, topic, coalesce(receive_time, event_time) AS received, {_KEY}::bigint AS id
@@ -63,13 +64,15 @@ _COUNT: Final = f"""
             SELECT * FROM {values_of("s.id", START, END)} AS v WHERE series = s.id AND {IN_PERIOD} OFFSET 0
         ) AS v WHERE {HAS_NAME}
     ), other_values AS (
-        SELECT {_VALUE}, device FROM {{series}} AS s JOIN (
-            SELECT stream, topic, min(received) AS first, max(received) AS last FROM chosen_events GROUP BY 1, 2
-        ) AS topics USING (stream, topic), LATERAL (
+        SELECT {_VALUE}, device FROM (
+            SELECT * FROM (SELECT * FROM {{series}} WHERE edge = $1) AS s FULL JOIN (
+                SELECT stream, topic, min(received) AS first, max(received) AS last FROM chosen_events GROUP BY 1, 2
+            ) AS topics USING (stream, topic) OFFSET 0
+        ) AS s, LATERAL (
             SELECT hour FROM {{hours}} WHERE series = s.id AND first_received <= last AND last_received >= first
             UNION SELECT due FROM {{changes}} WHERE series = s.id
         ) AS h, LATERAL (SELECT * {values_in_hour("s.id", "h.hour")} OFFSET 0) AS v
-        WHERE edge = $1 AND NOT ({IS_EVENT})
+        WHERE first IS NOT NULL AND NOT ({IS_EVENT})
     ), linked AS (
         SELECT kind, device, coalesce(
             id - max(id) FILTER (WHERE kind = 'event') OVER w < {REPEATS_END}, bool_or(id IS NULL) OVER w
@@ -80,10 +83,10 @@ _COUNT: Final = f"""
     )
     SELECT count(*) FILTER (WHERE kind = 'event'), (SELECT count(*) FROM {{rejected}} WHERE {IS_EVENT}),
         (SELECT count(*) FROM {{last}} WHERE {IS_EVENT}), count(*) FILTER (WHERE kind = 'value'), (
-            SELECT count(DISTINCT (series, hour)) FROM (
-                SELECT series, hour FROM {{hours}} UNION ALL SELECT series, hour FROM {{spans}}
-                UNION ALL SELECT series, due FROM {{changes}}
-            ) AS summaries WHERE {IN_SERIES} AND {in_whole_hour("hour")}
+            SELECT count(*) FROM {{series}} AS s, LATERAL (
+                SELECT hour FROM {{hours}} WHERE series = s.id UNION SELECT hour FROM {{spans}} WHERE series = s.id
+                UNION SELECT due FROM {{changes}} WHERE series = s.id
+            ) AS summaries WHERE {HAS_NAME} AND {in_whole_hour("hour")}
         ), (SELECT count(*) FROM {{findings}} WHERE {IS_PROBLEM}),
         count(*) FILTER (WHERE kind = 'value' AND NOT has_chosen_event),
         count(*) FILTER (WHERE kind = 'other' AND has_chosen_event),

@@ -12,6 +12,7 @@ from tidegate_sinks.postgres.tables.mixes import MIX_TABLES
 from tidegate_sinks.postgres.tables.packs import PACKED_TABLE
 from tidegate_sinks.postgres.tables.partition_functions import IS_NOT_DUE, IS_NOT_SUMMARIZED, PARTITION_FUNCTIONS
 from tidegate_sinks.postgres.tables.phrases import FIX_SEARCH_PATH, replace_function, replace_trigger
+from tidegate_sinks.postgres.tables.series_indexes import INDEX_SERIES
 from tidegate_sinks.postgres.tables.shapes import SHAPE_TABLES
 from tidegate_sinks.postgres.tables.stamps import STAMP_FUNCTIONS, STAMP_TABLES
 from tidegate_sinks.postgres.tables.summary_definitions import (
@@ -339,6 +340,7 @@ BEGIN
         );
     END LOOP;
 END""",
+    "index_series": INDEX_SERIES,
     "restrict_functions": _RESTRICT_FUNCTIONS,
     "queue_body": """
 BEGIN

@@ -38,6 +38,7 @@ MAKE_HYPERTABLE: Final = "\nDO {make_events_hypertable}"
 UPGRADE: Final = (
     ADD_COLUMNS,
     *SUMMARY_UPGRADE,
+    "\nDO {index_series}",
     ADD_ROW_COLUMNS,
     KEEP_HOLDS,
     KEEP_FORMER,

@@ -21,8 +21,10 @@ from tidegate_sinks.postgres.database import Connection
 from tidegate_sinks.postgres.messages import field_arrays
 from tidegate_sinks.postgres.rows import Fields, as_arrays, as_lists, storable_text, time_field
 from tidegate_sinks.postgres.tables.packs import values_of
+from tidegate_sinks.postgres.tables.series_indexes import HAS_ORIGIN
 from tidegate_sinks.postgres.value_rows import REPEATS_END, Origin, event_key
 from tidegate_sinks.postgres.values.problems import layers_json, mapping_key
+from tidegate_sinks.postgres.values.series import by_index
 from tidegate_sinks.values import TIME_MS_MAX
 from tidegate_values.mappings import TopicMapping, TopicMappings, mapping_for
 from tidegate_values.payloads import read_values
@@ -41,11 +43,10 @@ _YEAR_2100_MS: Final = 4_102_444_800_000
 
 _RANGE_COLUMNS: Final = {"first_time": "timestamptz", "last_time": "timestamptz"}
 _FIND: Final = f"""
-    WITH ranges AS (
-        SELECT * FROM unnest($1::text[], $2::text[], $3::text[], $4::text[], $5::timestamptz[], $6::timestamptz[])
-            AS given (edge, stream, device, topic, first_time, last_time)
-    ), stored AS MATERIALIZED (
-        SELECT v.* FROM ranges JOIN {{series}} AS s USING (edge, stream, device, topic), LATERAL (
+    WITH stored AS MATERIALIZED (
+        SELECT v.* FROM unnest($1::text[], $2::text[], $3::text[], $4::text[], $5::timestamptz[], $6::timestamptz[])
+            AS given (e, s, d, t, first_time, last_time),
+        LATERAL (SELECT id FROM {{series}} WHERE {HAS_ORIGIN} OFFSET 0) AS s, LATERAL (
             SELECT series, event_time, id FROM {values_of("s.id", "first_time", "last_time")} AS v
             WHERE series = s.id AND event_time BETWEEN first_time AND last_time OFFSET 0
         ) AS v
@@ -110,7 +111,8 @@ async def read_otherwise(
         for index, (event, key) in enumerate(zip(events, map(event_key, events), strict=True))
         for step in (0, 1)
     )
-    return {row[0] for row in await connection.fetch(_FIND, *names, *bounds, *primary_keys, *blocks)}
+    async with by_index(connection):
+        return {row[0] for row in await connection.fetch(_FIND, *names, *bounds, *primary_keys, *blocks)}
 
 
 def _places(event: Event, used: Iterable[TopicMappings]) -> set[tuple[str, int]]:

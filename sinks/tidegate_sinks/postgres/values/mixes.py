@@ -35,15 +35,17 @@ _STORE: Final = f"""
     ON CONFLICT (series, key) DO UPDATE SET until = greatest(old.until, excluded.until), verdict = 'open',
         detail = excluded.detail, count = old.count + 1, last_time = greatest(old.last_time, excluded.last_time)
 """
-_READ_VERDICTS: Final = "SELECT DISTINCT topic, place, known, verdict FROM {mixes} JOIN {series} ON id = series"
+_READ_VERDICTS: Final = """
+    SELECT topic, place, known, verdict, array_agg(ARRAY[series, key]) FROM {mixes} JOIN {series} ON id = series
+    GROUP BY 1, 2, 3, 4
+"""
 HAS_MIXES: Final = "SELECT 1 FROM {mixes} WHERE verdict = 'open' OR NOT $1::boolean LIMIT 1"
 # Every value that was stored before a mapping separated the sensors is from before now.
 _SETTLE: Final = """
-    UPDATE {mixes} SET verdict = $5::text, until = least(until, CASE WHEN $5 IN ('apart', 'past') THEN now() END)
-    WHERE (series, key) IN (
-        SELECT series, key FROM {mixes} AS m JOIN {series} ON id = series
-        WHERE (topic, place, known, verdict) = ($1::text, $2::text, $3::text, $4::text) FOR UPDATE OF m SKIP LOCKED
-    )
+    UPDATE {mixes} AS m SET verdict = later, until = least(until, CASE WHEN later IN ('apart', 'past') THEN now() END)
+    FROM unnest($1::bigint[], $2::bigint[], $3::text[], $4::text[]) AS given (s, k, stored, later), LATERAL (
+        SELECT FROM {mixes} WHERE (series, key, verdict) = (s, k, stored) FOR UPDATE SKIP LOCKED
+    ) AS locked WHERE (m.series, m.key) = (s, k)
 """
 _READ_SEPARATED: Final = "SELECT series, edge, topic FROM {mixes} JOIN {series} ON id = series WHERE verdict = 'apart'"
 # A remap can't separate an hour whose events the retention has deleted.
@@ -81,10 +83,12 @@ async def store_mixes(
 
 async def settle_mixes(connection: Connection, mappings: TopicMappings) -> None:
     """Apply the gateway's mappings. What no remap can separate stays withheld, unless it is one sensor."""
-    for topic, place, known, stored in await connection.fetch(_READ_VERDICTS):
+    rows = []
+    for topic, place, known, stored, keys in await connection.fetch(_READ_VERDICTS):
         verdict = verdict_on(place, json.loads(known), mapping_for(topic, mappings))
         if verdict != stored and (stored != "past" or verdict == "one"):
-            await connection.run(_SETTLE, topic, place, known, stored, verdict)
+            rows += [(*key, stored, verdict) for key in keys]
+    await connection.send_rows(_SETTLE, rows)
 
 
 async def release_remapped(connection: Connection, is_selected: Callable[[str, str], bool]) -> None:

@@ -12,14 +12,15 @@ A series is one field of one source in one unit. Without a source, it has the id
   only numbers from tables 2, whose sink read fewer spellings of units. It also takes a unit that `unit_like` finds,
   if the topic has never stated that quantity in another unit.
 
-All of that is stored in the rows, and changes only under a lock on the edge. What a catalog remembers is compared with
-the rows in each transaction. So a rollback, a restore or another sink can't mislead it.
+All of that is stored in the rows, which are looked up and changed under a lock on the edge. What a catalog remembers
+is compared with the rows in each transaction. So a rollback, a restore or another sink can't mislead it.
 """
 
 import re
 import time
 from collections import defaultdict
-from collections.abc import Container, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from operator import attrgetter
 from typing import Any, Final
@@ -27,14 +28,14 @@ from typing import Any, Final
 from tidegate_sinks.postgres.database import Connection
 from tidegate_sinks.postgres.rows import bigint_array, storable_text
 from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_sinks.postgres.value_rows import ANY_UNIT, Known, Origin, Sent, Series, field_key, received_ms
+from tidegate_sinks.postgres.tables.series_indexes import HAS_ORIGIN
+from tidegate_sinks.postgres.value_rows import ANY_UNIT, Known, Origin, Series, field_key, received_ms
 from tidegate_sinks.postgres.values.hosts import Host, find_hosts
 from tidegate_sinks.postgres.values.problems import MIXED, SHARED, Findings, quoted
 from tidegate_sinks.postgres.values.series_limits import SeriesLimits
 from tidegate_values.mapping_fields import Place
 from tidegate_values.mappings import NO_PLACE
 from tidegate_values.quality import Past
-from tidegate_values.sensors import Doubt
 from tidegate_values.sensors.advisor import Advisor
 from tidegate_values.sensors.doubts import about_joined_to_id
 from tidegate_values.sensors.sender import WITHOUT_SOURCE
@@ -61,33 +62,33 @@ _FIND_STALE: Final = f"""
     SELECT unnest($2::bigint[]) EXCEPT SELECT {_CHECKSUM} FROM {{series}} WHERE id = ANY($1::bigint[])
 """
 _READ_TAKEN: Final = "SELECT id FROM {series} WHERE id = ANY($1::bigint[])"
+_ORIGINS: Final = "unnest($1::text[], $2::text[], $3::text[], $4::text[], $5::text[]) AS given (e, s, d, t, name)"
+"""Each row has an origin, and a name whose meaning depends on the statement."""
+_OF_ORIGIN: Final = f"FROM {{series}} WHERE {HAS_ORIGIN}"
 _BY_NAME: Final = f"""
-    SELECT number, found.* FROM unnest($1::text[], $2::text[], $3::text[], $4::text[], $5::text[], $6::integer[])
-        AS given (e, s, d, t, f, number),
-    LATERAL (
-        SELECT {_COLUMNS}, {_CHECKSUM} FROM {{series}}
-        WHERE (edge, device, field, stream, topic) = (e, d, f, s, t) OFFSET 0
+    SELECT e, s, d, t, found.* FROM {_ORIGINS}, LATERAL (
+        SELECT {_COLUMNS}, {_CHECKSUM} {_OF_ORIGIN}
+        AND hashtext(field) = hashtext(name) AND ARRAY[field] = ARRAY[name] OFFSET 0
     ) AS found
 """
-_READ_SOURCES: Final = """
-    SELECT edge, stream, device, topic, max(source), bool_or(is_shared), bool_or(may_be_mixed) FROM {series}
-    WHERE (edge, stream, device, topic) IN (SELECT * FROM unnest($1::text[], $2::text[], $3::text[], $4::text[]))
-    GROUP BY 1, 2, 3, 4
+# Either all series of an origin are shared or none is, and then they have at most one source. So one row tells each.
+_READ_SOURCES: Final = f"""
+    SELECT e, s, d, t, is_shared, CASE WHEN name <> '' AND NOT is_shared
+        THEN (SELECT source {_OF_ORIGIN} AND source <> '' LIMIT 1) END
+    FROM {_ORIGINS}, LATERAL (SELECT is_shared {_OF_ORIGIN} LIMIT 1) AS first
 """
-_READ_UNITS: Final = """
-    SELECT DISTINCT unit FROM {series}
-    WHERE (edge, stream, device, topic) = ($1::text, $2::text, $3::text, $4::text) AND unit <> ''
-"""
-_READ_LISTS: Final = r"""
-    SELECT DISTINCT edge, stream, device, topic, (regexp_match(field, '^(|.*?\.)0\.'))[1] FROM {series}
-    WHERE (edge, stream, device, topic) IN (SELECT * FROM unnest($1::text[], $2::text[], $3::text[], $4::text[]))
-    AND may_be_mixed AND field ~ '(^|\.)0\.'
+_READ_UNITS: Final = f"SELECT unit FROM {_ORIGINS}, LATERAL (SELECT DISTINCT unit {_OF_ORIGIN} AND unit <> '') AS found"
+_READ_LISTS: Final = rf"""
+    SELECT e, s, d, t, start FROM {_ORIGINS}, LATERAL (
+        SELECT DISTINCT (regexp_match(field, '^(|.*?\.)0\.'))[1] AS start {_OF_ORIGIN} AND may_be_mixed
+    ) AS found WHERE start IS NOT NULL
 """
 """The start of each name under which tables 2 stored the first object of a list."""
 _POSITION: Final = re.compile(r"[0-9]+\.")
-_SHARE: Final = """
-    UPDATE {series} SET is_shared = true, source = CASE WHEN may_be_mixed THEN '' ELSE source END
-    WHERE (edge, stream, device, topic) = ($1::text, $2::text, $3::text, $4::text) AND NOT is_shared
+_SHARE: Final = f"""
+    UPDATE {{series}} SET is_shared = true, source = CASE WHEN may_be_mixed THEN '' ELSE source END
+    WHERE id = ANY(ARRAY(SELECT id FROM {_ORIGINS}, LATERAL (SELECT id {_OF_ORIGIN} OFFSET 0) AS found))
+    RETURNING edge, stream, device, topic, may_be_mixed
 """
 # All edges share 32 locks, because PostgreSQL has room for only a few thousand.
 _LOCK_EDGES: Final = """
@@ -102,10 +103,10 @@ _STORE: Final = f"""
     SELECT *, false FROM unnest(
         $1::text[], $2::text[], $3::text[], $4::text[], $5::bigint[], $6::text[], $7::text[], $8::text[],
         $9::boolean[], $10::boolean[], $11::text[], $12::boolean[], $13::boolean[]
-    ) AS given (edge, stream, device, topic, id) ORDER BY id
+    ) AS given
     ON CONFLICT (id) DO UPDATE SET unit = excluded.unit, source = excluded.source, is_unit_open = excluded.is_unit_open,
         source_id = excluded.source_id, is_declared = excluded.is_declared, is_named = excluded.is_named
-    RETURNING {_COLUMNS}, {_CHECKSUM}
+    RETURNING id, {_CHECKSUM}
 """
 
 
@@ -127,17 +128,17 @@ class _Row:
     @property
     def name(self) -> str:
         """The field's name in the payload."""
-        return self.field.removeprefix(_prefix(self.source)) if self.is_shared else self.field
+        return self.field.removeprefix(f"{self.source or WITHOUT_SOURCE}/") if self.is_shared else self.field
 
     def columns(self) -> tuple[Any, ...]:
         first = self.id, self.field, self.unit, self.source, self.is_shared, self.is_unit_open
-        return *first, self.source_id, self.is_declared, self.is_named, self.may_be_mixed
+        return *first, self.source_id, self.is_declared, self.is_named
 
 
 class _Wanted:
     """A series of the encoder, with its names as the table holds them, and the rows that have its name."""
 
-    def __init__(self, series: Series) -> None:
+    def __init__(self, series: Series, rows: Mapping[tuple[Origin, str], list[_Row]]) -> None:
         self.series = series
         edge, stream, device, topic, self.source, self.name = map(
             storable_text, (*series.origin, series.source, series.name)
@@ -147,7 +148,13 @@ class _Wanted:
         self.unit = None if self.takes_any_unit else series.unit and storable_text(series.unit)
         self.source_id, self.is_named = storable_text(series.sent.sender.source_id), series.sent.sender.is_named
         self.is_declared = series.sent.is_declared
-        self.rows: list[_Row] = []
+        self.prefixed = f"{self.source or WITHOUT_SOURCE}/{self.name}"
+        self._lists = rows[self.origin, self.name], rows[self.origin, self.prefixed]
+
+    @property
+    def rows(self) -> list[_Row]:
+        """Those that have its name, with or without its source before it."""
+        return [row for rows in self._lists for row in rows if row.name == self.name]
 
     def fits(self, row: _Row) -> bool:
         """Whether a row's source allows it to hold the values. Tables 2 stored none, so their series take the first."""
@@ -178,7 +185,71 @@ class _Wanted:
         if same := [row for row in self.rows if row.source == self.source]:
             return same[0].field
         is_taken = any(row.field == self.name for row in self.rows)
-        return _prefix(self.source) + self.name if is_shared and (self.source or is_taken) else self.name
+        return self.prefixed if is_shared and (self.source or is_taken) else self.name
+
+
+class _Stored:
+    """What the table has for the series of one statement."""
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+        self.rows: defaultdict[tuple[Origin, str], list[_Row]] = defaultdict(list)
+        """By origin and field."""
+        self.shared: set[Origin] = set()
+        self._sources: dict[Origin, str | None] = {}
+        """Each origin that has series, with their only source. That is read only if a value has a source too."""
+
+    async def read_sources(self, wanted: Sequence[_Wanted]) -> None:
+        origins = {one.origin: "" for one in wanted} | {one.origin: one.source for one in wanted if one.source}
+        rows = await self._connection.send_rows(_READ_SOURCES, [(*one, source) for one, source in origins.items()])
+        self.shared = {row[:4] for row in rows if row[4]}
+        self._sources = {row[:4]: row[5] for row in rows}
+
+    async def read_rows(self, wanted: Sequence[_Wanted]) -> None:
+        """Read the rows that may hold the values, in place of those that were read before."""
+        wanted = [one for one in wanted if one.origin in self._sources]
+        asked = {(one.origin, one.name) for one in wanted}
+        asked |= {(one.origin, one.prefixed) for one in wanted if one.origin in self.shared}
+        for key in asked:
+            self.rows[key].clear()
+        for row in await self._connection.send_rows(_BY_NAME, [(*origin, field) for origin, field in asked]):
+            self.rows[row[:4], row[5]].append(_Row(*row[4:]))
+
+    async def share(self, wanted: Sequence[_Wanted], findings: Findings) -> None:
+        """Mark the series of each origin that shows its second source now."""
+        sources: defaultdict[Origin, dict[str, Series]] = defaultdict(dict)
+        of_fields: defaultdict[tuple[Origin, str], set[str]] = defaultdict(set)
+        for one in wanted:
+            sources[one.origin].setdefault(one.source, one.series)
+            if not any(map(one.fits, rows := one.rows)) and NO_PLACE not in one.series.sent.declared_source:
+                of_fields[one.origin, one.name].update([one.source, *(row.source for row in rows)])
+        contested = {origin for (origin, _), some in of_fields.items() if len(some) > 1}
+        new = {}
+        for origin, by_source in sources.items():
+            names = [name for name in dict.fromkeys([self._sources.get(origin), *by_source]) if name]
+            # A declared source does not continue a series without one, which is likely to mix several.
+            is_declared = any(source and one.sent.declared_source for source, one in by_source.items())
+            if origin not in self.shared and (len(names) > 1 or is_declared or origin in contested):
+                new[origin] = names
+        self.shared.update(new)
+        mixed = {row[:4] for row in await self._connection.send_rows(_SHARE, [(*one, "") for one in new]) if row[4]}
+        await self.read_rows([one for one in wanted if one.origin in new])
+        for origin, names in new.items():
+            if len(names) > 1:
+                _report_shared(sources[origin][names[1]], names, findings, may_be_mixed=origin in mixed)
+
+    async def report_positions(self, wanted: Sequence[_Wanted], findings: Findings) -> None:
+        """Report each topic whose lists tables 2 named by position, when their records first get names of their own."""
+        new = [one for one in wanted if one.origin in self._sources and not one.rows]
+        lists = defaultdict(list)
+        for row in await self._connection.send_rows(_READ_LISTS, {(*one.origin, "") for one in new}):
+            lists[row[:4]].append(row[4])
+        for one in new:
+            rests = (one.name[len(start) :] for start in lists.get(one.origin, ()) if one.name.startswith(start))
+            if not all(map(_POSITION.match, rests)) and (event := one.series.event) is not None:
+                del lists[one.origin]
+                detail = f"Before the upgrade, records such as {quoted(one.name)} were stored by their position."
+                findings.add(event, MIXED, detail, [received_ms(event)], needs_attention=True)
 
 
 class SeriesCatalog:
@@ -199,7 +270,8 @@ class SeriesCatalog:
         stale = await self._stale_checksums(connection, remembered) if remembered else set()
         if stale or len(remembered) < len(all_series):
             found = {one.key: one.known for one in all_series if one.known and one.known.checksum not in stale}
-            await self._look_up(connection, all_series, found, findings)
+            async with by_index(connection):
+                await self._look_up(connection, all_series, found, findings)
             for one in all_series:
                 one.known = found.get(one.key)
         for one in all_series:
@@ -218,96 +290,69 @@ class SeriesCatalog:
     async def _look_up(
         self, connection: Connection, all_series: Sequence[Series], found: dict[int, Known], findings: Findings
     ) -> None:
-        """Add the series to `found` that were not remembered. Only a change needs the lock, and is then made anew."""
+        """Add the series to `found` that were not remembered. A second source also affects the others of a topic."""
         if len(self.known) > _REMEMBERED_MAX:
             self.known.clear()
+        topics = {_topic_of(one) for one in all_series if one.key not in found}
+        affected = [one for one in all_series if _topic_of(one) in topics]
+        may_change = not all(one.is_question for one in affected)
+        if may_change:
+            await connection.run(_LOCK_EDGES, list({storable_text(edge) for edge, _ in topics}))
         hosts = {
             one.sent: Host(known.device, known.source, known.doubts)
-            for one in all_series
+            for one in affected
             if (known := found.get(one.key))
         }
-        wanted, doubts = await self._wanted(connection, [one for one in all_series if one.key not in found], hosts)
-        await self._load_rows(connection, wanted)
-        rows = {one: row for one in wanted if (row := one.best_row()) and not one.changes(row)}
-        if topics := {_topic_of(one.series) for one in wanted if one not in rows and not one.series.is_question}:
-            await connection.run(_LOCK_EDGES, [storable_text(one[0]) for one in topics])
-            # A second source also affects the series that were found.
-            affected = [one for one in all_series if _topic_of(one) in topics]
-            again, more = await self._wanted(connection, affected, hosts)
-            rows = {one: row for one, row in rows.items() if _topic_of(one.series) not in topics}
-            rows |= await self._change(connection, again, findings)
-            wanted, doubts = wanted + again, doubts | more
-        for one in wanted:
-            found.pop(one.series.key, None)
-            self.known.pop(one.series.key, None)
-            self.without_numbers.pop(field_key(one.series.sent, one.series.name), None)
-        for one, row in rows.items():
-            series = one.series
-            advice = doubts.get(series.sent, ())
-            if row.source and not (one.source or series.sent.declared_source):
-                advice = (*advice, about_joined_to_id(series.sent.sender, row.source))
-            host = series.origin[2], series.source, advice
-            known = Known(row.id, row.checksum, *host, is_declared=row.is_declared)
-            found[series.key] = self.known[series.key] = known
-
-    async def _wanted(
-        self, connection: Connection, some: Sequence[Series], hosts: dict[Sent, Host]
-    ) -> tuple[list[_Wanted], dict[Sent, tuple[Doubt, ...]]]:
-        """Give the series the names of their sensors. Also return the advice on each sender that 0.5.0 has joined."""
-        new = [one for one in some if one.sent not in hosts]
-        hosts = hosts | await find_hosts(connection, new, self._advisor)
-        for one in some:
+        hosts |= await find_hosts(connection, [one for one in affected if one.sent not in hosts], self._advisor)
+        for one in affected:
             if host := hosts.get(one.sent):
                 one.rename(host.device, host.source)
-        return list(map(_Wanted, some)), {sent: host.doubts for sent, host in hosts.items()}
+            found.pop(one.key, None)
+            self.known.pop(one.key, None)
+            self.without_numbers.pop(field_key(one.sent, one.name), None)
+        for wanted, row in (await self._rows_of(connection, affected, findings, may_change=may_change)).items():
+            series = wanted.series
+            advice = hosts[series.sent].doubts if series.sent in hosts else ()
+            if row.source and not (wanted.source or series.sent.declared_source):
+                advice = (*advice, about_joined_to_id(series.sent.sender, row.source))
+            known = Known(row.id, row.checksum, series.origin[2], series.source, advice, is_declared=row.is_declared)
+            found[series.key] = self.known[series.key] = known
 
-    def forget(self, ids: Container[int]) -> None:
-        """Stop remembering these series, because some of their keys now lead to others."""
-        self.known = {key: known for key, known in self.known.items() if known.id not in ids}
+    async def _rows_of(
+        self, connection: Connection, some: Sequence[Series], findings: Findings, *, may_change: bool
+    ) -> dict[_Wanted, _Row]:
+        """Find the rows of series that have their sensors' names. A topic with a missing one is settled as a whole."""
+        stored = _Stored(connection)
+        wanted = [_Wanted(one, stored.rows) for one in some]
+        await stored.read_sources(wanted)
+        await stored.read_rows(wanted)
+        rows = {one: row for one in wanted if (row := one.best_row()) and not one.changes(row)}
+        if may_change and (topics := {_topic_of(one.series) for one in wanted if one not in rows}):
+            rows = {one: row for one, row in rows.items() if _topic_of(one.series) not in topics}
+            unsettled = [one for one in wanted if one not in rows and self._limits.allows_names(one.series, findings)]
+            await stored.share(unsettled, findings)
+            await stored.report_positions(unsettled, findings)
+            rows |= await self._change(connection, unsettled, stored, findings)
+        return rows
 
-    async def _load_rows(self, connection: Connection, wanted: Sequence[_Wanted]) -> None:
-        """Give all that have the same origin and name the same list of rows."""
-        lists: defaultdict[tuple[Origin, str], list[_Row]] = defaultdict(list)
-        asked: dict[tuple[Origin, str, str], _Wanted] = {}
-        for one in wanted:
-            one.rows = lists[one.origin, one.name]
-            asked[one.origin, one.name, one.name] = one
-            if one.source:
-                asked[one.origin, one.name, _prefix(one.source) + one.name] = one
-        await self._ask(connection, asked)
-        displaced = [one for one in wanted if not one.source and any(row.is_shared for row in one.rows)]
-        await self._ask(connection, {(one.origin, one.name, _prefix("") + one.name): one for one in displaced})
-
-    async def _ask(self, connection: Connection, asked: dict[tuple[Origin, str, str], _Wanted]) -> None:
-        askers = list(asked.values())
-        names = [(*origin, field, number) for number, (origin, _, field) in enumerate(asked)]
-        for number, *columns in await connection.send_rows(_BY_NAME, names):
-            if (row := _Row(*columns)).name == askers[number].name:
-                askers[number].rows.append(row)
-
-    async def _change(self, connection: Connection, wanted: list[_Wanted], findings: Findings) -> dict[_Wanted, _Row]:
-        wanted = [one for one in wanted if self._limits.allows_names(one.series, findings)]
-        if not wanted:
-            return {}
-        await self._load_rows(connection, wanted)
-        shared = await self._share(connection, wanted, findings)
-        await self._load_rows(connection, [one for one in wanted if one.origin in shared])
+    async def _change(
+        self, connection: Connection, wanted: list[_Wanted], stored: _Stored, findings: Findings
+    ) -> dict[_Wanted, _Row]:
         # An earlier value may close the unit of a row that a later one counted on, so any of them may need a new row.
-        unsettled = [one.series for one in wanted if (row := one.best_row()) is None or one.changes(row)]
-        taken = {row[0] for row in await connection.fetch(_READ_TAKEN, [one.plain_id for one in unsettled])}
-        room = await self._limits.room(connection, unsettled)
-        await self._report_positions(connection, wanted, findings)
+        plain_ids = {one: one.series.plain_id for one in wanted if (row := one.best_row()) is None or one.changes(row)}
+        taken = {row[0] for row in await connection.fetch(_READ_TAKEN, bigint_array(plain_ids.values()))}
+        await self._limits.count(connection, (one.origin for one in plain_ids))
         found, changed = {}, {}
         for one in sorted(wanted, key=lambda one: one.takes_any_unit):
             if (row := one.best_row() or await self._reopened_row(connection, one)) is None:
-                if not room.take(one.series, findings):
+                if not self._limits.take(one.origin, one.series, findings):
                     continue
-                plain_id, is_shared = one.series.plain_id, one.origin in shared
+                plain_id, is_shared = plain_ids[one], one.origin in stored.shared
                 field = one.field(is_shared=is_shared)
                 series_id = one.series.own_id if one.source or plain_id in taken else plain_id
                 taken.add(series_id)
                 row = _Row(series_id, field, None, one.source, is_shared, is_unit_open=True, source_id=one.source_id)
-                one.rows.append(row)
+                stored.rows[one.origin, field].append(row)
                 changed[row.id] = one.origin, row
             if one.changes(row):
                 row.is_declared |= one.is_declared
@@ -318,10 +363,9 @@ class SeriesCatalog:
                     row.unit, row.is_unit_open = one.unit, False
                 changed[row.id] = one.origin, row
             found[one] = row
-        rows = [(*origin, *row.columns()[:-1]) for origin, row in changed.values()]
-        checksums = {one[:-1]: one[-1] for one in await connection.send_rows(_STORE, rows)}
-        for _, row in changed.values():  # one that the table holds differently is read again next time
-            row.checksum = checksums.get(row.columns(), 0)
+        rows = [(*origin, *row.columns()) for origin, row in changed.values()]
+        for series_id, checksum in await connection.send_rows(_STORE, rows):
+            changed[series_id][1].checksum = checksum
         return found
 
     async def _reopened_row(self, connection: Connection, one: _Wanted) -> _Row | None:
@@ -331,57 +375,26 @@ class SeriesCatalog:
             return None
         meaning = mapping.meanings.find(one.name, Place((one.source,), event.edge, None, event.event_time_ms))
         if meaning and meaning.unit_like and not meaning.unit:
-            stored = await connection.fetch(_READ_UNITS, *one.origin)
+            stored = await connection.send_rows(_READ_UNITS, [(*one.origin, "")])
             if {conversion(unit, one.unit) for (unit,) in stored} - {None} == {UNCHANGED}:
                 row.is_unit_open = True
                 return row
         return None
 
-    async def _report_positions(self, connection: Connection, wanted: Sequence[_Wanted], findings: Findings) -> None:
-        """Report each topic whose lists tables 2 named by position, when their records first get names of their own."""
-        new = [one for one in wanted if not one.rows]
-        lists = defaultdict(list)
-        for *origin, start in await connection.send_rows(_READ_LISTS, {one.origin for one in new}):
-            lists[tuple(origin)].append(start)
-        for one in new:
-            rests = (one.name[len(start) :] for start in lists.get(one.origin, ()) if one.name.startswith(start))
-            if not all(map(_POSITION.match, rests)) and (event := one.series.event) is not None:
-                del lists[one.origin]
-                detail = f"Before the upgrade, records such as {quoted(one.name)} were stored by their position."
-                findings.add(event, MIXED, detail, [received_ms(event)], needs_attention=True)
 
-    async def _share(self, connection: Connection, wanted: Sequence[_Wanted], findings: Findings) -> set[Origin]:
-        """Mark the series of each origin that shows its second source now. Return all that are shared."""
-        sources: defaultdict[Origin, dict[str, Series]] = defaultdict(dict)
-        of_fields: defaultdict[tuple[Origin, str], set[str]] = defaultdict(set)
-        for one in wanted:
-            sources[one.origin].setdefault(one.source, one.series)
-            if not any(map(one.fits, one.rows)) and NO_PLACE not in one.series.sent.declared_source:
-                of_fields[one.origin, one.name] |= {one.source, *(row.source for row in one.rows)}
-        contested = {origin for (origin, _), some in of_fields.items() if len(some) > 1}
-        rows = await connection.send_rows(_READ_SOURCES, sources)
-        stored, shared = {row[:4]: row[4:] for row in rows}, set()
-        for origin, by_source in sources.items():
-            first, is_shared, may_be_mixed = stored.get(origin, ("", False, False))
-            names = [name for name in dict.fromkeys([first, *by_source]) if name]
-            # A declared source does not continue a series without one, which is likely to mix several.
-            is_declared = any(source and one.sent.declared_source for source, one in by_source.items())
-            if not (is_shared or len(names) > 1 or is_declared or origin in contested):
-                continue
-            shared.add(origin)
-            if not is_shared:
-                await connection.run(_SHARE, *origin)
-            if not is_shared and len(names) > 1:
-                _report_shared(by_source[names[1]], names, findings, may_be_mixed=may_be_mixed)
-        return shared
+@asynccontextmanager
+async def by_index(connection: Connection) -> AsyncIterator[None]:
+    """Make the enclosed statements of a transaction use indexes, whatever the tables' statistics are.
+
+    If one site or topic had most rows at the last ANALYZE, PostgreSQL would read the whole table for each lookup.
+    """
+    await connection.execute("SET LOCAL enable_seqscan = off")
+    yield
+    await connection.execute("SET LOCAL enable_seqscan TO DEFAULT")
 
 
 def _topic_of(series: Series) -> tuple[str, str]:
     return series.origin[0], series.origin[3]
-
-
-def _prefix(source: str) -> str:
-    return f"{source or WITHOUT_SOURCE}/"
 
 
 def _report_shared(series: Series, sources: Sequence[str], findings: Findings, *, may_be_mixed: bool) -> None:

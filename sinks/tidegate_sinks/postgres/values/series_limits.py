@@ -3,19 +3,24 @@
 The last tenth of a limit is a reserve for topics that have few series. So neither one greedy topic nor random client
 ids keep a new sensor out. Tables 2 had no reserve. If large topics got their series then, the reserve is added to the
 limit instead, so that the upgrade takes no room from a site.
+
+Counting reads all series of a site. So a count is used again until series are deleted, or until a hundredth as many
+new ones have asked for room. A new series therefore costs the same at any size. Meanwhile the count misses what other
+sinks add and what is rolled back, so each sink applies a limit to within that hundredth.
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
 import structlog
 
 from tidegate_sinks.postgres.database import Connection
-from tidegate_sinks.postgres.rows import encoded, storable_text
+from tidegate_sinks.postgres.rows import encoded
 from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_sinks.postgres.value_rows import Series, received_ms
+from tidegate_sinks.postgres.tables.stamps import stamp_of
+from tidegate_sinks.postgres.value_rows import Origin, Series, received_ms
 from tidegate_sinks.postgres.values.problems import SERIES, Findings, quoted
 
 NAMES_BYTES_MAX: Final = 2_600
@@ -24,14 +29,15 @@ NAMES_BYTES_MAX: Final = 2_600
 _SMALL_TOPIC_SERIES_MIN: Final = 20
 """A topic may use the reserve until it has a hundredth of the limit, or this many series if that is more."""
 
+_QUOTAS_MAX: Final = 10_000
+
 _Owner = tuple[str, str | None]
 """An edge, and one of its devices or None for all of them."""
 
 _COUNT: Final = """
-    SELECT edge, NULL, count(*) FROM {series} WHERE edge = ANY($1::text[]) GROUP BY 1
-    UNION ALL
-    SELECT edge, device, count(*) FROM {series}
-    WHERE (edge, device) IN (SELECT * FROM unnest($1::text[], $2::text[])) GROUP BY 1, 2
+    SELECT e, d, CASE WHEN d IS NULL THEN (SELECT count(*) FROM {series} WHERE edge = e)
+        ELSE (SELECT count(*) FROM {series} WHERE (edge, device) = (e, d)) END
+    FROM unnest($1::text[], $2::text[]) AS given (e, d)
 """
 _COUNT_BY_TOPIC: Final = """
     SELECT topic, count(*), count(*) FILTER (WHERE may_be_mixed) FROM {series}
@@ -49,6 +55,8 @@ class _Quota:
     setting: str
     limit: int
     used: int
+    credit: int
+    """How many more series may ask for room before it is counted again."""
     by_topic: Counter[str] = field(default_factory=Counter)
     added_reserve: int = 0
 
@@ -74,37 +82,15 @@ class _Quota:
         return detail
 
 
-class Room:
-    """What the limits leave for the series of one statement."""
-
-    def __init__(self, quotas: dict[_Owner, _Quota], logged: set[_Owner]) -> None:
-        self._quotas = quotas
-        self._logged = logged
-        self._details: dict[_Owner, str] = {}
-
-    def take(self, series: Series, findings: Findings) -> bool:
-        """Count a new series, or report the limit that keeps it out."""
-        edge, _, device, topic = map(storable_text, series.origin)
-        owners = [(edge, device), (edge, None)]
-        for owner in owners:
-            if not (quota := self._quotas[owner]).allows(topic):
-                if owner not in self._details:
-                    self._details[owner] = quota.explain(owner[1])
-                _report(series, self._details[owner], findings)
-                _log_limit(self._logged, owner, quota.setting)
-                return False
-        for owner in owners:
-            self._quotas[owner].used += 1
-            self._quotas[owner].by_topic[topic] += 1
-        return True
-
-
 class SeriesLimits:
     """Applies the limits for one connection."""
 
     def __init__(self, settings: PostgresSettings) -> None:
         self._settings = settings
         self._logged: set[_Owner] = set()
+        self._quotas: dict[_Owner, _Quota] = {}
+        self._details: dict[_Owner, str] = {}
+        self._stamp = ""
 
     def allows_names(self, series: Series, findings: Findings) -> bool:
         """Whether the names fit into the index, also with the source before the field. If not, report that."""
@@ -113,41 +99,56 @@ class SeriesLimits:
             return True
         reason = f"the names of its edge, device and field have more than {NAMES_BYTES_MAX:,} bytes together"
         _report(series, f"The field {quoted(series.name)} gets no series, because {reason}.", findings)
-        _log_limit(self._logged, (edge, device), f"{NAMES_BYTES_MAX} bytes of names")
+        self._log_limit((edge, device), f"{NAMES_BYTES_MAX} bytes of names")
         return False
 
-    async def room(self, connection: Connection, wanted: Sequence[Series]) -> Room:
-        """Count the series of the owners of `wanted`. The caller has locked their edges."""
+    async def count(self, connection: Connection, origins: Iterable[Origin]) -> None:
+        """Prepare `take` for one new series in each of the origins. The caller has locked their edges."""
+        ((stamp,),) = await connection.fetch(stamp_of("series"))
+        if stamp != self._stamp or len(self._quotas) > _QUOTAS_MAX:
+            self._quotas, self._stamp = {}, stamp
+        self._details.clear()
         topics: defaultdict[_Owner, list[str]] = defaultdict(list)
-        for one in wanted:
-            edge, _, device, topic = map(storable_text, one.origin)
+        for edge, _, device, topic in origins:
             topics[edge, device].append(topic)
             topics[edge, None].append(topic)
-        devices = [owner for owner in topics if owner[1] is not None]
-        rows = await connection.send_rows(_COUNT, devices)
-        counts, quotas = {row[:2]: row[2] for row in rows}, {}
+        due = [one for one in topics if one not in self._quotas or self._quotas[one].credit < len(topics[one])]
+        for edge, device, used in await connection.send_rows(_COUNT, due):
+            setting, names = "edge_series_max" if device is None else "device_series_max", topics[edge, device]
+            quota = _Quota(setting, getattr(self._settings, setting), used, credit=used // 100)
+            if used + max(len(names), quota.credit) > quota.limit - quota.reserve:
+                rows = await connection.fetch(_COUNT_BY_TOPIC, edge, device, list(set(names)))
+                quota.by_topic.update({topic: count for topic, count, _ in rows})
+                quota.added_reserve = min(quota.reserve, sum(old for _, count, old in rows if count >= quota.large))
+            self._quotas[edge, device] = quota
         for owner, names in topics.items():
-            setting = "edge_series_max" if owner[1] is None else "device_series_max"
-            quota = quotas[owner] = _Quota(setting, getattr(self._settings, setting), counts.get(owner, 0))
-            if quota.used + len(names) > quota.limit - quota.reserve:
-                await self._count_by_topic(connection, owner, quota, list(set(names)))
-        return Room(quotas, self._logged)
+            self._quotas[owner].credit -= len(names)
 
-    async def _count_by_topic(self, connection: Connection, owner: _Owner, quota: _Quota, topics: list[str]) -> None:
-        rows = await connection.fetch(_COUNT_BY_TOPIC, *owner, topics)
-        quota.by_topic.update({topic: count for topic, count, _ in rows})
-        quota.added_reserve = min(quota.reserve, sum(earlier for _, count, earlier in rows if count >= quota.large))
+    def take(self, origin: Origin, series: Series, findings: Findings) -> bool:
+        """Count a new series, or report the limit that keeps it out."""
+        edge, _, device, topic = origin
+        owners = [(edge, device), (edge, None)]
+        for owner in owners:
+            if not (quota := self._quotas[owner]).allows(topic):
+                if owner not in self._details:
+                    self._details[owner] = quota.explain(owner[1])
+                _report(series, self._details[owner], findings)
+                self._log_limit(owner, quota.setting)
+                return False
+        for owner in owners:
+            self._quotas[owner].used += 1
+            self._quotas[owner].by_topic[topic] += 1
+        return True
+
+    def _log_limit(self, owner: _Owner, limit: str) -> None:
+        owner = (owner[0][:200], owner[1] and owner[1][:200])
+        if owner not in self._logged and len(self._logged) < 1_000:
+            self._logged.add(owner)
+            hint = "further fields are stored only in the raw events"
+            _log.warning("sink_series_limit_reached", edge=owner[0], device=owner[1], limit=limit, hint=hint)
 
 
 def _report(series: Series, detail: str, findings: Findings) -> None:
     assert series.event is not None
     times_ms = [point[2] for point in series.points] or [received_ms(series.event)]
     findings.add(series.event, SERIES, detail, times_ms, needs_attention=True)
-
-
-def _log_limit(logged: set[_Owner], owner: _Owner, limit: str) -> None:
-    owner = (owner[0][:200], owner[1] and owner[1][:200])
-    if owner not in logged and len(logged) < 1_000:
-        logged.add(owner)
-        hint = "further fields are stored only in the raw events"
-        _log.warning("sink_series_limit_reached", edge=owner[0], device=owner[1], limit=limit, hint=hint)
