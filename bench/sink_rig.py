@@ -96,6 +96,6 @@ def has_compact_history(directory: Path) -> bool:
 
 def packed_note(dsn: str, values: int) -> str:
     """Describe how many of a compact history's values are packed. It fails if none are."""
-    unpacked = row_count(dsn, "readings_unpacked")
-    assert row_count(dsn, "readings_packed"), "the sink has packed nothing"
-    return f"{1 - unpacked / values:.1%} of the values are packed"
+    packed = query(dsn, "SELECT sum(cardinality(offsets)) FROM readings_packed")[0][0]
+    assert packed, "the sink has packed nothing"
+    return f"{packed / values:.1%} of the values are packed"

@@ -29,7 +29,9 @@ from bench.sink_rig import (
 
 _PARTS = {
     "readings": "raw events",
-    **dict.fromkeys(("readings_values", "readings_packed", "readings_unpacked"), "values"),
+    **dict.fromkeys(
+        ("readings_values", "readings_packed", "readings_unpacked", "readings_samples", "readings_places"), "values"
+    ),
     **dict.fromkeys(("readings_hours", "readings_spans", "readings_changes"), "hourly summaries"),
 }
 _REST = "other tables"

@@ -46,9 +46,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres")]
 HOUR_S, DAY_S = 3600, 86_400
 START_S = 1_700_006_400
 SEEDS = int(os.environ.get("TIDEGATE_SUMMARY_SEEDS", "2"))
-RELATIONS = [f"readings_{name}" for name in ("values", "series", *VIEWS)]
+RELATIONS = [f"readings_{name.removeprefix('all_')}" for name in ("series", *VIEWS)]
 KINDS = [{"name": "door", "kind": "state"}, {"name": "kwh", "kind": "counter", "max_rate": "2/min"}]
-IS_VIEW = "SELECT relkind = 'v' FROM pg_class WHERE relname = 'readings_values'"
+READS_PACKS = "SELECT pg_get_viewdef('readings_values') ~ 'readings_packed'"
 ALL_VALUES = "SELECT t::text FROM readings_values AS t ORDER BY 1"
 
 
@@ -145,10 +145,10 @@ async def live_the_same_life(chance, dsns, **settings):
             expected, found = map(contents, dsns)
             assert not expected - found + (found - expected), (step, *(expected - found), *(found - expected))
             if step == "pack":
-                assert row_count(dsns[1], "readings_unpacked") == 0
+                assert row_count(dsns[1], "readings_samples") == 0
                 packed_counts.append(row_count(dsns[1], "readings_packed"))
             elif step == "back":
-                assert query(dsns[1], IS_VIEW) == [(False,)]
+                assert query(dsns[1], READS_PACKS) == [(False,)]
     assert all(packed_counts)
     assert {name for name, _ in contents(dsns[1])} >= set(RELATIONS) - {"readings_problems"}
     for dsn in dsns:
@@ -177,20 +177,20 @@ async def test_a_chunk_with_live_rows_gives_its_space_back_unless_a_users_trigge
         await fill(dsn, 1, partition_tables=True)
         query(
             dsn,
-            f"""INSERT INTO readings_values
+            f"""INSERT INTO readings_samples
             SELECT id, time, n, CASE WHEN n > 30000 THEN now() END, CASE WHEN n % 2 = 0 THEN n END
             FROM readings_series, generate_series(1, 30100) AS n,
                 to_timestamp({START_S} + n + (n > 30000)::int * 3600) AS time ORDER BY n""",
         )
         query(dsn, script())
         if has_trigger:
-            add_trigger(dsn, "true", "AFTER INSERT ON readings_unpacked FOR EACH ROW")
-        size = "SELECT hypertable_size('readings_unpacked')"
+            add_trigger(dsn, "true", "AFTER INSERT ON readings_samples FOR EACH ROW")
+        size = "SELECT hypertable_size('readings_samples')"
         expected, ((before,),) = query(dsn, checksum), query(dsn, size)
         with capture_logs() as logs:
             await keep_up(dsn, compact_history=True, partition_tables=True)
         assert [log for log in logs if log["log_level"] == "warning"] == []
-        assert (query(dsn, checksum), row_count(dsn, "readings_unpacked")) == (expected, 100)
+        assert (query(dsn, checksum), row_count(dsn, "readings_samples")) == (expected, 100)
         assert (row_count(dsn, "readings_changes"), query(dsn, size)[0][0] < before / 10) == (0, not has_trigger)
 
 
@@ -209,7 +209,7 @@ async def test_a_pack_keeps_every_bit_of_any_row(dsn):
     await keep_up(f"{dsn}?options=-cTimeZone%3DAsia/Kathmandu", compact_history=True)
     assert (query(dsn, ALL_VALUES), row_count(dsn, "readings_packed"), len(before)) == (before, 1, 13)
     await keep_up(dsn, compact_history=False)
-    assert (query(dsn, ALL_VALUES), query(dsn, IS_VIEW)) == (before, [(False,)])
+    assert (query(dsn, ALL_VALUES), query(dsn, READS_PACKS)) == (before, [(False,)])
 
 
 async def test_a_value_whose_event_is_gone_is_not_stored_again_beside_its_pack(dsn):
@@ -247,7 +247,7 @@ async def test_late_values_and_deletes_beside_the_packing_are_neither_lost_nor_d
         await writing
     await keep_up(dsn)
     assert query(dsn, "SELECT value FROM readings_values ORDER BY 1") == [(n,) for n in range(400) if n % 10 != 7]
-    assert (row_count(dsn, "readings_packed"), row_count(dsn, "readings_unpacked")) == (3, 0)
+    assert (row_count(dsn, "readings_packed"), row_count(dsn, "readings_samples")) == (3, 0)
 
 
 async def test_an_hour_stays_in_rows_while_it_is_open_or_gets_late_values(dsn):
@@ -255,7 +255,7 @@ async def test_an_hour_stays_in_rows_while_it_is_open_or_gets_late_values(dsn):
     async with opened(dsn) as target:
         await Feed(target).write(Reading(now_s, 1), Reading(START_S, 2, received_s=now_s), Reading(now_s - DAY_S, 3))
     await keep_up(dsn, compact_history=True)
-    assert query(dsn, "SELECT value FROM readings_unpacked ORDER BY 1") == [(1,), (2,)]
+    assert query(dsn, "SELECT value FROM readings_samples ORDER BY 1") == [(1,), (2,)]
 
 
 async def test_retention_counts_and_deletes_packed_values_but_keeps_one_that_came_late(dsn):
@@ -274,7 +274,7 @@ async def test_retention_counts_and_deletes_packed_values_but_keeps_one_that_cam
     assert (query(dsn, "SELECT sum(count) FROM readings_hourly"), row_count(dsn, "readings_packed")) == ([(9,)], 2)
 
 
-async def test_the_views_and_grants_of_users_follow_the_name_both_ways(dsn):
+async def test_the_views_and_grants_of_users_stay_both_ways(dsn):
     await fill(dsn)
     role = f"reader_{uuid4().hex}"
     query(dsn, f"CREATE USER {role} PASSWORD '{PASSWORD}'; GRANT SELECT (value) ON readings_values TO {role}")
@@ -284,36 +284,19 @@ async def test_the_views_and_grants_of_users_follow_the_name_both_ways(dsn):
     before, reader = query(dsn, options), dsn.replace("tidegate:", f"{role}:")
     for is_packed in (True, False):
         assert await notices_after_upkeep(dsn, compact_history=is_packed) == []
-        assert query(dsn, IS_VIEW) == [(is_packed,)]
+        assert query(dsn, READS_PACKS) == [(is_packed,)]
         assert query(dsn, "TABLE mine") == query(reader, "SELECT count(value) FROM readings_values") == [(12,)]
         assert query(dsn, options) == before
         for refused in ("SELECT id FROM readings_values", "DELETE FROM readings_values", "TABLE readings_timeline"):
             with pytest.raises(psycopg.errors.InsufficientPrivilege):
                 query(reader, refused)
-    assert query(dsn, "SELECT relname FROM pg_class WHERE relname ~ 'packed|tidegate_view'") == []
 
 
-@pytest.mark.parametrize(
-    ("addition", "reason"),
-    [
-        ("CREATE MATERIALIZED VIEW mine AS TABLE readings_values", "materialized view mine depends on it"),
-        ("CREATE FUNCTION mine() RETURNS int RETURN (SELECT count(*) FROM readings_values)", "function mine"),
-        (
-            "CREATE TABLE mine (LIKE readings_values, FOREIGN KEY (series, event_time, id) REFERENCES readings_values)",
-            "key",
-        ),
-        ("CREATE VIEW mine AS SELECT ctid AS place FROM readings_values", "your view mine needs a table"),
-        ("ALTER TABLE readings_values ADD note text", "a column of yours"),
-        ("ALTER TABLE readings_values ENABLE ROW LEVEL SECURITY", "row-level security"),
-        ("CREATE PUBLICATION mine FOR TABLE readings_values", "logical replication"),
-        ("CREATE TABLE readings_packed (mine int)", "a table or view of yours is named"),
-    ],
-)
-async def test_whatever_would_miss_packed_values_prevents_the_switch_and_is_reported(dsn, addition, reason):
+async def test_a_publication_prevents_the_switch_because_its_subscriber_would_not_read_the_packs(dsn):
     await fill(dsn)
-    query(dsn, addition)
+    query(dsn, "CREATE PUBLICATION mine FOR TABLE readings_samples")
     ((kind, detail),) = await notices_after_upkeep(dsn, compact_history=True)
-    assert (kind, reason in detail, query(dsn, IS_VIEW)) == ("layout", True, [(False,)]), detail
+    assert (kind, "logical replication" in detail, query(dsn, READS_PACKS)) == ("layout", True, [(False,)]), detail
 
 
 async def test_an_open_transaction_delays_the_switch_but_not_the_packing(dsn):
@@ -327,7 +310,7 @@ async def test_an_open_transaction_delays_the_switch_but_not_the_packing(dsn):
         notebook.execute("SELECT count(*) FROM readings_fields")
         await fill(dsn, 12)
         await keep_up(dsn)
-        assert (row_count(dsn, "readings_packed"), row_count(dsn, "readings_unpacked")) == (4, 0)
+        assert (row_count(dsn, "readings_packed"), row_count(dsn, "readings_samples")) == (4, 0)
 
 
 async def test_the_switch_waits_for_the_batch_of_a_sink(dsn):
@@ -339,7 +322,7 @@ async def test_the_switch_waits_for_the_batch_of_a_sink(dsn):
         async with connected(dsn) as connection, connection.transaction():
             assert await switch_layout(connection, is_packed=True) is None
         await writing
-    assert (query(dsn, IS_VIEW), row_count(dsn, "readings_values")) == ([(True,)], 4)
+    assert (query(dsn, READS_PACKS), row_count(dsn, "readings_values")) == ([(True,)], 4)
 
 
 @pytest.mark.parametrize("second", ["UPDATE readings_values SET value = value + 1", "DELETE FROM readings_values"])
@@ -365,7 +348,7 @@ async def test_a_change_without_triggers_fails_and_does_not_only_report_success(
         "UPDATE readings_values SET value = 1",
         "INSERT INTO readings_values (series, event_time, id, value) VALUES (1, now(), 1, 1)",
     ):
-        with pytest.raises(psycopg.DataError, match="Compact history needs its trigger"):
+        with pytest.raises(psycopg.DataError, match="The view of values needs its trigger"):
             query(replica, statement)
     assert query(replica, "SELECT sum(value) FROM readings_values") == [(3,)]
     assert query(replica, "TABLE readings_fields ORDER BY 1") == query(dsn, "TABLE readings_fields ORDER BY 1")
@@ -388,7 +371,7 @@ async def test_the_owners_script_switches_for_a_role_that_may_not(dsn):
     ((_, detail),) = await notices_after_upkeep(limited, compact_history=False)
     assert "schema --writer ROLE`" in detail
     query(dsn, script(writer=role, is_packed=False))
-    assert (query(limited, ALL_VALUES), query(dsn, IS_VIEW)) == (before, [(False,)])
+    assert (query(limited, ALL_VALUES), query(dsn, READS_PACKS)) == (before, [(False,)])
 
 
 async def test_a_table_may_have_any_name(dsn):
@@ -424,7 +407,7 @@ async def test_current_values_and_a_period_of_the_timeline_read_only_their_own_p
 
 def test_a_conversion_survives_kills_needs_no_second_copy_and_gives_the_space_back(core, dsn, tmp_path):
     def size_bytes():
-        names = "('readings_values', 'readings_unpacked', 'readings_packed')"
+        names = "('readings_samples', 'readings_packed')"
         return query(dsn, f"SELECT sum(pg_total_relation_size(oid))::bigint FROM pg_class WHERE relname IN {names}")[0][
             0
         ]
@@ -432,9 +415,10 @@ def test_a_conversion_survives_kills_needs_no_second_copy_and_gives_the_space_ba
     checksum = "SELECT count(*), sum(hashtext(t::text)) FROM readings_values AS t"
     copy_to_end("postgres", core, stream := core.new_stream(), "--dsn", dsn)
     query(dsn, "INSERT INTO readings_series SELECT n, 'e', 'events', n, 't', 'c' FROM generate_series(1, 30) AS n")
+    query(dsn, "INSERT INTO readings_places SELECT id, id, 1 FROM readings_series")
     query(
         dsn,
-        f"""INSERT INTO readings_values SELECT series, time, hashint8extended(minute, series), time, minute % 20
+        f"""INSERT INTO readings_samples SELECT series, time, hashint8extended(minute, series), time, minute % 20
         FROM generate_series(1, 10080) AS minute, generate_series(1, 30) AS series,
             to_timestamp({START_S} + 60 * minute) AS time ORDER BY minute""",
     )
@@ -444,11 +428,11 @@ def test_a_conversion_survives_kills_needs_no_second_copy_and_gives_the_space_ba
         with sink("postgres", core, stream, tmp_path, "--dsn", dsn, "--compact-history", name=f"s{number}") as process:
             wait_until(lambda: row_count(dsn, "readings_packed") > packs, DEADLINE_S, "it packs")  # noqa: B023
             process.kill()
-        assert row_count(dsn, "readings_unpacked") > 0
+        assert row_count(dsn, "readings_samples") > 0
         assert query(dsn, checksum) == expected
         assert size_bytes() < 1.25 * plain_bytes
     copy_to_end("postgres", core, stream, "--dsn", dsn, "--compact-history")
-    assert (query(dsn, checksum), row_count(dsn, "readings_unpacked")) == (expected, 0)
+    assert (query(dsn, checksum), row_count(dsn, "readings_samples")) == (expected, 0)
     assert size_bytes() < plain_bytes / 6
 
 

@@ -72,7 +72,7 @@ async def test_deleted_values_are_drawn_from_their_summaries(dsn, day):
 
 
 def values_read(plan):
-    is_of_values = plan.get("Relation Name", "").startswith("readings_values")
+    is_of_values = plan.get("Relation Name", "").startswith("readings_samples")
     return is_of_values * plan["Actual Rows"] * plan["Actual Loops"] + sum(map(values_read, plan.get("Plans", ())))
 
 

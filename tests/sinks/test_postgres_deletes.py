@@ -139,7 +139,7 @@ async def test_a_summary_goes_only_when_its_whole_hour_and_its_last_receipt_have
         return f"to_timestamp({cutoff_s - 1 + hour * HOUR_S})"
 
     await store(dsn, [(0, 0)])
-    query(dsn, "TRUNCATE readings_series, readings_values, readings_hours, readings_spans")
+    query(dsn, "TRUNCATE readings_series, readings_samples, readings_hours, readings_spans")
     query(dsn, "INSERT INTO readings_series SELECT n, 'e', 'events', n, 't', 'c' FROM generate_series(1, 7) n")
     query(dsn, "INSERT INTO readings_values VALUES (6, now(), 1)")
     for series, (hour, received) in hours.items():

@@ -31,7 +31,15 @@ START_S, HOUR_S = 1_772_409_600, 3600  # 2026-03-02
 SEEDS = int(os.environ.get("TIDEGATE_SUMMARY_SEEDS", "1"))
 KINDS = {"fields": [{"name": "energy", "kind": "counter", "max_rate": "99/h"}, {"name": "state", "kind": "state"}]}
 LAYOUTS = {"plain": {}, "partitioned": {"partition_tables": True}, "compact": {"compact_history": True}}
-RELATIONS = ("", "_last", "_rejected", "_series", "_values", "_times", "_kinds", *(f"_{view}" for view in VIEWS))
+RELATIONS = (
+    "",
+    "_last",
+    "_rejected",
+    "_series",
+    "_times",
+    "_kinds",
+    *(f"_{view.removeprefix('all_')}" for view in VIEWS),
+)
 
 
 def at(time_s):
@@ -148,7 +156,7 @@ async def erase_and_compare(postgres, dsn, seed, **settings):
 @pytest.mark.parametrize("seed", range(SEEDS))
 async def test_every_view_equals_that_of_a_database_that_never_had_the_readings(postgres, dsn, layout, seed):
     await erase_and_compare(postgres, dsn, f"{layout}{seed}", **LAYOUTS[layout])
-    assert layout != "compact" or row_count(dsn, "readings_unpacked") == 0
+    assert layout != "compact" or row_count(dsn, "readings_samples") == 0
 
 
 @pytest.mark.timeout(900)

@@ -61,5 +61,5 @@ async def test_a_sink_closes_those_of_0_6_0_and_the_roles_keep_what_they_could_d
     await keep_up(writing, partition_tables=True)
     async with opened(writing) as target:
         await target.write(batch_of([message(1, {"a": 3})]))
-    assert query(dsn, "SELECT relkind FROM pg_class WHERE relname = 'readings_values'") == [("p",)]
+    assert query(dsn, "SELECT relkind FROM pg_class WHERE relname = 'readings_samples'") == [("p",)]
     assert query(dsn, "SELECT sum(value) FROM readings_fields") == [(6,)]

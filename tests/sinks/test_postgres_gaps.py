@@ -236,7 +236,7 @@ async def test_an_idle_sink_notices_that_the_database_lost_its_last_commits(dsn,
 async def test_events_that_were_set_aside_are_gaps_until_a_retry_stores_them(core, dsn):
     async with opened(dsn) as target:
         add_trigger(dsn, "new.sequence = 2", action="RAISE SQLSTATE 'AB123'")
-        query(dsn, "ALTER TABLE readings_values ADD CONSTRAINT plausible CHECK (value < 100)")
+        query(dsn, "ALTER TABLE readings_samples ADD CONSTRAINT plausible CHECK (value < 100)")
         await target.write(batch_of([event(0, b"1"), event(1, b"2"), event(2, b"300"), event(3, b"4")]))
     assert query(dsn, GAPS) == [("plant-7", "rejected", 1)] * 2
     query(dsn, "DROP FUNCTION refuse CASCADE")

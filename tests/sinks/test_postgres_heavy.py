@@ -59,7 +59,7 @@ async def test_a_locked_table_of_values_is_waited_for_and_costs_no_value(dsn):
         query(dsn, f"{alter} SET statement_timeout = '1s'")
         await target.close()  # only a new connection gets the setting
         with psycopg.connect(dsn, options="-c statement_timeout=0") as administrator:
-            administrator.execute("LOCK readings_values IN SHARE MODE")
+            administrator.execute("LOCK readings_samples IN SHARE MODE")
             for _ in range(2):
                 with pytest.raises(TimedOutError):
                     await target.write(batch_of([spectrum(0, 200)]))

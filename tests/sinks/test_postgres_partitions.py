@@ -147,7 +147,7 @@ async def test_a_large_partition_with_many_late_rows_is_not_copied(dsn, monkeypa
     monkeypatch.setattr("tidegate_sinks.postgres.retention.expiry_plan.MOVED_BYTES_MAX", 1000)
     late = [reading(n, n, NOW_MS - 20 * DAY_MS, NOW_MS) for n in range(2, 52)]
     await store(dsn, [*history([21, 20]), *late])
-    homes = "SELECT tableoid FROM readings UNION SELECT tableoid FROM readings_values"
+    homes = "SELECT tableoid FROM readings UNION SELECT tableoid FROM readings_samples"
     before = set(query(dsn, homes))
     log = await tend(dsn, **TEN_DAYS)
     assert (row_count(dsn), row_count(dsn, "readings_values"), len(log)) == (50, 50, 2)
@@ -322,9 +322,11 @@ async def test_a_table_that_was_emptied_and_refilled_from_an_older_copy_is_notic
 
 async def test_the_index_of_a_past_partition_is_packed_once(dsn):
     await store(dsn, history([3], 4000))
-    index = "SELECT sum(pg_indexes_size(home)) / 12000 FROM (SELECT DISTINCT tableoid FROM readings_values) AS t (home)"
-    query(dsn, "REINDEX TABLE readings_values")
-    query(dsn, "UPDATE readings_values SET id = id - 1")
+    index = (
+        "SELECT sum(pg_indexes_size(home)) / 12000 FROM (SELECT DISTINCT tableoid FROM readings_samples) AS t (home)"
+    )
+    query(dsn, "REINDEX TABLE readings_samples")
+    query(dsn, "UPDATE readings_samples SET id = id - 1")
     await tend(dsn)
     assert query(dsn, index)[0][0] < 40
     files = set(query(dsn, "SELECT relfilenode FROM pg_class WHERE relispartition"))
@@ -347,7 +349,7 @@ async def test_tables_stay_plain_through_the_script_a_restore_and_a_reload(postg
     assert rows.count("\n") == 3
     assert rows in run("pg_dump", "-t", "readings", dsn)
     run("psql", "-v", "ON_ERROR_STOP=1", restored, given=run("pg_dump", dsn))
-    for loss in ("TRUNCATE readings, readings_values", "DROP TABLE readings CASCADE"):
+    for loss in ("TRUNCATE readings, readings_samples", "DROP TABLE readings CASCADE"):
         async with opened(restored) as target:
             query(restored, loss)
             query(restored, Schema("readings").script(writer=None, readers=(), deletes_events=False))
@@ -512,7 +514,7 @@ async def test_with_years_of_partitions_the_current_values_of_a_fleet_are_not_co
     await store(dsn, history(range(1095, 0, -1)))
     query(dsn, "INSERT INTO readings_series SELECT n, n % 50, 'events', n, 't', 'c' FROM generate_series(1, 3000) n")
     query(dsn, "ANALYZE readings_series")
-    assert 40 < row_count(dsn, "pg_partition_tree('readings_values')") < 60
+    assert 40 < row_count(dsn, "pg_partition_tree('readings_samples')") < 60
     assert query(dsn, "EXPLAIN (FORMAT JSON) TABLE readings_current")[0][0][0]["Plan"]["Total Cost"] < 100_000
 
 

@@ -120,7 +120,7 @@ async def test_the_past_is_found_in_a_pack_and_outlasts_the_values(dsn):
     async with opened(dsn, compact_history=True) as target:
         await write_each(target, readings(-120))
         await keep_up(dsn, compact_history=True)
-        assert row_count(dsn, "readings_unpacked") == 0
+        assert row_count(dsn, "readings_samples") == 0
         await write_each(target, readings(-127, first=12))
         assert numbers(dsn) == [-120, -127]
         query(dsn, "DELETE FROM readings_values")

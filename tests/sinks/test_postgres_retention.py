@@ -165,7 +165,7 @@ async def test_a_foreign_key_keeps_only_its_own_row_and_is_reported_until_that_g
 @pytest.mark.parametrize(("action", "reason"), [("RAISE 'audited'", "fails: audited"), ("RETURN NULL", "triggers")])
 async def test_a_trigger_that_refuses_or_swallows_the_deletes_is_reported(dsn, action, reason):
     await store(dsn, history(), **ALL_TEN)
-    add_trigger(dsn, "true", "BEFORE DELETE ON readings_values FOR EACH ROW", action)
+    add_trigger(dsn, "true", "BEFORE DELETE ON readings_samples FOR EACH ROW", action)
     ((key, detail),) = (await run_sink(dsn, **ALL_TEN)).items()
     assert (key, reason in detail, counts(dsn)) == (("retention_fails", "values"), True, [2, 7, 2])
 
@@ -200,10 +200,10 @@ async def test_a_foreign_key_of_a_table_that_the_role_may_not_read_is_reported_w
 
 def test_a_missing_right_is_named_instead_of_a_claim_that_no_retention_waits(dsn):
     asyncio.run(store(limited := limited_login(dsn, "revoked"), history()))
-    query(dsn, "REVOKE DELETE ON readings_values FROM revoked")
+    query(dsn, "REVOKE DELETE ON readings_samples FROM revoked")
     options = ("--core=127.0.0.1:1", f"--dsn={limited}", "--values-retention-days=36", "--yes")
     done = in_process("sink", "postgres", "retention", *options)
-    assert (done.exit_code, 'DELETE on "readings_values"' in done.stderr) == (4, True), done.stderr
+    assert (done.exit_code, 'DELETE on "readings_samples"' in done.stderr) == (4, True), done.stderr
 
 
 class TestCommands:
@@ -262,10 +262,10 @@ class TestCommands:
     def test_a_count_that_takes_too_long_is_estimated(self, dsn, install, monkeypatch):
         query(
             dsn,
-            "INSERT INTO readings_values SELECT series, event_time, n FROM readings_values, generate_series(1, 9999) n",
+            "INSERT INTO readings_samples SELECT series, event_time, n FROM readings_values, generate_series(1, 9999) n",
         )
         # With this target, ANALYZE reads all 70,000 rows. A random sample now and then gives 39,000 or 41,000.
-        query(dsn, "ALTER TABLE readings_values ALTER event_time SET STATISTICS 300; ANALYZE readings_values")
+        query(dsn, "ALTER TABLE readings_samples ALTER event_time SET STATISTICS 300; ANALYZE readings_samples")
         monkeypatch.setattr(expired, "COUNT_TIMEOUT_MS", 1)
         assert "deletes about 40,000 of" in install("--set=values_retention_days=36").stderr
 

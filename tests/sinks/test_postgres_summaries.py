@@ -251,7 +251,7 @@ async def test_the_units_that_senml_sends_under_one_name_do_not_end_each_other(d
     assert query(dsn, "SELECT unit, value FROM readings_current ORDER BY 1") == [("lat", 60), ("lon", 26)]
 
 
-async def test_hours_of_tables_2_are_filled_where_their_values_exist_and_another_writer_leaves_no_wrong_figure(dsn):
+async def test_hours_of_tables_2_are_filled_where_their_values_exist_and_a_users_insert_leaves_no_wrong_figure(dsn):
     def write_as_before(*values):
         """The values and hours of minutes since the start, with the rights that the earlier sink had."""
         rows = ", ".join(f"(to_timestamp({START_S + 60 * minute}), {number}::float8)" for minute, number in values)
@@ -281,7 +281,9 @@ async def test_hours_of_tables_2_are_filled_where_their_values_exist_and_another
         assert hours(dsn) == expected
     await keep_up(dsn)
     assert (hours(dsn), row_count(dsn, "readings_spans")) == (expected, 6)
-    write_as_before((225, 8), (285, "NULL"))
+    for minute, number, quality in ((225, 8, None), (285, None, "bad")):
+        row = "1, to_timestamp(%s), 1, NULL, %s, %s"
+        query(dsn, f"INSERT INTO readings_values VALUES ({row})", START_S + 60 * minute, number, quality)
     expected[2:4] = [(4, 8, 6, 1800), (6, 6, 6, 2700)]
     assert hours(dsn) == expected
     await expire(dsn, values_retention_days=1)
@@ -312,12 +314,12 @@ async def test_a_current_value_or_a_stored_hour_costs_a_few_pages_of_a_long_hist
     query(dsn, "ANALYZE")
     sensor = "edge = 'plant-7' AND device = 'd' AND topic = 'hub/7' AND field = 'f3'"
     assert query(
-        dsn, "SELECT max(relpages) > 300 FROM pg_class WHERE relname ~ '^readings_values' AND relkind = 'r'"
+        dsn, "SELECT max(relpages) > 300 FROM pg_class WHERE relname ~ '^readings_samples' AND relkind = 'r'"
     ) == [(True,)]
     finding = pages_read(dsn, f"SELECT * FROM readings_series WHERE {sensor}")
     between = "substring(relid::text FROM '_([0-9]+)_to_')::date BETWEEN '2023-11-16' AND now() + interval '5 minutes'"
     # Two pages of each empty partition between the sensor's last value and now. The limit has room for three pages.
-    empty = query(dsn, f"SELECT 1 FROM pg_partition_tree('readings_values') WHERE {between}")
+    empty = query(dsn, f"SELECT 1 FROM pg_partition_tree('readings_samples') WHERE {between}")
     finding += 2 * len(empty) - 3 if partitioned else 0
     assert pages_read(dsn, f"SELECT * FROM readings_current WHERE {sensor}") - finding <= 12
     hour = f"FROM readings_hourly WHERE {sensor} AND hour = to_timestamp({START_S})"

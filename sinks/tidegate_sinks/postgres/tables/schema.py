@@ -36,6 +36,7 @@ VERSION: Final = 8
 SET_REPLICA_IDENTITIES: Final = "\nDO {set_replica_identities}"
 MAKE_HYPERTABLE: Final = "\nDO {make_events_hypertable}"
 UPGRADE: Final = (
+    "\nSELECT offsets, writer, members FROM {packed}, {edits}, {unmerged} LIMIT 0",  # fails for a table of the user's
     ADD_COLUMNS,
     *SUMMARY_UPGRADE,
     "\nDO {index_series}",
