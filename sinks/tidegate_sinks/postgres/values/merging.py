@@ -63,11 +63,11 @@ _log = structlog.get_logger()
 
 async def merge_values(connection: Connection, duration_s: float) -> bool:
     """Merge for about this long, outside any transaction. Return whether more can be merged."""
-    end_s, reached = time.monotonic() + duration_s, None
     async with transaction(connection):
         if not await connection.fetch(_CAN_MERGE):
             return False
         table = await read_table(connection, "values")
+    end_s, reached = time.monotonic() + duration_s, None
     while time.monotonic() < end_s:
         values = min(PAGE_VALUES, await step_rows(connection))
         async with turn(connection):
