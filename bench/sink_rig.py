@@ -14,7 +14,7 @@ from pathlib import Path
 
 from tests.sdk.streams import Core
 from tests.sinks.rig import running_core, sink
-from tests.support.postgres import Postgres, postgres_programs, row_count
+from tests.support.postgres import Postgres, postgres_programs, query
 from tests.support.processes import TidegatePart
 
 from bench.report import Skipped

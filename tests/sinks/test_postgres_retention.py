@@ -262,7 +262,8 @@ class TestCommands:
     def test_a_count_that_takes_too_long_is_estimated(self, dsn, install, monkeypatch):
         query(
             dsn,
-            "INSERT INTO readings_samples SELECT series, event_time, n FROM readings_values, generate_series(1, 9999) n",
+            "INSERT INTO readings_samples SELECT shape, event_time, n FROM readings_samples, "
+            "generate_series(1, 9999) n",
         )
         # With this target, ANALYZE reads all 70,000 rows. A random sample now and then gives 39,000 or 41,000.
         query(dsn, "ALTER TABLE readings_samples ALTER event_time SET STATISTICS 300; ANALYZE readings_samples")

@@ -14,6 +14,7 @@ from tests.support.postgres import PASSWORD, query, row_count
 from tidegate_sinks.postgres.tables.shapes import SHAPES_MAX
 from tidegate_sinks.postgres.values import merging
 from tidegate_sinks.postgres.values.series import SeriesCatalog
+from tidegate_sinks.target import TargetUnavailableError
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres")]
 
@@ -125,7 +126,8 @@ async def test_a_user_changes_one_value_of_a_row_and_retention_deletes_the_rest(
 
 async def test_the_newest_value_of_a_rare_field_is_found_without_reading_the_other_messages(dsn):
     async with opened(dsn) as target:
-        events = [sent(n, {"c": 1, "h": 2} | ({"firmware": 7} if n == 0 else {})) for n in range(5000)]
+        documents = [{"c": 1, "h": 2} | ({"firmware": 7} if n == 0 else {}) for n in range(20_000)]
+        events = [sent(n, one, topic=f"t/{n % 40}") for n, one in enumerate(documents)]
         await target.write(batch_of(events))
     query(dsn, "ANALYZE")
     for view in ("current", "fields"):
@@ -224,13 +226,13 @@ async def test_the_views_and_grants_of_users_follow_the_released_name(dsn):
         ("ALTER TABLE readings_values ENABLE ROW LEVEL SECURITY", "row-level security"),
         ("CREATE PUBLICATION mine FOR TABLE readings_values", "logical replication"),
         ("CREATE TABLE readings_samples (mine int)", "readings_samples"),
-        ("CREATE TABLE readings_packed (mine int)", "rename"),
+        ("CREATE TABLE readings_packed (mine int)", "readings_packed"),
     ],
 )
 async def test_whatever_would_miss_values_prevents_the_conversion_and_is_named(dsn, addition, reason):
     create_earlier_values(dsn)
     query(dsn, addition)
-    async with opened(dsn) as target:
-        (notice,) = target.notices()
-    assert reason in notice.detail
+    with pytest.raises(TargetUnavailableError, match=reason):
+        async with opened(dsn):
+            pass
     assert query(dsn, "SELECT relkind FROM pg_class WHERE relname = 'readings_values'") == [("r",)]

@@ -36,7 +36,8 @@ VERSION: Final = 8
 SET_REPLICA_IDENTITIES: Final = "\nDO {set_replica_identities}"
 MAKE_HYPERTABLE: Final = "\nDO {make_events_hypertable}"
 UPGRADE: Final = (
-    "\nSELECT offsets, writer, members FROM {packed}, {edits}, {unmerged} LIMIT 0",  # fails for a table of the user's
+    # It fails, and names the table, if that is the user's own.
+    "\nSELECT {packed}.offsets, {edits}.writer, {unmerged}.members FROM {packed}, {edits}, {unmerged} LIMIT 0",
     ADD_COLUMNS,
     *SUMMARY_UPGRADE,
     "\nDO {index_series}",
