@@ -237,6 +237,7 @@ def test_a_running_sink_stores_events_and_gaps_during_a_long_query_and_upgrades_
     site.core.delete_before(site.stream, 0, site.count)
     site.count -= 3
     dsn = site.dsn
+    query(dsn, "CREATE VIEW mine WITH (security_barrier) AS TABLE readings_values")
     with psycopg.connect(dsn) as notebook:
         notebook.execute("SELECT count(*) FROM readings_values")
         with site.sink(tmp_path, "--values-retention-days=1") as running:
@@ -252,7 +253,8 @@ def test_a_running_sink_stores_events_and_gaps_during_a_long_query_and_upgrades_
             )
             assert "a long query" in " ".join(attention.split())
             notebook.rollback()
-            wait_until(lambda: row_count(dsn, "readings_fields") == 16, DEADLINE_S, "the event has its value")
+            wait_until(lambda: row_count(dsn, "readings_fields") == 16, DEADLINE_S, "steady queries let it upgrade")
+    assert row_count(dsn, "mine") == 16
 
 
 def dump_of(postgres, dsn, *options):

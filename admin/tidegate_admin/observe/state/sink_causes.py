@@ -31,7 +31,7 @@ _HEADLINES: Final = {
     "counter": "has a counter without max_rate",
     "mixed": "has series that may mix sensors",
     "unfinished": "has an unfinished remap",
-    "upgrade": "has an unfinished upgrade",  # from a sink of 0.6.0
+    "upgrade": "has an unfinished upgrade",
     "layout": "has values that are not in the chosen layout",
     "replication": "has tables that can't be replicated",
     "erase_fails": "may hold readings that were erased",

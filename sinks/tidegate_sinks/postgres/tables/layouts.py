@@ -64,6 +64,8 @@ _STILL_PACKED: Final = """CASE
         END"""
 
 # The views' definitions are written down while the former relation has its name, which then means the new one.
+# A query locks a view before its tables. So the switch locks all views first, or steady queries would deadlock with
+# each attempt. ALTER VIEW does that without locking the tables, as LOCK would.
 # Only sinks hold the lock on the series, or queue for it. So it is worth waiting for the end of their batches.
 _BEGIN: Final = f"""
 DECLARE
@@ -71,6 +73,8 @@ DECLARE
         ELSE (SELECT oid FROM pg_class WHERE oid = to_regclass({{all_values_name}}) AND relkind <> 'v') END;
     switches boolean := {IS_PACKED} <> {if_packed("true", "false")};
     obstacle text;
+    one record;
+    views text[] := '{{{{}}}}';
     patience text := current_setting('lock_timeout');
 BEGIN
     PERFORM set_config('tidegate.switch', '', true);
@@ -88,16 +92,22 @@ BEGIN
     IF obstacle IS NOT NULL THEN
         RAISE object_in_use USING MESSAGE = format('%s keeps its layout, because %s', {{all_values_name}}, obstacle);
     ELSIF former IS NOT NULL THEN
-        PERFORM set_config('tidegate.switch', jsonb_build_object('name', former::text, 'views', ARRAY(
-            SELECT format(
-                'CREATE OR REPLACE VIEW %s %s AS %s',
-                oid::regclass, 'WITH (' || array_to_string(reloptions, ', ') || ')', pg_get_viewdef(oid)
-            ) FROM pg_class WHERE relkind = 'v' AND former = {{all_values_name}}::regclass AND oid IN (
+        FOR one IN SELECT oid::regclass AS name, reloptions, is_own FROM pg_class, LATERAL (
+                SELECT EXISTS (SELECT FROM unnest({{relation_names}}) AS name WHERE to_regclass(name) = oid)
+            ) AS sink (is_own) WHERE relkind = 'v' AND (is_own OR former = {{all_values_name}}::regclass AND oid IN (
                 SELECT ev_class FROM pg_depend JOIN pg_rewrite AS r ON r.oid = objid
                 WHERE classid = 'pg_rewrite'::regclass AND refobjid = former
-            ) AND relnamespace::regnamespace::text !~ '^_timescaledb'
-            AND NOT EXISTS (SELECT FROM unnest({{relation_names}}) AS name WHERE to_regclass(name) = oid)
-        ))::text, true);
+            )) AND relnamespace::regnamespace::text !~ '^_timescaledb' ORDER BY is_own
+        LOOP
+            EXECUTE format('ALTER VIEW %s RESET (check_option)', one.name);
+            CONTINUE WHEN one.is_own;
+            views := views || format(
+                'CREATE OR REPLACE VIEW %s %s AS %s',
+                one.name, 'WITH (' || array_to_string(one.reloptions, ', ') || ')', pg_get_viewdef(one.name)
+            );
+        END LOOP;
+        LOCK {{complete}}, {{series}};
+        PERFORM set_config('tidegate.switch', jsonb_build_object('name', former::text, 'views', views)::text, true);
         EXECUTE format('ALTER TABLE %s RENAME TO %s', former, {{values_bare_name}});
         ALTER TABLE {{values}} RENAME series TO shape;
         DROP TRIGGER IF EXISTS tidegate_note_change ON {{values}};  -- a chunk has a copy, which CASCADE would miss
