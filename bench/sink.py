@@ -27,8 +27,9 @@ from bench.sink_rig import START_S, Sensors, core_and_database, scaled
 __all__ = ["LIMIT", "START_S", "flat_reading", "run"]
 
 LIMIT = """\
-The sink decodes events and encodes rows while the server inserts, so its ratio depends on a free core for each. It
-stores the payload and a row for each value, checks for duplicates, and keeps summaries. The loader writes one row.
+The sink reads and parses the next batch while the server writes this one, so its ratio depends on a free core for each.
+Python limits it. It stores a row with the payload and a row of values for each event, keeps each topic's last event,
+and checks for duplicates and mixed sensors. It closes the hours after the backlog. The loader writes one row.
 """
 
 _POLL_INTERVAL_S = 0.04
@@ -49,7 +50,7 @@ class _Shape(NamedTuple):
 
 
 SHAPES = (
-    _Shape(sensors=3 * scaled(10_000), sites=scaled(10_000), events=scaled(60_000), aim=0.22),
+    _Shape(sensors=3 * scaled(10_000), sites=scaled(10_000), events=scaled(60_000), aim=0.35),
     _Shape(sensors=100, sites=4, events=scaled(150_000), aim=0.5),
 )
 

@@ -214,7 +214,7 @@ async def test_the_sink_leaves_nothing_in_its_session_and_lets_the_database_free
 
 
 async def test_a_batch_with_large_rows_takes_several_transactions(dsn, monkeypatch):
-    monkeypatch.setattr("tidegate_sinks.postgres.parsed_events.ROWS_BYTES_MAX", 500)
+    monkeypatch.setattr("tidegate_sinks.postgres.parsed_events.ROWS_BYTES_MAX", 80)
     events, moved = [event(offset) for offset in range(50)], {"events": Source("events", "another cluster", "")}
     async with opened(dsn) as target:
         await target.write(batch_of(events[:25]))

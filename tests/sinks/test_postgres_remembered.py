@@ -1,6 +1,7 @@
 """What the PostgreSQL sink keeps in memory, or does ahead of time, never changes the rows."""
 
 import asyncio
+import random
 
 import pytest
 
@@ -34,9 +35,43 @@ async def test_full_caches_give_the_same_rows(dsn, postgres, monkeypatch):
         async with opened(one) as target:
             for start in (0, 16):
                 await target.write(batch_of(events[start : start + 16]))
-        monkeypatch.setattr(parsed_events, "ROWS_BYTES_MAX", 500)
+        monkeypatch.setattr(parsed_events, "ROWS_BYTES_MAX", 200)
         monkeypatch.setattr(value_rows, "_SENDERS_MAX", 2)
     for table in ("readings", "readings_last", "readings_values", "readings_series"):
+        rows = f"SELECT t::text FROM {table} AS t ORDER BY 1"
+        assert query(dsn, rows) == query(other, rows) != []
+
+
+async def test_routines_give_the_same_rows_as_encoding_each_value(dsn, postgres, monkeypatch):
+    draw, odd = random.Random(1), [-127, 655.35, "error", None, True, "21.5 W"]
+
+    def number():
+        return draw.choice(odd) if draw.random() < 0.1 else draw.choice([20, 21.5, -120.0, 400.0])
+
+    forms = [
+        lambda: {"c": number(), "h": number()},
+        lambda: {"h": number(), "state": draw.choice(["ON", "OFF"]), "note": "a: b", "c": number()},
+        lambda: {"motor": {"rpm": number()}, "c": {"value": number(), "unit": draw.choice(["K", "K", "°C"])}},
+        lambda: [{"n": "c", "v": 1, "u": "Cel"}, {"n": draw.choice("ch"), "v": 2, "u": "Cel"}],
+        number,
+    ]
+    times_ms = [1_700_000_000_000 + 60_000 * n for n in range(400)]
+    events = [message(n, draw.choice(forms)(), topic=f"t/{n % 2}", time_ms=ms) for n, ms in enumerate(times_ms)]
+    other, counts, add_values = postgres.new_database(), [], value_rows.ValueEncoder._add_values
+
+    def counted(self, sending, event, values, *more):
+        counts[-1] += len(values := list(values))
+        add_values(self, sending, event, values, *more)
+
+    monkeypatch.setattr(value_rows.ValueEncoder, "_add_values", counted)
+    for one in (dsn, other):
+        counts.append(0)
+        async with opened(one) as target:
+            for start in range(0, 400, 20):
+                await target.write(batch_of(events[start : start + 20]))
+        monkeypatch.setattr(value_rows, "are_plain", lambda *_: False)
+    assert counts[0] < 0.8 * counts[1]
+    for table in ("readings_values", "readings_series", "(SELECT due, series FROM readings_changes)"):
         rows = f"SELECT t::text FROM {table} AS t ORDER BY 1"
         assert query(dsn, rows) == query(other, rows) != []
 

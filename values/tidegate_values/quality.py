@@ -5,9 +5,10 @@
 
 import re
 from array import array
+from collections.abc import Collection
 from functools import lru_cache
 from math import floor, inf
-from typing import Final, Literal
+from typing import Any, Final, Literal
 
 from tidegate_values.payloads import PayloadValues, Value
 from tidegate_values.payloads.meanings import DeclaredValue, InvalidValue, Raw
@@ -34,6 +35,7 @@ _PROBE_MAX: Final = 150
 _ERROR_CODES: Final = frozenset({-127, -196.6, -327.68, -999, -999.9, -3276.8, -9999, -32768})
 """What a DS18B20 and other probes send when they fail. To an upper limit, these look like a very cold freezer."""
 _ABOVE_CODES: Final = max(_ERROR_CODES) + 1.0
+_NUMBER_TYPES: Final = frozenset({float, int})
 _STEP_MAX: Final = 40
 """Such a number is a measurement if the measurement just before it was at most this far away."""
 _POWER_ON_CELSIUS: Final = 85
@@ -115,6 +117,16 @@ def is_plain(raw: Raw, number: float | None) -> bool:
         and number is not None
         and raw > _ABOVE_CODES < number
         and (number < 327.0 or number not in FULL_SCALE)  # the comparison is cheaper than a hash
+    )
+
+
+def are_plain(raws: Collection[Any], numbers: Collection[Any]) -> bool:
+    """Whether `is_plain` holds for each of one or more values. It takes a fraction of the time."""
+    return (
+        _NUMBER_TYPES.issuperset(map(type, raws))
+        and None not in numbers
+        and min(raws) > _ABOVE_CODES < min(numbers)
+        and FULL_SCALE.isdisjoint(numbers)
     )
 
 

@@ -15,8 +15,8 @@ from tidegate_values.event import origin_and_position
 from tidegate_values.payloads import PayloadValues, read_values
 
 ROWS_BYTES_MAX: Final = 8 * 1024 * 1024
-"""A transaction takes rows up to about this size. Decoded Sparkplug B can be far larger than its payload."""
-_STEP_BYTES: Final = 32 * 1024
+"""A transaction takes about this much of events. Decoded Sparkplug B can be far larger than its payload."""
+_STEP_BYTES: Final = 24 * 1024
 """After so much, the running transaction gets its turn."""
 
 
@@ -49,7 +49,7 @@ class ParsedEvents:
             fields = self._encoder.fields(event, headers, read.is_json)
             self._kept[id(event)] = read, headers, fields
             self._count += 1
-            self._size_bytes += sum(map(len, fields))
+            self._size_bytes += len(fields[3]) + len(fields[8]) + len(fields[9])  # the topic, the payload and the JSON
 
     def headers(self, event: Event) -> Headers:
         """Return the event's headers."""

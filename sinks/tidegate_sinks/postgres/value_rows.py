@@ -12,14 +12,15 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from operator import itemgetter
+from itertools import compress, repeat
+from operator import itemgetter, not_
 from typing import Final, NamedTuple
 
 from tidegate import Event
 from tidegate_sinks.postgres.erasing.erasure import Erasures
 from tidegate_sinks.postgres.messages import Form, Message
 from tidegate_sinks.postgres.parsed_events import ParsedEvents
-from tidegate_sinks.postgres.rows import NULL, encoded, text_field, time_field
+from tidegate_sinks.postgres.rows import COLUMNS, NULL, encoded, text_field, time_field
 from tidegate_sinks.postgres.stored_event import StoredEvent
 from tidegate_sinks.values import SEQUENCE_MAX, TIME_MS_MAX, TIME_MS_MIN
 from tidegate_values.counters import counter_of
@@ -27,6 +28,7 @@ from tidegate_values.mapping_fields import ALWAYS_MS, Meaning
 from tidegate_values.mappings import TopicMappings, mapping_for
 from tidegate_values.payloads import PayloadValues, Problem, Value
 from tidegate_values.payloads.clocks import Clocks
+from tidegate_values.payloads.flat import FlatValues
 from tidegate_values.payloads.model import Elements, Source
 from tidegate_values.payloads.scalars import is_word
 from tidegate_values.quality import (
@@ -34,6 +36,7 @@ from tidegate_values.quality import (
     FULL_SCALE,
     SWITCH,
     Past,
+    are_plain,
     changes_nothing,
     has_numbers,
     is_plain,
@@ -56,8 +59,12 @@ NEVER_MS: Final = 2**63 - 1
 
 _SENDERS_MAX: Final = SITES_MAX
 _SENDER_CHARS_MAX: Final = 500
+_ROUTINES_MAX: Final = 16
+"""So many are remembered for a sender."""
 _SENDERS_KEPT_S: Final = 3_600.0
 _NO_MEANINGS: Final[Mapping[Meaning | None, int]] = {}
+_RECEIVE_TIME: Final = list(COLUMNS).index("receive_time")
+_ONE_RUN: Final = ((None, ALWAYS_MS, ()),)
 _ID_MASK: Final = 2**63 - 1
 GOLDEN_RATIO: Final = 0x9E37_79B9_7F4A_7C15
 """An odd multiplier that spreads neighbouring numbers over 64 bits."""
@@ -250,15 +257,27 @@ _Stamp = tuple[int, int, bytes]
 """The id of an event's first value of each name, and its receive time in ms and as a field."""
 
 
+class _Routine(NamedTuple):
+    """Those fields of one kind of message whose series are settled, and have had a plain number."""
+
+    chosen: list[bool]
+    names: list[str]
+    members: list[Series]
+    since_ms: int
+    """A value that was received before this time may be the first number of its series."""
+
+
 class Sending:
     """What a writer keeps for a sender."""
 
-    __slots__ = ("fields", "forms", "is_known", "pasts", "sent", "statement")
+    __slots__ = ("fields", "forms", "is_known", "pasts", "routines", "sent", "statement")
 
     def __init__(self, sent: Sent) -> None:
         self.sent = sent
         self.fields: dict[str, Series] = {}
         self.forms: dict[tuple[Series, ...], Form] = {}
+        self.routines: dict[object, _Routine] = {}
+        """By the key of a payload's columns. They end when one of the sender's series is listed or settles."""
         self.statement: object = None
         """The last one that has had the sender. The next two belong to it."""
         self.pasts: dict[str, Past] = {}
@@ -338,12 +357,11 @@ class ValueEncoder:
         for event in events:
             self.events.append(event)
             self._reading = object()
-            read, (origin, position), _ = parsed.take(event)
+            read, (origin, position), row = parsed.take(event)
             receive_ms, sequence = position or (event.receive_time_ms, event.sequence)
-            receive_field = time_field(receive_ms)
+            receive_field = row[_RECEIVE_TIME] if row else time_field(receive_ms)
             receive_ms = _clamped(event.event_time_ms if receive_ms is None else receive_ms)
-            runs = runs_of(event, read.values) if read.is_mapped else ((None, ALWAYS_MS, read.elements()),)
-            for device, since_ms, values in runs:
+            for device, since_ms, run in runs_of(event, read.values) if read.is_mapped else _ONE_RUN:
                 key = origin, read.source_fields[0], device, since_ms, id(event.mappings)
                 sending = self._by_event.get(key) or self._add_sender(key, event, read)
                 sent = sending.sent
@@ -353,7 +371,10 @@ class ValueEncoder:
                     self.advice += [(event, one) for one in doubts]
                 stamp = _key(event, sent.origin[0], receive_ms, sequence), receive_ms, receive_field
                 is_erased = erased_of and erased_of(event, sent.sender, sent.origin[3])
-                count += self._add_values(sending, event, values, stamp, read.is_mapped, is_erased)
+                count += len(read.numbers if isinstance(read, FlatValues) else run or read.values)
+                values = run or (read.elements() if is_erased else self._add_routine(sending, event, read, stamp))
+                if values:
+                    self._add_values(sending, event, values, stamp, read.is_mapped, is_erased)
             if sent.origin[3].startswith("spBv1.0/"):
                 self.sparkplug_keys.append(b"\0\2" + time_field(event.event_time_ms) + text_field(event.id))
             clock = self._clocks.note(event, read) if read.lag_ms else None
@@ -401,6 +422,7 @@ class ValueEncoder:
         """Note that the tables have all that the listed series have told them. Each value of a counter is queued."""
         for one in self.series:
             one.end_statement(is_settled=one.known is not None and not (one.known.doubts or one.is_counter))
+            self._kept.sendings[one.sent.key].routines.clear()
 
     def new_topics(self) -> set[tuple[str, str]]:
         """Return the edges and topics of live events that are new to the advisor."""
@@ -415,6 +437,40 @@ class ValueEncoder:
         joined = {one.sent: one.event for one in self.series if one.sent in doubts} if doubts else {}
         return self.advice + [(event, one) for sent, event in joined.items() if event for one in doubts[sent]]
 
+    def _add_routine(self, sending: Sending, event: Event, read: PayloadValues, stamp: _Stamp) -> Iterable[Elements]:
+        """Encode all at once the plain numbers of settled series, as `_add_values` would. Return the other values."""
+        if (columns := read.columns()) is None:
+            return read.elements()
+        key, raws, numbers, time_ms = columns
+        chosen, names, members, since_ms = sending.routines.get(key) or self._learn(sending, key, read)
+        if stamp[1] < since_ms:
+            return read.elements()
+        if has_others := len(names) < len(chosen):
+            raws, numbers = list(compress(raws, chosen)), list(compress(numbers, chosen))
+        if not are_plain(raws, numbers):
+            return read.elements()
+        sending.pasts.update(zip(names, numbers))  # noqa: B905 # faster
+        message = self.messages.setdefault((sending, time_ms, stamp[0]), Message(sending, event, time_ms, stamp))
+        message.numbers.update(zip(members, map(_number_field, repeat(8), numbers)))  # noqa: B905
+        return compress(read.elements(), map(not_, chosen)) if has_others else ()
+
+    def _learn(self, sending: Sending, key: object, read: PayloadValues) -> _Routine:
+        values = list(read.elements())
+        usual = {
+            name: one
+            for name, number, _, _, raw, unit, _ in values
+            if (one := sending.fields.get(name))
+            and one.is_settled
+            and one.unit == (unit or None)
+            and is_plain(raw, number)
+        }
+        is_usable = usual and len({one[0] for one in values}) == len(values)
+        since_ms = max(one.numbers_since_ms for one in usual.values()) if is_usable else NEVER_MS
+        if len(sending.routines) >= _ROUTINES_MAX:
+            sending.routines.clear()
+        sending.routines[key] = _Routine([one[0] in usual for one in values], [*usual], [*usual.values()], since_ms)
+        return sending.routines[key]
+
     def _add_values(  # noqa: C901, PLR0912, PLR0915, PLR0917 # hot loop
         self,
         sending: Sending,
@@ -423,10 +479,10 @@ class ValueEncoder:
         stamp: _Stamp,
         is_mapped: bool,
         is_erased: Callable[[int], bool] | None,
-    ) -> int:
+    ) -> None:
         sent, fields, pasts, reading = sending.sent, sending.fields, sending.pasts, self._reading
         event_id, receive_ms, _ = stamp
-        count, last_ms, last_id = 0, None, None
+        last_ms = last_id = None
         for value in values:
             name, number, time_ms, quality, raw, unit, metric = value
             meaning, word, waiting, is_numeric = None, None, None, True
@@ -469,7 +525,6 @@ class ValueEncoder:
             if waiting:
                 question = self._question(sent, event, waiting, (receive_ms, value_id))
                 question.waiting.append((sending, event, waiting, (value_id, *stamp[1:]), is_mapped, is_erased))
-                count += 1
                 continue
             if is_erased and is_erased(time_ms):  # only now, so that the event's other values keep their ids
                 continue
@@ -502,12 +557,11 @@ class ValueEncoder:
                     if series.meanings.get(meaning, -1) < time_ms:
                         series.meanings = {**series.meanings, meaning: time_ms}
                     series.earliest_ms = min(series.earliest_ms, time_ms)
-            count += 1
-        return count
 
     def _attend(self, series: Series, event: Event) -> None:
         if series.event is None:
             self.series.append(series)
+            self._kept.sendings[series.sent.key].routines.clear()
         series.event, series.is_settled = event, False
 
     def _question(self, sent: Sent, event: Event, value: Value, place: tuple[int, int]) -> Question:

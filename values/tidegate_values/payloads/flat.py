@@ -14,7 +14,7 @@ from tidegate_values.payloads.collector import SET_CLOCK_MS_MIN, TIME_MS_END, ne
 from tidegate_values.payloads.documents import MORE_THAN_TEXT
 from tidegate_values.payloads.identity import free_texts
 from tidegate_values.payloads.keys import LAYOUTS
-from tidegate_values.payloads.model import LAG_MS_MIN, WHOLE_PAYLOAD, Elements, PayloadValues, Value
+from tidegate_values.payloads.model import LAG_MS_MIN, WHOLE_PAYLOAD, Columns, Elements, PayloadValues, Value
 from tidegate_values.payloads.scalars import NOT_FINITE, NUMBER_END, NUMBER_TINY, number_of, time_ms_of
 from tidegate_values.payloads.source import doubt_of, source_and_doubt
 from tidegate_wire.sparkplug.message import Quality
@@ -29,7 +29,10 @@ class FlatValues(PayloadValues):
 
     is_json = True
 
-    def __init__(self, members: dict[str, Any], numbers: list[float | None], time_ms: int) -> None:
+    def __init__(
+        self, names: tuple[str, ...], members: dict[str, Any], numbers: list[float | None], time_ms: int
+    ) -> None:
+        self.names = names
         self.members = members
         """The raw values by their names."""
         self.numbers = numbers
@@ -56,13 +59,18 @@ class FlatValues(PayloadValues):
     def elements(self) -> Iterable[Elements]:
         """Return the elements of each value, straight from the columns."""
         members, none = self.members, repeat(None)
-        return zip(members, self.numbers, repeat(self.time_ms), _ALL_GOOD, members.values(), none, none, strict=False)
+        # With the keyword `strict`, this call would take twice as long.
+        return zip(members, self.numbers, repeat(self.time_ms), _ALL_GOOD, members.values(), none, none)
+
+    def columns(self) -> Columns:
+        """Return the values as columns."""
+        return self.names, self.members.values(), self.numbers, self.time_ms
 
 
 def read_flat(event: Event, document: Any, values_max: int, time_field: str | None = None) -> FlatValues | None:  # noqa: C901, PLR0912 # calls are slower
     """Return the values of a strict JSON payload that no mapping changes, or None if it needs the general rules."""
     members = document if document.__class__ is dict else {WHOLE_PAYLOAD: document}
-    layout, time_ms = LAYOUTS[tuple(members)], event.event_time_ms
+    layout, time_ms = LAYOUTS[names := tuple(members)], event.event_time_ms
     if not (layout.has_plan and len(members) <= values_max and SET_CLOCK_MS_MIN <= time_ms < _EVENT_TIME_MS_END):
         return None
     numbers: list[float | None] = []
@@ -87,7 +95,7 @@ def read_flat(event: Event, document: Any, values_max: int, time_field: str | No
                 return None  # the device's clock may be wrong, or the edge has chosen the time
             time_ms = own_ms
             break
-    found = FlatValues(members, numbers, time_ms)
+    found = FlatValues(names, members, numbers, time_ms)
     if (keys or layout.last_seen) and own_ms is None:
         found.unused_times = "", [members[key] for key in keys + layout.last_seen]
     if layout.has_names:

@@ -1,6 +1,6 @@
 """What is read from a payload, and the limits on it."""
 
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Collection, Container, Iterable, Sequence
 from operator import itemgetter
 from typing import Any, Final, Literal, NamedTuple
 
@@ -132,6 +132,10 @@ NO_SOURCE: Final = Source("", "")
 _NAME_AND_RAW: Final = itemgetter(0, 4)
 
 
+Columns = tuple[object, Collection[Any], Collection[Any], int]
+"""A key for the names, units and qualities of some values. Then their raw values, their numbers and their time."""
+
+
 class PayloadValues:
     """The values of one event, and what else was learned from its payload."""
 
@@ -173,6 +177,15 @@ class PayloadValues:
     def elements(self) -> Iterable[Elements]:
         """Return the elements of each value."""
         return self.values
+
+    def columns(self) -> Columns | None:
+        """Return the values as columns, if all have one time, and none is a Sparkplug B metric."""
+        if not self.values or self.values[0].metric:
+            return None
+        names, numbers, times_ms, qualities, raws, units, metrics = zip(*self.values)  # noqa: B905 # a keyword is slow
+        if any(metrics) or len(set(times_ms)) > 1:
+            return None
+        return (names, units, qualities), raws, numbers, times_ms[0]
 
     @property
     def source(self) -> str:

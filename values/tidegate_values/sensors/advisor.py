@@ -45,6 +45,8 @@ class _Seen:
     source: Source = NO_SOURCE
     is_stored: bool = False
     """Whether the reader had it before it started, so that it follows nothing."""
+    quiet: object = None
+    """Of a topic's only sender: the last sensor, names and mappings in which there was nothing to watch."""
 
 
 @dataclass(slots=True)
@@ -115,16 +117,20 @@ class Advisor:
     def note(self, sensor: Sensor, event: Event, found: PayloadValues, at: Position) -> Sequence[Report]:
         """Take an event of a sensor, and return what there is to report."""
         sender = sensor.sender
-        names = tuple(found.members if isinstance(found, FlatValues) else map(_NAME, found.values))[:VALUES_MAX]
+        names = (found.names if isinstance(found, FlatValues) else tuple(map(_NAME, found.values)))[:VALUES_MAX]
+        only, form = self._only.get(sender[:2]), (sensor, names, event.mappings, found.doubt, found.guessed_quality)
+        if only is not None and only.quiet == form:
+            only.last, only.quiet = at, form  # the same objects compare faster than equal ones
+            return ()
         reports: Sequence[Report] = self.turns.note(sensor, event, found, names, at)
-        only = self._only.get(sender[:2])
+        is_checked = found.guessed_quality or "," in "".join(names)
         if only is not None and only.sensor.sender == sender:
-            only.last = at
+            only.last, only.quiet = at, form if reports == () and not (is_checked or found.doubt) else None
             if only.first is _EARLIER:
                 only.first = at
         elif not self._repeat(sensor, event, at):
             reports = *reports, *self._compare(sensor, event, found, names, at)
-        if found.guessed_quality or "," in "".join(names):
+        if is_checked:
             return [*reports, *self._check_payload(sensor, event, found, at)]
         return reports
 

@@ -171,7 +171,10 @@ class Turns:
     def note(
         self, sensor: Sensor, event: Event, found: PayloadValues, names: Names, at: Position
     ) -> Sequence[Mix | Turn]:
-        """Take an event of a sensor. `names` are those of its first `VALUES_MAX` values."""
+        """Take an event of a sensor. `names` are those of its first `VALUES_MAX` values.
+
+        The result is an empty tuple, and not a list, if no such event of the sensor has an id to watch.
+        """
         extra: dict[str, str] = doubts.fields_in(found.doubt) if found.doubt else {}
         if WHOLE_PAYLOAD in names and sensor.is_named:
             extra[TOPIC] = event.topic
