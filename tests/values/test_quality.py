@@ -8,9 +8,16 @@ from tidegate.frames import to_arrow
 from tidegate.sensors import Sensors
 from tidegate.values import read_values, values_of
 from tidegate_admin.mappings.preview import preview
+from tidegate_values.quality import are_plain, is_plain
 from tidegate_values.sensors import pasts
 
 FAILED = "uncertain"
+
+
+@pytest.mark.parametrize("raw", [0, 21.5, -125, -127, -9999, 327.67, 400, 65535, True, "7", None])
+def test_the_check_of_many_values_agrees_with_that_of_one(raw):
+    for number in (None, 1.0, -127.0, 655.35, 400.0):
+        assert are_plain([5, raw], [5.0, number]) == is_plain(raw, number)
 
 
 def judged(*raws, **meaning):

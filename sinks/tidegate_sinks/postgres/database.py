@@ -20,7 +20,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from psycopg.pq import TransactionStatus
 
 from tidegate.errors import ConfigError, RefusedError
-from tidegate_sinks.postgres.rows import EncodedArray, as_lists
+from tidegate_sinks.postgres.rows import COPY_HEADER, COPY_TRAILER, EncodedArray, as_lists
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.layouts import IS_PACKED
 from tidegate_sinks.postgres.tables.schema import Schema
@@ -115,6 +115,11 @@ class Connection(psycopg.AsyncConnection[tuple[Any, ...]]):
     async def fetch(self, template: str, *parameters: object) -> list[tuple[Any, ...]]:
         """Run a statement, and return its rows."""
         return await (await self.execute(self.schema.statement(template), parameters)).fetchall()
+
+    async def copy_rows(self, template: str, rows: Iterable[bytes]) -> None:
+        """Run a binary COPY."""
+        async with self.cursor().copy(self.schema.statement(template)) as copy:
+            await copy.write(b"".join([COPY_HEADER, *rows, COPY_TRAILER]))
 
     async def send_rows(self, template: str, rows: Iterable[Sequence[object]], *more: object) -> list[tuple[Any, ...]]:
         """Run a statement that takes an array for each column, and return its result. Without rows, nothing runs."""

@@ -39,7 +39,7 @@ _JSONB_VERSION: Final = 1
 _ESCAPED_NUL: Final = re.compile(rb"(?<!\\)(?:\\\\)*+\\u0000")
 """Valid JSON that jsonb can't store."""
 _LARGE_EXPONENT: Final = re.compile(rb"[eE][-+]?([0-9]{3,})")
-_SHAPE: Final = bytes.maketrans(b"E123456789", b"e000000000")
+_SHAPE: Final = bytes.maketrans(b"E+-123456789", b"e00000000000")
 """With this table, a large exponent is ruled out faster than with the pattern."""
 _STRING: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+"')
 _EXPONENT_DIGITS_MAX: Final = 1024 * 1024
@@ -141,7 +141,7 @@ class RowEncoder:
             event_id = b"%b%d/%d" % (id_start, sequence, receive_ms)  # `event.id` would parse the headers again
             number = _length_and_bigint(8, sequence)
             event_time = _length_and_bigint(8, event_ms * 1000 - POSTGRES_EPOCH_US)
-            receive_time = _length_and_bigint(8, receive_ms * 1000 - POSTGRES_EPOCH_US)
+            receive_time = event_time if receive_ms == event_ms else time_field(receive_ms)
         else:  # the general and slower form of the same
             event_id, number = encoded(event.id), _bigint(storable_sequence(event))
             event_time, receive_time = time_field(event_ms), time_field(event.receive_time_ms)
@@ -163,7 +163,7 @@ def _jsonb_field(json: bytes | None) -> bytes:
     if (
         json is None
         or (_BACKSLASH in json and _ESCAPED_NUL.search(json))
-        or (b"e000" in json.translate(_SHAPE, b"+-") and _exponent_digits(json) > _EXPONENT_DIGITS_MAX)
+        or (json.translate(_SHAPE).find(b"e000") >= 0 and _exponent_digits(json) > _EXPONENT_DIGITS_MAX)
     ):
         return NULL
     return _length_and_version(len(json) + 1, _JSONB_VERSION) + json

@@ -4,20 +4,16 @@ COPY is the fast way, and needs values that are not stored yet. The primary key 
 the same shape. The careful way looks for each value in all shapes of its series.
 """
 
-import asyncio
 from collections.abc import Collection, Sequence
-from itertools import batched
 from typing import Any, Final
 
 from tidegate_sinks.postgres.database import Connection
 from tidegate_sinks.postgres.messages import SENT_COLUMNS, Form, Message, Part, field_arrays
-from tidegate_sinks.postgres.rows import COPY_HEADER, COPY_TRAILER, Fields, bigint_array, unnest_of
+from tidegate_sinks.postgres.rows import Fields, bigint_array, unnest_of
 from tidegate_sinks.postgres.tables.holding import HOUR_MS
 from tidegate_sinks.postgres.tables.shapes import ADD_SHAPES, BY_KEY, ROW_COLUMNS, SHAPE, gathered, samples_of
 from tidegate_sinks.postgres.values.changes import COUNT_RETRIED, HOUR_NUMBER, list_hours, open_hours, share_hours
 
-_CHUNK_MESSAGES: Final = 500
-"""Rows are sent in chunks, so that the server inserts one chunk while the sink encodes the next."""
 _FORMS_MAX: Final = 64
 """So many are remembered for a sender."""
 
@@ -43,15 +39,9 @@ _INSERT_RETRIED: Final = f"{_INSERTED}, counted AS ({COUNT_RETRIED}) {_COUNT_BY_
 
 async def copy_messages(connection: Connection, messages: Collection[Message]) -> None:
     """Store new values. Raises `UniqueViolation` if the table has one of their rows."""
-    forms, hours = await _forms_of(connection, messages), set[tuple[Form, int]]()
-    async with connection.cursor().copy(connection.schema.statement(_COPY)) as copy:
-        await copy.write(COPY_HEADER)
-        for chunk in batched(zip(messages, forms, strict=True), _CHUNK_MESSAGES, strict=False):
-            hours.update([(form, message.time_ms // HOUR_MS) for message, form in chunk])
-            await copy.write(b"".join([message.row(*part) for message, form in chunk for part in form.parts]))
-            await asyncio.sleep(0)
-        await copy.write(COPY_TRAILER)
-    if hours:
+    formed = list(zip(messages, await _forms_of(connection, messages), strict=True))
+    await connection.copy_rows(_COPY, [message.row(*part) for message, form in formed for part in form.parts])
+    if hours := {(form, message.time_ms // HOUR_MS) for message, form in formed}:
         stamp = await share_hours(connection, min(hour for _, hour in hours))
         unlisted = [(form, hour) for form, hour in hours if form.listed != (stamp, hour)]
         pairs = {(one.id, hour) for form, hour in unlisted for part in form.parts for one in part.members}

@@ -23,7 +23,7 @@ from tidegate_sinks.postgres.database import (
 from tidegate_sinks.postgres.erasing.ledger import Ledger
 from tidegate_sinks.postgres.parsed_events import ParsedEvents
 from tidegate_sinks.postgres.partitions.rerouting import insert_anywhere
-from tidegate_sinks.postgres.rows import COPY_HEADER, COPY_TRAILER, Fields, RowEncoder, as_arrays, event_arrays, rows_of
+from tidegate_sinks.postgres.rows import Fields, RowEncoder, as_arrays, event_arrays, rows_of
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.stored_event import STORED_COLUMNS, as_stored, in_ms
 from tidegate_sinks.postgres.tables.locks import SERIES_LOCK
@@ -126,8 +126,7 @@ class EventWriter:
 
         async def copy_once() -> None:
             if uncopied:
-                async with connection.cursor().copy(connection.schema.statement(_COPY_TO_EVENTS)) as copy:
-                    await copy.write(b"".join([COPY_HEADER, *rows_of(uncopied), COPY_TRAILER]))
+                await connection.copy_rows(_COPY_TO_EVENTS, rows_of(uncopied))
                 await store_last(connection, zip(events, uncopied, strict=True))
                 uncopied.clear()
 
