@@ -92,6 +92,7 @@ async def test_what_a_writer_remembers_from_a_rollback_does_not_mislabel_a_value
     async with opened(dsn) as target, connected(dsn) as connection:
         async with transaction(connection, rolls_back=True):
             await writer.write(connection, [energy(0, 1, "Wh")], expects_duplicates=False)
+        writer.forget()
         await target.write(batch_of([energy(1, 2, "kWh")]))
         async with transaction(connection):
             await writer.write(connection, [energy(2, 3000, "Wh")], expects_duplicates=False)
