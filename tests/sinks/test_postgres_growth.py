@@ -43,9 +43,9 @@ async def reads_of_jobs(dsn, shape, count, has_statistics):
     ("shape", "has_statistics"), [*((shape, True) for shape in SHAPES), ("topics of a hub", False)]
 )
 async def test_ten_times_the_sensors_take_at_most_twenty_times_the_reads(postgres, shape, has_statistics):
-    few, many = [await reads_of_jobs(postgres.new_database(), shape, n, has_statistics) for n in (150, 1_500)]
+    few, many = [await reads_of_jobs(postgres.new_database(), shape, n, has_statistics) for n in (100, 1_000)]
     # An index that has outgrown one level, or that replaces the scan of a tiny table, adds some reads for each sensor.
-    assert {key: (few[key], many[key]) for key in few if many[key] > 20 * few[key] + 1_500} == {}
+    assert {key: (few[key], many[key]) for key in few if many[key] > 20 * few[key] + 1_000} == {}
 
 
 async def test_a_count_that_is_used_again_keeps_the_limit_and_notices_an_erase(dsn):
