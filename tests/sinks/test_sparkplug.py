@@ -39,9 +39,9 @@ async def test_metrics_become_rows_and_historical_ones_do_not_replace_the_last(d
     fields = "SELECT field, value, extract(epoch FROM event_time) FROM readings_fields ORDER BY event_time"
     assert query(dsn, fields)[:2] == [("tank/level", 5, 1), ("tank/level", -12, 2)]
     assert query(dsn, "SELECT payload FROM readings_last") == [(events[2].payload,)]
-    (current,) = programs_of(manual("data/sparkplug", "Sparkplug B in the sinks"), "sql")
-    newest = {row[2]: row[3:5] for row in query(dsn, current)}
-    assert (newest["tank/level"], newest["tank/note"]) == ((-12, None), (None, "\\x00"))
+    numbers, texts = programs_of(manual("data/sparkplug", "Sparkplug B in the sinks"), "sql")
+    assert [row[3:5] for row in query(dsn, numbers) if row[2] == "tank/level"] == [(-12, "good")]
+    assert [row[1:3] for row in query(dsn, texts)] == [("n", "\\x00")]
     assert query(dsn, "SELECT count(*) FROM readings_metrics") == [(5,)]
     metrics = "SELECT node_id, device_id, value, quality FROM readings_metrics WHERE name = 'level' ORDER BY time"
     assert query(dsn, metrics) == [("n", "tank", 5, "good"), ("n", "tank", -12, "good")]
