@@ -9,7 +9,7 @@ from datetime import datetime
 from typing import Final
 
 from tidegate_sinks.postgres.rows import storable_text
-from tidegate_sinks.postgres.tables.holding import ms, sensor_of
+from tidegate_sinks.postgres.tables.holding import LAST_POINT, ms, sensor_of
 from tidegate_sinks.postgres.tables.hourly import summary_of
 from tidegate_sinks.postgres.tables.packs import values_in_hour
 from tidegate_sinks.postgres.values.problems import MIXED, SHARED
@@ -73,8 +73,8 @@ PARTIAL_HOURS: Final = f"""
             {values_in_hour("s.id", "partial.hour")}
         ) AS stored, LATERAL (
             SELECT (summary.count > numbers OR span.others > total - numbers) IS TRUE AS has_lost,
-                (start_ms >= {ms(START)} AND last_point[1] < {ms(END)}) IS TRUE AS is_inside,
-                (start_ms >= {ms(END)} OR last_point[1] < {ms(START)}) IS TRUE AS is_outside
+                (start_ms >= {ms(START)} AND {LAST_POINT}[1] < {ms(END)}) IS TRUE AS is_inside,
+                (start_ms >= {ms(END)} OR {LAST_POINT}[1] < {ms(START)}) IS TRUE AS is_outside
         ) AS lost, LATERAL (
             SELECT has_lost AND NOT is_inside AS is_kept, selected > 0 OR has_lost AND NOT is_outside AS is_affected
         ) AS judged WHERE total > 0 OR has_lost

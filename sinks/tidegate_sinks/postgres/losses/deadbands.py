@@ -25,6 +25,11 @@ _STORE: Final = f"""
     WITH stored AS (
         INSERT INTO {{deadbands}} SELECT * FROM unnest($1::text[], $2::text[], $3::float8[], $4::float8[])
         ON CONFLICT (edge, stream, since_ms) DO UPDATE SET hold_ms = excluded.hold_ms RETURNING *
+    ), queued AS (
+        INSERT INTO {{unweighted}} SELECT id, least(since, (
+            SELECT min(hour) FROM {{hours}} WHERE series = id AND last_received >= since
+        )), 'infinity' FROM stored JOIN {{series}} USING (edge, stream), to_timestamp(since_ms / 1000) AS since
+        ON CONFLICT DO NOTHING
     )
     INSERT INTO {{changes}} SELECT '-infinity', id, hour, {WHERE_WHOLE}
     FROM stored AS d JOIN {{series}} USING (edge, stream), LATERAL (

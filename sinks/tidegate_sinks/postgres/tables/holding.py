@@ -26,6 +26,8 @@ HOUR_VALUES_MAX: Final = 1_000_000
 
 ANY_EDGE: Final = "'*'"
 SPAN_COLUMNS: Final = "count, others, start_ms, first_good, last_good, last_point, area, covered_ms"
+LAST_POINT: Final = "(coalesce(last_point, last_good))"
+"""The last point of a stored span."""
 
 _RANKS: Final = 2**31
 
@@ -157,8 +159,9 @@ def spans_of(sensor: str, hour: str) -> str:
             END AS first_good,
         CASE WHEN is_whole THEN new.last_good WHEN is_known THEN greatest(new.last_good, old.last_good)
             END AS last_good,
-        CASE WHEN is_whole THEN new.last_point WHEN is_known THEN greatest(new.last_point, old.last_point)
-            ELSE ARRAY[{ms(end)} - 1, 'infinity'] END AS last_point,
+        CASE WHEN is_whole THEN new.last_point WHEN is_known
+            THEN greatest(new.last_point, old.last_point, old.last_good) ELSE ARRAY[{ms(end)} - 1, 'infinity']
+            END AS last_point,
         CASE WHEN is_whole THEN coalesce(new.area, 0) END AS area,
         CASE WHEN is_whole THEN coalesce(new.covered_ms, 0) END AS covered_ms
     FROM unnest({sensor}.ids) AS series LEFT JOIN (
@@ -197,9 +200,9 @@ def spans_of(sensor: str, hour: str) -> str:
     LEFT JOIN LATERAL (
         SELECT {SPAN_COLUMNS} FROM {{spans}} AS s WHERE (s.series, s.hour) = (series.series, {hour}) LIMIT 1
     ) AS old ON true,
-    LATERAL (SELECT coalesce(h.count, 0) + coalesce(new.uncounted, 0) AS had) AS counted,
+    LATERAL (SELECT coalesce(h.count, 0) + coalesce(new.uncounted, 0) AS had, coalesce(new.count, 0) AS has) AS counted,
     LATERAL (
-        SELECT coalesce(new.count, 0) >= had AND coalesce(new.others, 0) >= coalesce(old.others, 0),
-            coalesce(new.count, 0) + coalesce(old.count, 0) >= had
+        SELECT has BETWEEN had AND {HOUR_VALUES_MAX} AND coalesce(new.others, 0) >= coalesce(old.others, 0),
+            has BETWEEN had - coalesce(old.count, 0) AND {HOUR_VALUES_MAX}
     ) AS checked (is_whole, is_known)
     WHERE coalesce(new.count, h.count, old.count) IS NOT NULL"""

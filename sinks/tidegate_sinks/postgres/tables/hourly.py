@@ -2,7 +2,7 @@
 
 Writers store no summary. They list the hours that they change in the table of changes, and the view computes a listed
 hour from its values. Removing an hour from that list stores its summary, by a trigger. So the list is the only record
-of what is out of date.
+of what is out of date. A new summary also gets the figures that the module `weighted` explains.
 
 A summary outlasts its values. If some of those that it has counted are gone, it is not computed again. It only takes
 the values that were received after its last one. So a replay, which brings deleted values back, counts nothing twice.
@@ -16,6 +16,7 @@ from typing import Final
 from tidegate_sinks.postgres.tables.locks import HOURS_LOCK
 from tidegate_sinks.postgres.tables.packs import values_in_hour
 from tidegate_sinks.postgres.tables.phrases import AS_OWNER, columns_of, replace_trigger
+from tidegate_sinks.postgres.tables.weighted import FIGURES, IS_NOT_APPENDED, figures_of, queue
 
 SUMMARY_COLUMNS: Final = "count, minimum, maximum, first_received, last_received, sum"
 RECEIVED: Final = "coalesce(receive_time, event_time)"
@@ -56,9 +57,10 @@ def store_summaries(hours: str) -> str:
     """A statement that stores the summaries of a query's distinct `series` and `hour`. It needs `LOCK_HOURS`."""
     old, new = columns_of("was", SUMMARY_COLUMNS), columns_of("excluded", SUMMARY_COLUMNS)
     return f"""
-    INSERT INTO {{hours}} AS was (series, hour, {SUMMARY_COLUMNS})
-    SELECT changed.series, changed.hour, summary.* FROM ({hours}) AS changed,
-        LATERAL ({summary_of("changed.series", "changed.hour")}) AS summary ORDER BY 1, 2
+    INSERT INTO {{hours}} AS was (series, hour, {SUMMARY_COLUMNS}, {FIGURES})
+    SELECT changed.series, changed.hour, summary.*, figures.* FROM ({hours}) AS changed,
+        LATERAL ({summary_of("changed.series", "changed.hour")}) AS summary
+        LEFT JOIN LATERAL ({figures_of("changed.series", "changed.hour")}) AS figures ON true ORDER BY 1, 2
     ON CONFLICT (series, hour) DO UPDATE SET ({SUMMARY_COLUMNS}) = ({new}) WHERE ({old}) <> ({new})"""
 
 
@@ -72,6 +74,8 @@ AS_UPKEEP: Final = "SET LOCAL tidegate.upkeep = on"
 
 _REMOVED: Final = "SELECT DISTINCT series, due AS hour FROM removed WHERE due > '-infinity'"
 _DUE: Final = f"SELECT DISTINCT series, due AS hour FROM {{changes}} WHERE due > '-infinity' AND due <= {LAST_DUE}"
+_QUEUE_SPANS: Final = queue("SELECT series, min(hour), max(hour) FROM removed GROUP BY 1")
+_QUEUE_CHANGES: Final = queue("SELECT series, first_hour, last_hour FROM removed", IS_NOT_APPENDED)
 # A writer that finds an hour listed adds no row. So the lock waits for such writers, and the INSERT sees their values.
 # A user's transaction may last long, and so takes no lock. It lists the hours again, in case it has missed a value.
 _CLOSE: Final = f"""
@@ -82,10 +86,13 @@ BEGIN
         ){store_summaries(_DUE)};
     ELSIF TG_WHEN = 'BEFORE' THEN
         RETURN NULL;  -- a table of values that has been renamed
+    ELSIF TG_RELID = {{spans_name}}::regclass THEN{_QUEUE_SPANS};
     ELSIF TG_RELID <> {{changes_name}}::regclass THEN
         RAISE insufficient_privilege USING MESSAGE = 'only the tables of a sink may store its summaries';
-    ELSIF EXISTS ({_REMOVED}) THEN
-        PERFORM {LOCK_HOURS};{store_summaries(_REMOVED)};
+    ELSE{_QUEUE_CHANGES};
+        IF EXISTS ({_REMOVED}) THEN
+            PERFORM {LOCK_HOURS};{store_summaries(_REMOVED)};
+        END IF;
     END IF;
     RETURN NULL;
 END"""
@@ -106,5 +113,8 @@ def add_keeping_trigger(relation: str) -> str:
 
 ADD_CLOSING_TRIGGERS: Final = [
     add_keeping_trigger("values"),
-    replace_trigger("tidegate_close_hours", "AFTER DELETE", "changes", "REFERENCING OLD TABLE AS removed", "closing"),
+    *(
+        replace_trigger("tidegate_close_hours", "AFTER DELETE", table, "REFERENCING OLD TABLE AS removed", "closing")
+        for table in ("changes", "spans")
+    ),
 ]

@@ -116,10 +116,13 @@ def values_in_hour(series: str, hour: str) -> str:
     return f"FROM {values_of(series, hour, f'{hour} + {REST_OF_HOUR}')} AS v WHERE true"
 
 
-def with_values(columns: str) -> str:
-    """A part of a FROM clause, with the values `v` at a `place`. Conditions on them reach the table's key."""
+def with_values(columns: str, packed: str = "place.shape") -> str:
+    """A part of a FROM clause, with the values `v` at a `place`. Conditions on them reach the table's key.
+
+    `packed` is the series whose packs belong to the place.
+    """
     rows = f"SELECT {at_place(columns)} FROM {{values}} WHERE shape = place.shape"
-    return f"LATERAL ({rows}{if_packed(f' UNION ALL {unpacked(packs_of("place.shape"), columns)}')}) AS v"
+    return f"LATERAL ({rows}{if_packed(f' UNION ALL {unpacked(packs_of(packed), columns)}')}) AS v"
 
 
 def has_no_values(series: str) -> str:

@@ -8,8 +8,6 @@ module `values/spans.py` stores them.
 from typing import Final
 
 from tidegate_sinks.postgres.tables.holding import (
-    HOUR_MS,
-    SPAN_COLUMNS,
     data_topic,
     held_until,
     hold_of,
@@ -22,13 +20,13 @@ from tidegate_sinks.postgres.tables.holding import (
     sensor_of,
     shortest_hold,
     sibling_ids,
-    spans_of,
     without_jit,
 )
 from tidegate_sinks.postgres.tables.hourly import SUMMARY_COLUMNS, summary_of
 from tidegate_sinks.postgres.tables.mixes import join_mixes, unless_mixed
 from tidegate_sinks.postgres.tables.packs import if_packed, packs_of, unpacked, values_of, with_values
-from tidegate_sinks.postgres.tables.shapes import VALUE_COLUMNS, samples_of
+from tidegate_sinks.postgres.tables.shapes import VALUE_COLUMNS, at_place, samples_of
+from tidegate_sinks.postgres.tables.weighted import COMPUTED, JOIN_HORIZON, STORED
 
 SUMMARY_TABLES: Final = {
     # A sum of floats could overflow, which is an error in PostgreSQL.
@@ -38,7 +36,8 @@ CREATE TABLE IF NOT EXISTS {hours} (
     minimum double precision NOT NULL, maximum double precision NOT NULL,
     first_received timestamptz NOT NULL, last_received timestamptz NOT NULL, sum numeric NOT NULL,
     PRIMARY KEY (series, hour)
-) WITH (fillfactor = 85)""",
+)""",
+    # `last_point` is null if it would equal `last_good`.
     "spans": """
 CREATE TABLE IF NOT EXISTS {spans} (
     series bigint, hour timestamptz, count bigint NOT NULL, others bigint NOT NULL, start_ms double precision,
@@ -53,6 +52,12 @@ CREATE TABLE IF NOT EXISTS {changes} (
     due timestamptz, series bigint, first_hour timestamptz, last_hour timestamptz NOT NULL,
     writer bigint DEFAULT txid_current(),
     PRIMARY KEY (due, series, first_hour, writer)
+)""",
+    # The periods whose stored figures may be out of date. The module `weighted` explains them.
+    "unweighted": """
+CREATE TABLE IF NOT EXISTS {unweighted} (
+    series bigint, first_hour timestamptz, last_hour timestamptz, writer bigint DEFAULT txid_current(),
+    PRIMARY KEY (series, first_hour, last_hour, writer)
 )""",
     # The periods of the view of gaps, merged so that they don't overlap, and one lookup finds the next one.
     "breaks": """
@@ -89,91 +94,6 @@ _CLOCK_AHEAD_MAX: Final = "interval '5 minutes'"
 """A value that is further in the future is the current one only if its series has no other."""
 
 _IS_PLAUSIBLE: Final = is_plausible("greatest(-minimum, maximum)")
-_IS_STORED: Final = """(
-        EXISTS (SELECT FROM unnest(sensor.ids) AS id
-            WHERE (SELECT true FROM {spans} WHERE (series, hour) = (id, n.hour)))
-        AND NOT EXISTS (
-            SELECT FROM {changes} WHERE due IN (n.hour, '-infinity') AND series = ANY(sensor.ids)
-            AND n.hour BETWEEN first_hour AND last_hour
-        )
-    )"""
-
-
-def _with_hold(point: str, series: str) -> str:
-    """A point with its hold as a fifth element. One that is not good, or has another unit, ends after its rank."""
-    hold_ms = hold_of("sensor", series, f"{point}[1]", f"{point}[2]")
-    is_held = f"{series} = ANY(sensor.own_ids) AND {point}[4] IS NOT NULL"
-    return f"CASE WHEN {is_held} THEN {point} || {hold_ms} ELSE {point}[1:3] END"
-
-
-# Values can be deleted before their spans, or never get one. An hour that has neither still ends the value before it.
-# An hour is packed only after it has got its span, so the neighbours need no pack.
-_LAST_BEFORE: Final = "WHERE event_time < n.hour ORDER BY event_time DESC FETCH FIRST ROW WITH TIES"
-_POINT_BEFORE: Final = f"""
-        SELECT max({_with_hold("point", "id.id")})
-        FROM unnest(sensor.ids) AS id, LATERAL (SELECT greatest(
-            (SELECT max({point_of("v")}) FROM {samples_of("id.id", _LAST_BEFORE)} AS v),
-            (SELECT last_point FROM {{spans}} WHERE series = id AND hour < n.hour ORDER BY hour DESC LIMIT 1),
-            (SELECT ARRAY[{ms("hour")}] FROM {{hours}} WHERE series = id AND hour < n.hour ORDER BY hour DESC LIMIT 1)
-        ) AS point OFFSET 0) AS latest"""
-_FIRST_AFTER: Final = "WHERE event_time >= n.hour + interval '1 hour' ORDER BY 1 LIMIT 1"
-_NEXT_MS: Final = f"""
-        SELECT min(least(
-            (SELECT {ms("min(event_time)")} FROM {samples_of("id.id", _FIRST_AFTER, "event_time")} AS v),
-            (SELECT start_ms FROM {{spans}} WHERE series = id AND hour > n.hour ORDER BY hour LIMIT 1)
-        )) FROM unnest(sensor.ids) AS id"""
-_INSIDE: Final = f"""
-        SELECT min(start_ms) AS start_ms, min(first_good) FILTER (WHERE is_own) AS first_good,
-            max(last_good) FILTER (WHERE is_own) AS last_good,
-            max({_with_hold("last_point", "spans.series")}) AS last_point,
-            CASE WHEN count(area) = count(*) THEN sum(area) FILTER (WHERE is_own) END AS area,
-            CASE WHEN count(area) = count(*) THEN sum(covered_ms) FILTER (WHERE is_own) END AS covered_ms
-        FROM (
-            SELECT stored.* FROM unnest(sensor.ids) AS id,
-                LATERAL (SELECT series, {SPAN_COLUMNS} FROM {{spans}} WHERE (series, hour) = (id, n.hour) LIMIT 1)
-            AS stored WHERE is_stored
-            UNION ALL SELECT * FROM ({spans_of("sensor", "n.hour")} OFFSET 0) AS computed WHERE NOT is_stored
-        ) AS spans, LATERAL (SELECT series = ANY(sensor.own_ids) AS is_own) AS unit"""
-# OFFSET 0 keeps the planner from repeating a lookup.
-_TOTALS: Final = f"""
-    SELECT first_good[4], last_good[4], total, total_ms, until_ms
-    FROM (
-        SELECT n.edge, n.stream, {sibling_ids("n")} AS ids,
-            {sibling_ids("n", "sibling.unit IS NOT DISTINCT FROM n.unit")} AS own_ids
-        OFFSET 0
-    ) AS sensor,
-    LATERAL (SELECT {_IS_STORED} AS is_stored OFFSET 0) AS state,
-    LATERAL ({_INSIDE}
-    ) AS inside,
-    LATERAL (SELECT ({_POINT_BEFORE}
-    ) AS before, ({_NEXT_MS}
-    ) AS next_ms, {ms("n.hour")} AS hour_ms OFFSET 0) AS neighbours,
-    LATERAL (
-        SELECT CASE WHEN {is_plausible("before[4]")}
-                THEN {held_until("sensor", "before[1]", "start_ms", "before[5]")} END AS carried_ms,
-            CASE WHEN {is_plausible("last_point[4]")}
-                THEN {held_until("sensor", "last_point[1]", "next_ms", "last_point[5]")} END AS until_ms
-        OFFSET 0
-    ) AS ends,
-    LATERAL (
-        SELECT greatest(0, carried_ms - hour_ms) AS head_ms,
-            CASE WHEN until_ms IS NULL THEN 0 ELSE least(until_ms, hour_ms + {HOUR_MS}) - last_point[1] END AS tail_ms
-    ) AS lengths,
-    LATERAL (
-        SELECT area + coalesce(before[4] * head_ms, 0) + coalesce(last_point[4] * tail_ms, 0) AS total,
-            covered_ms + head_ms + tail_ms AS total_ms
-    ) AS totals"""
-# It is an aggregate, so the planner leaves it out of a query that needs none of its columns.
-# The cast to numeric rounds to 15 digits, so that a constant is its own mean.
-_WEIGHTED: Final = f"""
-    SELECT min(first) FILTER (WHERE {is_plausible("first")}) AS first_value,
-        min(last) FILTER (WHERE {is_plausible("last")}) AS last_value,
-        min(CASE WHEN total_ms > 0 THEN
-            CASE WHEN abs(total) < 1e-290 THEN 0 ELSE (total / total_ms)::numeric::double precision END
-        END) AS time_weighted_mean,
-        min(total_ms / 1000) AS covered_s, min(to_timestamp(until_ms / 1000)) AS held_until
-    FROM ({without_jit(_TOTALS, ", ".join(["NULL::float8"] * 5), "n.hour")}
-    ) AS one (first, last, total, total_ms, until_ms)"""
 HAS_SAME_NAME: Final = """(other.edge, other.device, other.field) = (s.edge, s.device, s.field)
     AND other.is_named AND other.topic <> s.topic AND other.topic NOT LIKE 'spBv1.0/%'"""
 """Whether `other` is a series on another topic, which may have taken over the name of the sensor of `s`."""
@@ -193,10 +113,12 @@ def _newest(series: str, table: str, condition: str) -> str:
 
 def newest_of(condition: str, *others: str) -> str:
     """A subquery `newest` for the newest value of the sensor of `s`, if it is in that series. `others` are tables."""
-    times = f"event_time BETWEEN 'epoch' AND now() + {_CLOCK_AHEAD_MAX}", is_plausible_time("event_time")
     tables = "{values}", *others
+    # The second limit is tried only if the first one finds nothing. One subquery for both halves the planning.
+    limits = f"unnest(ARRAY[now() + {_CLOCK_AHEAD_MAX}, '2100-12-31 23:59:59.999999Z']) AS latest"
+    is_inside = "event_time BETWEEN 'epoch' AND latest"
     newest = " UNION ALL ".join(
-        f"({' UNION ALL '.join(_newest('sibling.id', table, one) for one in times)} LIMIT 1)" for table in tables
+        f"(SELECT v.* FROM {limits}, LATERAL {_newest('sibling.id', one, is_inside)} AS v LIMIT 1)" for one in tables
     )
     received = ", ".join(f"(SELECT receive_time FROM {_newest('other.id', table, 'true')} AS v)" for table in tables)
     query = f"""
@@ -226,16 +148,19 @@ SELECT event_time, receive_time, value, bad_quality, text, is_dead, death_time, 
 _IS_LATER: Final = f"""event_time >= v.event_time
             AND (event_time > v.event_time OR ({point_of("r")}, r.id) > ({point_of("v")}, v.id))"""
 _LATER_IN_PACKS: Final = f"""
-            UNION ALL SELECT v.next_time WHERE wanted = v.series
-            UNION ALL SELECT event_time FROM ({unpacked(packs_of("wanted", "v.event_time", nearest="ASC"))}) AS r
-            WHERE (wanted <> v.series OR v.next_time IS NULL) AND {_IS_LATER}"""
+            UNION ALL SELECT v.next_time WHERE place.shape = v.series
+            UNION ALL SELECT event_time FROM ({unpacked(packs_of("place.shape", "v.event_time", nearest="ASC"))}) AS r
+            WHERE (place.shape <> v.series OR v.next_time IS NULL) AND {_IS_LATER}"""
 _TIME_MS: Final = ms("v.event_time")
 _HOLD_MS: Final = f"""CASE WHEN next_ms - {_TIME_MS} <= s.shortest_ms THEN s.shortest_ms
         ELSE {hold_of("s", "s.id", _TIME_MS, ms("coalesce(v.receive_time, v.event_time)"))} END"""
 _NEXT_VALUE: Final = f"""
     SELECT to_timestamp({held_until("s", _TIME_MS, "next_ms", _HOLD_MS)} / 1000) FROM (
-        SELECT {ms("min(later.event_time)")} AS next_ms FROM unnest(s.ids) AS wanted, LATERAL (
-            SELECT event_time FROM {samples_of("wanted", f"WHERE {_IS_LATER} ORDER BY event_time LIMIT 1")} AS r
+        SELECT {ms("min(later.event_time)")} AS next_ms FROM unnest(s.places) AS place, LATERAL (
+            (
+                SELECT event_time FROM (SELECT {at_place(VALUE_COLUMNS)} FROM {{values}} WHERE shape = place.shape) AS r
+                WHERE {_IS_LATER} ORDER BY 1 LIMIT 1
+            )
             {if_packed(_LATER_IN_PACKS)}
         ) AS later
     ) AS next"""
@@ -247,7 +172,9 @@ HELD_UNTIL: Final = f"""(
 
 def series_and_values(columns: str, series: str = "{series}") -> str:
     """A FROM clause with each series `s` and its values `v`. It can have the columns that `unpacked` has."""
-    return f"{series} AS s JOIN {{places}} AS place ON place.series = s.id CROSS JOIN {with_values(columns)}"
+    # The packs refer to `s`, so that the planner joins it to each place, and not to each of their values.
+    values = with_values(columns, "CASE place.shape WHEN s.id THEN s.id END")
+    return f"{series} AS s JOIN {{places}} AS place ON place.series = s.id CROSS JOIN {values}"
 
 
 WITH_SENSORS: Final = series_and_values(
@@ -255,8 +182,8 @@ WITH_SENSORS: Final = series_and_values(
     f"""(
     SELECT s.*, sensor.* FROM {{series}} AS s,
         LATERAL (
-            SELECT {sibling_ids("s")} AS ids, {data_topic("s")} AS data_topic,
-                {shortest_hold("s", "ARRAY[s.id]")} AS shortest_ms OFFSET 0
+            SELECT ARRAY(SELECT p FROM {{places}} AS p WHERE series = ANY({sibling_ids("s")})) AS places,
+                {data_topic("s")} AS data_topic, {shortest_hold("s", "ARRAY[s.id]")} AS shortest_ms OFFSET 0
         ) AS sensor
 )""",
 )
@@ -264,21 +191,33 @@ _NAMES: Final = "edge, device, topic, field, stream, unit, source, plain_field, 
 _NO_SUMMARY: Final = "0::bigint, 0::float8, 0::float8, now(), now(), 0::numeric"
 
 
-def _hours_of(condition: str) -> str:
-    """A query for the stored and the listed hours. Each branch joins the series itself, so that it can use its key."""
+def _closed_hours(condition: str) -> str:
+    """A query for the hours that are not listed."""
     return f"""
-    SELECT hour, {_NAMES}, count, minimum, maximum, sum
-    FROM {{series}} AS s JOIN {{hours}} AS h ON h.series = s.id
-    WHERE {condition} AND NOT EXISTS (SELECT FROM {{changes}} WHERE series = s.id AND due = h.hour)
+    SELECT s.id, hour, {_NAMES}, count, minimum, maximum, sum, {STORED} AS stored
+    FROM {{series}} AS s {JOIN_HORIZON} JOIN {{hours}} AS h ON h.series = s.id
+    WHERE {condition} AND NOT EXISTS (SELECT FROM {{changes}} WHERE series = s.id AND due = h.hour)"""
+
+
+# Each branch joins the series itself, so that it can use its key. Most rows come from the first one, ungrouped.
+# A Sparkplug metric has one series for births and one for data, which the second one adds up.
+_HOURS: Final = f"""{_closed_hours("topic NOT LIKE 'spBv1.0/%'")}
     UNION ALL
-    SELECT due, {_NAMES}, count, minimum, maximum, sum
-    FROM {{series}} AS s, LATERAL (SELECT DISTINCT due FROM {{changes}} WHERE series = s.id) AS c,
-        LATERAL ({without_jit(summary_of("s.id", "c.due"), _NO_SUMMARY, "c.due")}
-    ) AS h ({SUMMARY_COLUMNS}) WHERE {condition}"""
+    SELECT CASE WHEN topic NOT LIKE 'spBv1.0/%' THEN id END, hour, edge, device, {data_topic("s")}, field, stream,
+        unit, source, plain_field, bool_or(is_parallel), sum(count)::bigint, min(minimum), max(maximum), sum(sum),
+        CASE WHEN count(stored) = count(*) THEN min(stored) END
+    FROM ({_closed_hours("topic LIKE 'spBv1.0/%'")}
+        UNION ALL
+        SELECT s.id, due, {_NAMES}, count, minimum, maximum, sum, NULL
+        FROM {{series}} AS s, LATERAL (SELECT DISTINCT due FROM {{changes}} WHERE series = s.id) AS c,
+            LATERAL ({without_jit(summary_of("s.id", "c.due"), _NO_SUMMARY, "c.due")}
+        ) AS h ({SUMMARY_COLUMNS})
+    ) AS s
+    GROUP BY 1, 2, 3, 4, 5, 6, 7, 8, 9, 10"""
 
 
-def _unmixed(column: str, figure: str = "", *, is_weighted: bool = False) -> str:
-    shown = unless_mixed(figure or column, "hour", "hour + interval '1 hour'", only_own_values=not is_weighted)
+def _unmixed(column: str, figure: str, *, is_weighted: bool = False) -> str:
+    shown = unless_mixed(figure, "hour", "hour + interval '1 hour'", only_own_values=not is_weighted)
     return f"{shown} AS {column}"
 
 
@@ -286,7 +225,8 @@ def _unmixed(column: str, figure: str = "", *, is_weighted: bool = False) -> str
 _MEAN: Final = f"CASE WHEN abs(sum) < 1e-290 THEN 0 WHEN {_IS_PLAUSIBLE} THEN (sum / count)::double precision END"
 
 SUMMARY_VIEWS: Final = {
-    # A Sparkplug metric has one series for births and one for data, which the second SELECT adds up.
+    # The ORDER BY sorts nothing, but keeps its subquery apart. So the planner passes conditions into it, computes the
+    # figures once for all their columns, and leaves them out of a query that needs none.
     "hourly": f"""
 CREATE OR REPLACE VIEW {{hourly}} AS
 SELECT hour, edge, device, topic, field, count,
@@ -296,19 +236,15 @@ SELECT hour, edge, device, topic, field, count,
     coalesce(hour <= complete_up_to - interval '1 hour', false)
         AND {IS_UP_TO_DATE}
         AND set_aside.edge IS NULL AS final,
-    stream, unit, {_unmixed("first_value")}, {_unmixed("last_value")},
-    {_unmixed("time_weighted_mean", is_weighted=True)}, {_unmixed("covered_s", is_weighted=True)},
-    held_until, source, plain_field
-FROM ({_hours_of("topic NOT LIKE 'spBv1.0/%'")}
-    UNION ALL
-    SELECT hour, edge, device, {data_topic("s")}, field, stream,
-        unit, source, plain_field, bool_or(is_parallel), sum(count)::bigint, min(minimum), max(maximum), sum(sum)
-    FROM ({_hours_of("topic LIKE 'spBv1.0/%'")}
-    ) AS s
-    GROUP BY 1, 2, 3, 4, 5, 6, 7, 8, 9
+    stream, unit, {_unmixed("first_value", "figures[1]")}, {_unmixed("last_value", "figures[2]")},
+    {_unmixed("time_weighted_mean", "figures[3]", is_weighted=True)},
+    {_unmixed("covered_s", "figures[4]", is_weighted=True)},
+    to_timestamp(figures[5] / 1000) AS held_until, source, plain_field
+FROM (
+    SELECT *, coalesce(stored, ({COMPUTED}
+    )) AS figures FROM ({_HOURS}
+    ) AS n ORDER BY 0 + 0
 ) AS n
-LEFT JOIN LATERAL ({_WEIGHTED}
-) AS weighted ON true
 LEFT JOIN (SELECT DISTINCT edge, date_trunc('hour', event_time, 'UTC') AS hour FROM {{rejected}}) AS set_aside
     USING (edge, hour)
 LEFT JOIN (SELECT edge, min(complete_up_to) AS complete_up_to FROM {{complete}} GROUP BY 1) AS complete USING (edge)
@@ -355,6 +291,12 @@ END""",
 
 SUMMARY_UPGRADE: Final = [
     "\nDO {index_sensors}",
+    """
+ALTER TABLE {hours} ADD IF NOT EXISTS first_value float8, ADD IF NOT EXISTS last_value float8,
+    ADD IF NOT EXISTS time_weighted_mean float8, ADD IF NOT EXISTS covered_s float8,
+    ADD IF NOT EXISTS until_ms float8, RESET (fillfactor);
+INSERT INTO {unweighted} SELECT id, '-infinity', 'infinity' FROM {series}
+WHERE NOT current_setting('tidegate.relations')::jsonb ? {unweighted_name}""",
     # All these rows change each hour. If a page has room for their next versions, no index entry is written.
     "\nALTER TABLE {complete} SET (fillfactor = 45);\nALTER TABLE {progress} SET (fillfactor = 45)",
     "\nDROP FUNCTION IF EXISTS {changes} CASCADE",  # with its triggers, for sinks that stored summaries themselves

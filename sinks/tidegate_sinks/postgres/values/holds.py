@@ -10,8 +10,9 @@ from typing import Final
 
 from tidegate_sinks.postgres.database import Connection
 from tidegate_sinks.postgres.rows import bigint_array
-from tidegate_sinks.postgres.tables.holding import HOUR_MS, ms
+from tidegate_sinks.postgres.tables.holding import HOUR_MS, LAST_POINT, ms
 from tidegate_sinks.postgres.tables.packs import values_of
+from tidegate_sinks.postgres.tables.weighted import queue
 from tidegate_sinks.postgres.value_rows import ANY_UNIT, Series
 from tidegate_sinks.postgres.values.spans import WHERE_WHOLE
 from tidegate_sinks.values import TIME_MS_MAX
@@ -60,11 +61,12 @@ END_HOLDS: Final = f"""
             (SELECT {ms("max(event_time)")}
                 FROM {values_of("given.id", end="$2", nearest="DESC", rest="AND event_time < $2")} AS v
                 WHERE v.series = given.id AND event_time < $2),
-            (SELECT max(last_point[1]) FROM {{spans}} WHERE series = id AND last_point[1] < end_ms)
+            (SELECT max({LAST_POINT}[1]) FROM {{spans}} WHERE series = id AND {LAST_POINT}[1] < end_ms)
         ) AS last_ms, LATERAL (
             SELECT declared_ms, hold_ms FROM {{holds}} WHERE series = id AND since_ms <= last_ms
             ORDER BY since_ms DESC LIMIT 1
         ) AS held WHERE last_ms + hold_ms > end_ms AND $2 < now()
+    ), queued AS ({queue("SELECT id, $2, $2 FROM cut")}
     ), listed AS (
         INSERT INTO {{changes}} SELECT '-infinity', id, hour, {WHERE_WHOLE} FROM cut JOIN {{spans}} ON series = id
         WHERE hour = date_trunc('hour', $2, 'UTC') AND hour < $2 ON CONFLICT DO NOTHING

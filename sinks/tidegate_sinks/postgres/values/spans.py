@@ -1,10 +1,12 @@
 """Closes the changed hours that have ended, so that queries are fast and the figures outlast the values.
 
-Closing an hour stores its summary, its span and its marks. The modules `hourly`, `holding` and `marks` explain them.
+Closing an hour stores its summary, its figures, its span and its marks. The modules `hourly`, `weighted`, `holding` and
+`marks` explain them.
 Each transaction holds the upkeep's lock, so only one connection stores spans or breaks.
 """
 
 from collections.abc import AsyncIterator
+from time import monotonic
 from typing import Final
 
 from tidegate_sinks.postgres.database import Connection
@@ -20,6 +22,7 @@ from tidegate_sinks.postgres.tables.holding import (
 from tidegate_sinks.postgres.tables.hourly import BEGIN_CLOSING, LAST_DUE
 from tidegate_sinks.postgres.tables.packs import values_in_hour, values_of
 from tidegate_sinks.postgres.tables.phrases import columns_of
+from tidegate_sinks.postgres.tables.weighted import WEIGH_PAGE
 from tidegate_sinks.postgres.turns import turn
 from tidegate_sinks.postgres.values.changes import GIVEN_HOURS, hour_arrays
 from tidegate_values.durations import DAY_MS
@@ -27,6 +30,8 @@ from tidegate_values.durations import DAY_MS
 PAGE_HOURS: Final = 1_000
 PAGE_VALUES: Final = 50_000
 _PAGE_RANGES: Final = 10
+_WEIGHING_S: Final = 20
+"""After this time, a long history without stored figures gives way to the upkeep's other steps."""
 
 WHERE_WHOLE: Final = "'2101-01-01 00:00Z'"
 """A range of changes with this last hour leaves out the hours that have lost values, so that they keep their means."""
@@ -93,16 +98,15 @@ _COPY_GAPS: Final = f"""
     ), added AS (
         INSERT INTO {{breaks}} SELECT stream, edge, from_ms, new_ms FROM differences WHERE new_ms IS NOT NULL
         ON CONFLICT (stream, edge, to_ms) DO UPDATE SET from_ms = excluded.from_ms
-    )
-    INSERT INTO {{changes}} SELECT '-infinity', s.id, first_hour, max(last_hour) FROM (
-        SELECT stream, edge, to_timestamp(from_ms / 1000) AS first_hour,
-            to_timestamp((to_ms - {HOUR_MS}) / 1000) AS last_hour
-        FROM ({_merged(_CHANGED_HOURS)}) AS merged WHERE EXISTS (SELECT FROM {{spans}})
-    ) AS changed, LATERAL (
-        SELECT id FROM {{series}} WHERE stream = changed.stream AND edge = changed.edge
-        UNION ALL SELECT id FROM {{series}} WHERE stream = changed.stream AND changed.edge = {ANY_EDGE}
-    ) AS s
-    WHERE (SELECT true FROM {{spans}} WHERE series = s.id AND hour BETWEEN first_hour AND last_hour LIMIT 1)
+    ), periods AS (
+        SELECT id, to_timestamp(from_ms / 1000) AS first_hour, to_timestamp((to_ms - {HOUR_MS}) / 1000) AS last_hour
+        FROM ({_merged(_CHANGED_HOURS)}) AS changed, LATERAL (
+            SELECT id FROM {{series}} WHERE stream = changed.stream AND edge = changed.edge
+            UNION ALL SELECT id FROM {{series}} WHERE stream = changed.stream AND changed.edge = {ANY_EDGE}
+        ) AS s WHERE EXISTS (SELECT FROM {{spans}})
+    ), queued AS (INSERT INTO {{unweighted}} SELECT * FROM periods ON CONFLICT DO NOTHING)
+    INSERT INTO {{changes}} SELECT '-infinity', id, first_hour, max(last_hour) FROM periods
+    WHERE (SELECT true FROM {{spans}} WHERE series = id AND hour BETWEEN first_hour AND last_hour LIMIT 1)
     GROUP BY 2, 3 ON CONFLICT DO NOTHING
 """
 # The recursion skips from hour to hour in the values. It finds the hours that have no good value.
@@ -148,17 +152,19 @@ _NEXT_PAGE: Final = f"""
     ) SELECT series, (extract(epoch FROM due) / 3600)::bigint FROM page WHERE number > 0 ORDER BY number
 """
 _AFTER_RANGES: Final = 2**63 - 1, None
-_UNLIST: Final = f"""
-    DELETE FROM {{changes}} WHERE ctid = ANY(ARRAY(
-        SELECT c.ctid FROM {GIVEN_HOURS},
-            LATERAL (SELECT ctid FROM {{changes}} WHERE due = given.hour AND series = given.series OFFSET 0) AS c
-    ))
-"""
-_STORE_SPANS: Final = f"""
+# The triggers run after the whole statement. So the one that stores the summaries finds the spans for their figures.
+_CLOSE: Final = f"""
+    WITH unlisted AS (
+        DELETE FROM {{changes}} WHERE ctid = ANY(ARRAY(
+            SELECT c.ctid FROM {GIVEN_HOURS},
+                LATERAL (SELECT ctid FROM {{changes}} WHERE due = given.hour AND series = given.series OFFSET 0) AS c
+        )) RETURNING due, series
+    )
     INSERT INTO {{spans}} (hour, series, {SPAN_COLUMNS})
-    SELECT DISTINCT ON (due, span.series) due, span.* FROM (
-        SELECT DISTINCT hour AS due, edge, stream, {sibling_ids("s")} AS ids
-        FROM {GIVEN_HOURS}, LATERAL (SELECT * FROM {{series}} WHERE id = given.series LIMIT 1) AS s
+    SELECT DISTINCT ON (due, series) due, series, {SPAN_COLUMNS.replace("last_point", "nullif(last_point, last_good)")}
+    FROM (
+        SELECT DISTINCT due, edge, stream, {sibling_ids("s")} AS ids
+        FROM unlisted, LATERAL (SELECT * FROM {{series}} WHERE id = unlisted.series LIMIT 1) AS s
     ) AS sensor, LATERAL ({spans_of("sensor", "sensor.due")} OFFSET 0) AS span
     ON CONFLICT (series, hour) DO UPDATE
     SET ({SPAN_COLUMNS}) = ({columns_of("excluded", SPAN_COLUMNS)})
@@ -179,6 +185,7 @@ async def close_hours(connection: Connection) -> AsyncIterator[None]:
     """Pass once over the hours that are due, outside any transaction. Call `copy_gaps` first, and at each yield.
 
     An hour that a writer changes again waits for the next pass. Otherwise a backlog would close it after every batch.
+    Then the queued periods get their figures.
     """
     has_ranges = True
     while has_ranges:
@@ -191,8 +198,13 @@ async def close_hours(connection: Connection) -> AsyncIterator[None]:
                 if not (page := await connection.fetch(_NEXT_PAGE, *position, PAGE_HOURS)):
                     break
                 await connection.run(BEGIN_CLOSING)
-                # A change after the first statement stays listed, even if the second one has seen its values.
-                for template in (_UNLIST, _STORE_SPANS):
-                    await connection.run(template, *hour_arrays(page))
+                await connection.run(_CLOSE, *hour_arrays(page))
             position = page[-1]
             yield
+    end_s = monotonic() + _WEIGHING_S
+    while monotonic() < end_s:
+        async with turn(connection):
+            await connection.execute("SET LOCAL lock_timeout = '500ms'")  # in a deadlock, the writer must win
+            if not await connection.fetch(WEIGH_PAGE):
+                return
+        yield

@@ -10,6 +10,7 @@ from tidegate_sinks.postgres.tables.counters import Extent, is_counter
 from tidegate_sinks.postgres.tables.holding import sibling_ids
 from tidegate_sinks.postgres.tables.hourly import store_summaries
 from tidegate_sinks.postgres.tables.packs import has_no_values
+from tidegate_sinks.postgres.tables.weighted import queue
 from tidegate_sinks.postgres.value_rows import REPEATS_END, Series
 from tidegate_sinks.postgres.values.changes import GIVEN_HOURS, Hours, hour_arrays, open_hours
 
@@ -17,6 +18,7 @@ OF_SERIES: Final = (
     "changes",
     "hours",
     "spans",
+    "unweighted",
     "kinds",
     "increases",
     "uncounted",
@@ -42,9 +44,12 @@ _QUEUE_COUNTERS: Final = f"""
     INSERT INTO {{uncounted}} SELECT series, hour, {Extent.HOUR} FROM {GIVEN_HOURS} WHERE {is_counter("given.series")}
     ON CONFLICT DO NOTHING
 """
-_MARK_PARALLEL: Final = """
-    UPDATE {series} SET is_parallel = true
-    WHERE id IN (SELECT id FROM {series} WHERE id = ANY($1::bigint[]) AND NOT is_parallel FOR UPDATE SKIP LOCKED)
+_MARK_PARALLEL: Final = f"""
+    WITH marked AS (
+        UPDATE {{series}} SET is_parallel = true WHERE id IN (
+            SELECT id FROM {{series}} WHERE id = ANY($1::bigint[]) AND NOT is_parallel FOR UPDATE SKIP LOCKED
+        ) RETURNING id
+    ){queue("SELECT id, timestamptz '-infinity', timestamptz 'infinity' FROM marked")}
 """
 IS_EMPTY: Final = f"{has_no_values('s.id')} AND (SELECT true FROM {{hours}} WHERE series = s.id LIMIT 1) IS NULL"
 """Whether the series `s` has neither values nor summaries."""
