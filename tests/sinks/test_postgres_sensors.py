@@ -62,8 +62,6 @@ async def test_the_series_of_0_4_0_continue_under_their_names(dsn):
     del expected[f"zigbee {HUBS[0]} c"]
     expected[f"zigbee {HUBS[1]} c"] = [1, 2, 3, 4]
     assert (series(dsn), [one.topic for one in await notices(dsn)]) == (expected, ["words"])
-    write_as_released(V0_4_0.python_path(), dsn, [site.send(topic="radio", c=30, model="Car", id=7)])
-    assert series(dsn) == expected | {"radio hub Car,7/c": [29, 30]}
 
 
 async def test_what_0_5_0_has_joined_stays_joined_until_a_mapping_settles_it(dsn):

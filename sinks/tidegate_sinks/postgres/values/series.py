@@ -49,15 +49,8 @@ _COLUMNS: Final = (
     "id, field, nullif(unit, ''), source, is_shared, is_unit_open, source_id, is_declared, is_named, may_be_mixed"
 )
 """What a statement selects for a `_Row`."""
-_CHECKSUM: Final = """hashtextextended(
-    coalesce(source_id, ''),
-    hashtextextended(
-        source,
-        hashtextextended(coalesce(unit, ''), hashtextextended(field, id))
-        # (is_shared::int + 2 * is_unit_open::int + 4 * may_be_mixed::int)
-    ) # (is_declared::int + 2 * is_named::int + 4 * (source_id IS NULL)::int)
-)"""
-"""It covers all of `_COLUMNS`. Each transaction checks it, because reading the columns would take far longer."""
+_CHECKSUM: Final = f"hashtextextended(({_COLUMNS})::text, 0)"
+"""Checking it takes far less time than reading the columns."""
 _FIND_STALE: Final = f"""
     SELECT unnest($2::bigint[]) EXCEPT SELECT {_CHECKSUM} FROM {{series}} WHERE id = ANY($1::bigint[])
 """
