@@ -114,6 +114,25 @@ def test_the_notice_comes_before_the_pause_and_survives_restarts(tmp_path, monke
             wait_until(lambda: row_count(dsn) == fresh, DEADLINE_S, "the sink resumes")
 
 
+def test_status_reports_a_database_that_is_down_while_the_sink_is_paused_or_starting(core, tmp_path):
+    with small_disk(tmp_path, 128 * MIB) as disk, Postgres() as server:
+        options = ("events", tmp_path, "--dsn", server.dsn(), "--database-dir", disk.path)
+        produce(create_stream(core, "events").producer(), 1)
+        with sink("postgres", core, *options) as process:
+            wait_until(lambda: row_count(server.dsn()), DEADLINE_S, "the event is stored")
+            disk.fill()
+            produce(core.producer(), 1)
+            wait_for(core, "No retention of a day or more frees that much")
+            server.kill()
+            wait_for(core, "its database is down, and has only 0 B free on its disk: connection failed")
+            server.start()
+            wait_until(lambda: "is stuck" not in attention(core), DEADLINE_S, "status reports no outage")
+            assert process.terminate() == 0
+        server.kill()
+        with sink("postgres", core, *options, name="again"):
+            wait_for(core, "its database is down, and last had only 0 B free")
+
+
 def test_a_role_without_privileges_finds_debians_disk_and_measures_partitions(tmp_path, monkeypatch):
     async def examine(**settings):
         settings = PostgresSettings(core=["127.0.0.1:1"], dsn=dsn, **settings)

@@ -10,6 +10,7 @@ from random import Random
 import pytest
 
 from tidegate.sink_report import RETENTION_FAILS, SinkNotice, SinkReport
+from tidegate_admin.observe.state.causes import sinks
 from tidegate_admin.observe.state.disks.findings import doubtful_disks, filling_disks, has_countdown, paused_sinks
 from tidegate_admin.observe.state.disks.full import full_disks
 from tidegate_admin.observe.state.disks.outlook import outlooks
@@ -31,7 +32,16 @@ from tidegate_alarms.findings import _hidden_in, problems_in
 from tidegate_alarms.problems import Problems
 from tidegate_runtime.disks.rates import DAY_MS, SustainedRates
 from tidegate_runtime.disks.room import headroom_bytes
-from tidegate_runtime.disks.usage import BackupUsage, Disk, NodeUsage, SinkUsage, StoreUsage, StreamUsage, usage_in
+from tidegate_runtime.disks.usage import (
+    RETENTION_DAYS,
+    BackupUsage,
+    Disk,
+    NodeUsage,
+    SinkUsage,
+    StoreUsage,
+    StreamUsage,
+    usage_in,
+)
 from tidegate_sinks.disk_watch import with_growth
 from tidegate_sinks.postgres.partitions.layout import width_days
 from tidegate_sinks.postgres.storage import CompactGrowth, Tables
@@ -172,7 +182,7 @@ def test_the_retention_comes_first_if_a_conversion_has_no_room():
 def test_a_store_of_an_earlier_or_a_later_version_is_read():
     released = ["values", 1, 2, 3, 4, 5]
     assert usage_in(StoreUsage, released) == StoreUsage(*released, is_compact=False, can_compact=False)
-    assert usage_in(StoreUsage, [*released, False, True, "later"]).can_compact
+    assert usage_in(StoreUsage, [*released, False, True, 0, [], True, "", "later"]).can_compact
 
 
 @pytest.mark.parametrize("events_per_s", [10, 3000])
@@ -313,6 +323,76 @@ def test_a_paused_sink_has_its_time_counted_down_and_catches_up_without_a_notice
     server.paused_since_ms = 0
     while server.lag_events:
         assert not server.run(600_000, 10_000).notice()
+
+
+def aged(name, size_gb, days, **fields):
+    """A table whose rows span this many days evenly."""
+    kept = tuple(min(100, 100 * one // days) for one in RETENTION_DAYS)
+    return StoreUsage(name, size_gb * GB, table_bytes=size_gb * GB, kept_percents=kept, **fields)
+
+
+def paused(*stores, server=None, free_bytes=2 * GB, **fields):
+    """The snapshot of a sink that resumes with 2.2 GB free."""
+    snapshot = (server or Server(events_per_s=0).run(HOUR_MS)).snapshot()
+    usage = SinkUsage(Disk("boot", 1, 80 * GB, free_bytes), 2 * GB, stores, 1, 22 * GB // 10)
+    report = SinkReport.decode(SinkReport(sink="postgres", time_ms=snapshot.now_ms, usage=usage, **fields).encode())
+    return replace(snapshot, groups=(replace(snapshot.groups[0], sink_reports=(report,)),))
+
+
+@pytest.mark.parametrize(
+    ("stores", "advice"),
+    [
+        ([aged("events", 40, 300), aged("values", 20, 300)], "install --set events_retention_days=180 --yes`"),
+        ([aged("events", 40, 4), aged("values", 20, 4)], "install --set events_retention_days=2 --yes`"),
+        (
+            [aged("events", 9, 1, retention_ms=DAY_MS), aged("values", 50, 60)],
+            "install --set values_retention_days=30 -",
+        ),
+        ([aged("values", 2, 20), aged("hourly", 50, 900)], "install --set values_retention_days=7 --yes`"),
+        ([aged("values", 2, 1), aged("hourly", 50, 900)], "install --set hourly_retention_days=365 --yes`"),
+        ([aged("events", 40, 30, retention_ms=4 * DAY_MS)], "The retention in force gives about 30"),
+        ([aged("events", 40, 1)], "Free 191 MiB or more, or enlarge the disk. No retention of a day or more frees"),
+        ([aged("events", 1, 1), StoreUsage("wal", 99 * GB, size_bytes_max=GB)], "a lower max_wal_size"),
+        ([aged("events", 40, 30, can_shrink=False)], "may not compact its tables"),
+        (
+            [aged("events", 40, 30), StoreUsage("wal", GB, holder="the replication slot x")],
+            "for the replication slot x",
+        ),
+        ([StoreUsage("events", 40 * GB)], "or enlarge the disk. The sink resumes"),
+    ],
+)
+def test_the_advice_for_a_paused_sink_follows_from_the_stored_ages(stores, advice):
+    (found,) = paused_sinks(paused(*stores))
+    assert advice in found.hint
+    assert ("_retention_days" in found.hint) == ("_retention_days" in advice)
+
+
+def test_the_advice_makes_room_for_the_backlog_and_the_forecast_proposes_no_longer_retention():
+    server, events = Server(events_per_s=1).run(5 * DAY_MS), aged("events", 40, 30, grown_bytes=10**6, events=1000)
+    assert "events_retention_days=14 " in next(paused_sinks(paused(events, server=server))).hint
+    assert "events_retention_days=14 " in next(filling_disks(paused(events, server=server))).hint
+    server.lag_events = 25 * 10**6
+    assert "events_retention_days=7 " in list(paused_sinks(paused(events, server=server)))[-1].hint
+
+
+@pytest.mark.parametrize(
+    ("problem", "free_bytes", "words"),
+    [
+        (
+            "connection failed: Connection refused Is the server running?",
+            GB,
+            "is down: connection failed: Connection refused.",
+        ),
+        ("connection failed: Connection refused", 4096, "is down, and has only 4.0 KiB free on its disk"),
+        ("connection failed: FATAL: the database system is in recovery mode", GB, "is starting, recovering or"),
+        ("connection timeout expired", GB, "its database can't be reached"),
+        ("canceling statement due to lock timeout", GB, "is stuck: canceling statement"),
+    ],
+)
+def test_a_database_that_is_down_is_reported_in_place_of_a_retention(problem, free_bytes, words):
+    snapshot = paused(aged("events", 40, 30), free_bytes=free_bytes, problem=problem, stuck_since_ms=1)
+    assert words in next(sinks(snapshot)).text
+    assert ("_retention_days" in next(paused_sinks(snapshot)).hint) == ("stuck" in words)
 
 
 def test_a_database_on_another_disk_has_its_own_forecast():

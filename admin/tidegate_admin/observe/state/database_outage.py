@@ -37,6 +37,7 @@ def database_outage(group: GroupView, now_ms: int) -> tuple[SinkReport, str, str
                 f"Free at least {size(4 * _FULL_BYTES)} on that disk or enlarge it, and start PostgreSQL. "
                 "Never delete files in pg_wal. See `tidegate manual operate/disk-space`."
             )
-            return report, f"{state}, and has only {size(usage.disk.free_bytes)} free on its disk: {reason}", hint
+            has = "has" if group.members else "last had"
+            return report, f"{state}, and {has} only {size(usage.disk.free_bytes)} free on its disk: {reason}", hint
         return report, f"{state}: {reason}", "Check that PostgreSQL runs and can be reached, and read its log."
     return None
