@@ -3,6 +3,7 @@
 import asyncio
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -56,6 +57,7 @@ class DiskWatch:
         self.problem: str | None = None
         """Why the destination can't be measured. Only a paused sink needs it, because that calls nothing else."""
         self._resume_bytes = 0
+        self._paused = asyncio.Event()
         self._storage = storage
         self._free_bytes_min = free_bytes_min
         self._path: Path | None = None
@@ -93,7 +95,11 @@ class DiskWatch:
             except TidegateError as error:
                 self.problem = str(error)
             await self._check_disk()
-            await asyncio.sleep(min(max(MEASURE_INTERVAL_S, _REST_FACTOR * took_s), _REST_S_MAX))
+            await asyncio.sleep(MEASURE_INTERVAL_S)
+            with suppress(TimeoutError):  # the advice for a pause needs fresh figures
+                await asyncio.wait_for(
+                    self._paused.wait(), min(_REST_FACTOR * took_s, _REST_S_MAX) - MEASURE_INTERVAL_S
+                )
 
     async def wait_for_room(self, events: int, *, gives_up: bool = False) -> None:
         """Return when a batch of this many events leaves enough free.
@@ -111,6 +117,7 @@ class DiskWatch:
                 break
             if not self.paused_since_ms:
                 self.paused_since_ms = time.time_ns() // 1_000_000
+                self._paused.set()
                 _log.warning(
                     "sink_paused",
                     reason=f"the disk of {self._path} is nearly full",
@@ -126,6 +133,7 @@ class DiskWatch:
             await asyncio.sleep(ROOM_CHECK_INTERVAL_S)
         if self.paused_since_ms:
             self.paused_since_ms = 0
+            self._paused.clear()
             _log.info("sink_unpaused")
 
     async def _check_disk(self) -> Disk | None:
