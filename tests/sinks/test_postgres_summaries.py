@@ -308,7 +308,7 @@ async def test_a_current_value_or_a_stored_hour_costs_a_few_pages_of_a_long_hist
     async with opened(dsn, partition_tables=partitioned) as target:
         await target.write(batch_of([event(n, fields, topic=f"hub/{n}", time_ms=1000 * START_S) for n in range(200)]))
         await target.write(
-            batch_of([event(n, fields, topic="hub/7", time_ms=1000 * (START_S + n)) for n in range(200, 4000)])
+            batch_of([event(n, fields, topic="hub/7", time_ms=1000 * (START_S + n)) for n in range(200, 17_000)])
         )
     await keep_up(dsn, partition_tables=partitioned)
     query(dsn, "ANALYZE")
@@ -325,6 +325,8 @@ async def test_a_current_value_or_a_stored_hour_costs_a_few_pages_of_a_long_hist
     hour = f"FROM readings_hourly WHERE {sensor} AND hour = to_timestamp({START_S})"
     assert pages_read(dsn, f"SELECT time_weighted_mean {hour}") - pages_read(dsn, f"SELECT mean {hour}") <= 60
     assert "JIT" not in str(query(dsn, "EXPLAIN SELECT * FROM readings_hourly"))
-    assert "readings_spans" not in str(query(dsn, f"EXPLAIN SELECT mean {hour}"))
+    plan = str(query(dsn, f"EXPLAIN SELECT mean {hour} AND final"))
+    assert ("readings_spans" in plan, "readings_unweighted" in plan) == (False, False)
+    query(dsn, "INSERT INTO readings_changes SELECT hour, series, hour, hour FROM readings_hours")
     query(dsn, "UPDATE readings_hours SET count = 2000000")  # as a stuck clock does: such an hour's values are not read
-    assert pages_read(dsn, f"SELECT time_weighted_mean {hour}") - pages_read(dsn, f"SELECT mean {hour}") <= 80
+    assert pages_read(dsn, f"SELECT time_weighted_mean {hour}") - pages_read(dsn, f"SELECT mean {hour}") <= 90

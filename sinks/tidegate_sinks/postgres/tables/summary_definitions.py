@@ -113,12 +113,11 @@ def _newest(series: str, table: str, condition: str) -> str:
 
 def newest_of(condition: str, *others: str) -> str:
     """A subquery `newest` for the newest value of the sensor of `s`, if it is in that series. `others` are tables."""
+    # The planner must see these limits. It takes an unknown range for nearly empty, and would sort all of it.
+    times = f"event_time BETWEEN 'epoch' AND now() + {_CLOCK_AHEAD_MAX}", is_plausible_time("event_time")
     tables = "{values}", *others
-    # The second limit is tried only if the first one finds nothing. One subquery for both halves the planning.
-    limits = f"unnest(ARRAY[now() + {_CLOCK_AHEAD_MAX}, '2100-12-31 23:59:59.999999Z']) AS latest"
-    is_inside = "event_time BETWEEN 'epoch' AND latest"
     newest = " UNION ALL ".join(
-        f"(SELECT v.* FROM {limits}, LATERAL {_newest('sibling.id', one, is_inside)} AS v LIMIT 1)" for one in tables
+        f"({' UNION ALL '.join(_newest('sibling.id', table, one) for one in times)} LIMIT 1)" for table in tables
     )
     received = ", ".join(f"(SELECT receive_time FROM {_newest('other.id', table, 'true')} AS v)" for table in tables)
     query = f"""
