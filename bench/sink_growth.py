@@ -22,7 +22,7 @@ Each job also has a fixed cost, such as connecting, so a ratio can be less than 
 """
 
 _SHAPES = ("topics of a hub", "addresses on one topic", "client ids on one topic", "sites")
-_SENSORS = max(scaled(600), 50)
+_SENSORS = max(scaled(500), 50)
 _BATCH_EVENTS = 500
 _OTHER_BACKENDS = "pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
 
