@@ -128,7 +128,6 @@ class Upkeep:
         days = retention_days_of(settings)
         self._retention = retention or Retention(settings)
         self._packing = packing or Packing(settings.compact_history)
-        self._expiring = {name for name, limit in days.items() if limit}
         days |= {"times": days["events"], "packed": days["values"]}
         days |= dict.fromkeys(("hours", "spans", "marks", "increases"), settings.hourly_retention_days)
         days["values"] = math.inf  # a conversion frees its pages too
@@ -139,9 +138,6 @@ class Upkeep:
     async def keep_running(self) -> None:
         """Work until cancelled. Summaries and retention take at most a tenth of the time."""
         full_round_s = 0.0
-        # A sink that starts may have a backlog, which comes first. But only closed hours are deleted or packed.
-        settings = self._settings
-        summarizes = any((settings.values_retention_days, settings.hourly_retention_days, settings.compact_history))
         while True:
             await asyncio.sleep(INTERVAL_S)
             if (began_s := time.monotonic()) < full_round_s:
@@ -149,19 +145,18 @@ class Upkeep:
                 await self._attempt(self._follow_gaps)
                 await self._attempt(partial(self._settle_doubts, only_open=True), "settle_doubts")
                 await self._count(_COUNTING_S)
-            elif await self.run_once(summarizes=summarizes, counting_s=_COUNTING_S):
-                ended_s, summarizes = time.monotonic(), True
+            elif await self.run_once(counting_s=_COUNTING_S):
+                ended_s = time.monotonic()
                 full_round_s = ended_s + min(max(SLOW_INTERVAL_S, 9 * (ended_s - began_s)), 3600)
                 if self._partitioner.unfinished or self._packing.is_unfinished:  # a writer or the disk may wait for it
                     full_round_s = ended_s + 2 * INTERVAL_S
 
-    async def run_once(self, *, summarizes: bool = True, counting_s: float = math.inf) -> bool:
+    async def run_once(self, *, counting_s: float = math.inf) -> bool:
         """Do all that is due. Return False if the tables can't be used yet."""
         if await self._attempt(self._add_trigger) is None:
             return False
         self._pending_after = _START
-        steps = [self._restrict_functions, self._set_replica_identities, self._add_values]
-        steps.append(self._summarize if summarizes else self._follow_gaps)
+        steps = [self._restrict_functions, self._set_replica_identities, self._add_values, self._summarize]
         for step in (*steps, self._replace_views, self._settle_doubts, self._review_problems):
             await self._attempt(step)
         await self._count(counting_s)
@@ -170,8 +165,7 @@ class Upkeep:
         await self._retention.apply(self._attempt)
         await self._attempt(self._packing.apply, "pack")
         for name, compaction in self._compactions_now().items():
-            if summarizes or name in self._expiring:
-                await self._attempt(compaction.compact, f"compact_{name}")
+            await self._attempt(compaction.compact, f"compact_{name}")
         return True
 
     def _compactions_now(self) -> dict[str, Compaction]:
