@@ -84,10 +84,11 @@ def take_too_long_above(dsn, count, hang_s=None):
 
     A real statement timeout that is short enough for a test would also cancel other statements on a busy machine.
     """
-    counted = "set_config('test.n', (coalesce(nullif(current_setting('test.n', true), ''), '0')::int + 1)::text, true)"
-    each_value = "BEFORE INSERT ON readings_samples FOR EACH ROW"
+    added = "(num_nonnulls(new.value, new.value2, new.value3, new.value4) + coalesce(cardinality(new.more_values), 0))"
+    total = f"(coalesce(nullif(current_setting('test.n', true), ''), '0')::int + {added})"
+    is_reached = f"int4range(0, {added}) @> (set_config('test.n', {total}::text, true)::int - {count})"
     action = f"PERFORM pg_sleep({hang_s})" if hang_s else "RAISE query_canceled"
-    add_trigger(dsn, f"{counted}::int = {count}", each_value, action)
+    add_trigger(dsn, is_reached, "BEFORE INSERT ON readings_samples FOR EACH ROW", action)
 
 
 def message(offset, document, mapping=None, **fields):
