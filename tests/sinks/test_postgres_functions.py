@@ -54,7 +54,7 @@ async def test_a_sink_closes_those_of_0_6_0_and_the_roles_keep_what_they_could_d
         assert executable(dsn, "public") == []
     query(dsn, "GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA public TO PUBLIC")  # as a dump without grants leaves them
     await keep_up(writing)
-    assert len(executable(dsn, "public")) == 10, "only their owner can close them"
+    assert len(executable(dsn, "public")) == 11, "only their owner can close them"
     await keep_up(dsn)
     assert [executable(dsn, role) for role in ("public", user, writer)] == [[], [], CALLED]
     query(inserting, "INSERT INTO readings VALUES ('e', 's', 1, 'd', 't', now(), now(), '2', '2', 'i')")

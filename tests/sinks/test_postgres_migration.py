@@ -132,7 +132,7 @@ async def test_readers_keep_their_grants_and_get_no_more_data(released, by_scrip
             query(released, Schema("readings").script(writer=None, readers=(), deletes_events=False))
     async with opened(released):
         pass
-    of_values = set(VIEWS) - {"metrics", "gaps", "hourly", "problems"}
+    of_values = set(VIEWS) - {"all_values", "metrics", "gaps", "hourly", "problems"}
     assert [readable(released, f"{name}_{by_script:d}") for name in grants] == [
         {"readings", "problems", *of_values},
         of_values,

@@ -166,7 +166,7 @@ def _log_in(folder: str, port: str) -> Client:
 
 def tables_of(client: Client, targets: Iterable[Target], suffix: str = "") -> dict[str, int]:
     """Return the ids of those of the sinks' tables that exist, by their names in SQL."""
-    kinds = "'r', 'p', 'v'" if suffix == "_values" else "'r', 'p'"  # in compact history, a view has all values
+    kinds = "'r', 'p', 'v'" if suffix == "_values" else "'r', 'p'"  # a table in earlier versions
     conditions = [
         f"relname = {literal(name + suffix)}" + (f" AND nspname = {literal(schema)}" if schema else "")
         for schema, _, name in (one.table.rpartition(".") for one in targets)
