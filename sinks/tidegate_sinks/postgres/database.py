@@ -105,6 +105,8 @@ class Connection(psycopg.AsyncConnection[tuple[Any, ...]]):
 
     schema: Schema
     settings: PostgresSettings
+    observer: Database
+    """A second connection, which `room.py` opens to watch this one."""
     folder: Path | None
     """`location.folder_of` sets it."""
 
@@ -184,6 +186,7 @@ class Database:
         connection, self._connection = self._connection, None
         if connection is not None:
             await connection.close()
+            await connection.observer.close()
 
     async def _connect(self) -> Connection:
         password_file = self._settings.dsn_password_file
@@ -205,6 +208,7 @@ class Database:
                 reason_of(error), hint="check --dsn, and that PostgreSQL is running"
             ) from error
         connection.schema, connection.settings = self.schema, self._settings
+        connection.observer = Database(self._settings)
         connection.adapters.register_dumper(EncodedArray, _ArrayDumper)
         await connection.set_isolation_level(psycopg.IsolationLevel.READ_COMMITTED)
         return connection

@@ -10,7 +10,8 @@ a retention can delete any amount. If the role may not request one, the step fai
 PostgreSQL's own checkpoint.
 
 Nobody knows beforehand what a VACUUM writes, or a user's trigger. So each step is also watched from a second
-connection, and is cancelled at twice the budget.
+connection, and is cancelled at twice the budget. That connection stays open, because a step can write many megabytes
+in the time that a login takes.
 """
 
 import asyncio
@@ -19,13 +20,14 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Final, NamedTuple
 
+import psycopg
 from psycopg import errors
 
 from tidegate.errors import TidegateError
 from tidegate_runtime.disks.room import disk_of, headroom_bytes, margin_bytes
 from tidegate_runtime.disks.usage import Disk
 from tidegate_runtime.tasks import spawn_awaited
-from tidegate_sinks.postgres.database import Connection, Database, transaction
+from tidegate_sinks.postgres.database import Connection, transaction
 from tidegate_sinks.postgres.location import folder_of
 
 _SEGMENT_BYTES: Final = 16 * 1024**2
@@ -35,7 +37,7 @@ _AMPLE_BYTES: Final = 3 * 1024**3
 ROW_BYTES: Final = 16 * 1024
 """The budget for changing a row. A step then takes only half of the budget, even if each row is on another page."""
 _STEP_ROWS_MAX: Final = 50_000
-_WATCH_INTERVAL_S: Final = 0.05
+_WATCH_INTERVAL_S: Final = 0.02
 
 # Every role may read all of this. Only privileged ones may list the WAL's files, so a failing archive counts as
 # holding all that was ever written.
@@ -60,9 +62,9 @@ class Wal(NamedTuple):
 
 
 async def read_wal(connection: Connection) -> Wal:
-    """Describe the WAL, outside any transaction."""
-    async with transaction(connection):
-        return Wal(*(await connection.fetch(_READ_WAL))[0])
+    """Describe the WAL, also while the connection is busy."""
+    async with connection.observer.connection() as observer:
+        return Wal(*(await observer.fetch(_READ_WAL))[0])
 
 
 def budget_bytes(disk: Disk) -> float:
@@ -138,15 +140,11 @@ async def _renew_budget(connection: Connection, disk: Disk) -> None:
 
 async def _watch(connection: Connection, ended: asyncio.Future[None]) -> bool:
     """Return whether the step was cancelled. A request to cancel is lost between two statements, so it is repeated."""
-    database, has_cancelled = Database(connection.settings), False
-    try:
-        while not (await asyncio.wait([ended], timeout=_WATCH_INTERVAL_S))[0]:
-            if (disks := await _disks(connection)) and disks[1].free_bytes < _AMPLE_BYTES:
-                with suppress(TidegateError):  # the step meets the same failure
-                    async with database.connection() as other:
-                        if (await read_wal(other)).recent_bytes > 2 * budget_bytes(disks[1]) and not ended.done():
-                            has_cancelled = True
-                            await connection.cancel_safe()
-    finally:
-        await database.close()
+    has_cancelled = False
+    while not (await asyncio.wait([ended], timeout=_WATCH_INTERVAL_S))[0]:
+        if (disks := await _disks(connection)) and disks[1].free_bytes < _AMPLE_BYTES:
+            with suppress(TidegateError, psycopg.Error):  # the step meets the same failure
+                if (await read_wal(connection)).recent_bytes > 2 * budget_bytes(disks[1]) and not ended.done():
+                    has_cancelled = True
+                    await connection.cancel_safe()
     return has_cancelled

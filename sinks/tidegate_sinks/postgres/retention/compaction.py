@@ -25,6 +25,7 @@ from tidegate_sinks.postgres.tables.partition_functions import is_replicated, re
 from tidegate_sinks.postgres.turns import turn
 
 _SAMPLED_PAGES: Final = 100
+_VACUUM_ATTEMPTS: Final = 10
 _RETRY_DELAY_S: Final = 900.0
 
 _DESCRIBE: Final = f"""
@@ -115,8 +116,7 @@ class Compaction:
         """Move rows until one finds no earlier page. Each VACUUM frees pages, and truncates the file."""
         pages = math.inf
         while True:
-            async with room_for(connection, None):
-                await connection.execute(f"VACUUM (INDEX_CLEANUP true) {before.name}")
+            await _vacuum(connection, before)
             async with transaction(connection):
                 files = await _describe(connection, oid, parent)
                 if not files or files.pages >= pages or (await _sample(connection, files))[0] > 0.9:
@@ -177,6 +177,19 @@ class Compaction:
                     await connection.execute(command)
             except TimeoutError:
                 raise psycopg.OperationalError(f"a long transaction holds up {command}") from None
+
+
+async def _vacuum(connection: Connection, files: Files) -> None:
+    """A VACUUM that is cancelled for its write-ahead log keeps what it has done, so it continues after a checkpoint."""
+    for attempts_left in reversed(range(_VACUUM_ATTEMPTS)):
+        try:
+            async with room_for(connection, None):
+                await connection.execute(f"VACUUM (INDEX_CLEANUP true) {files.name}")
+        except psycopg.errors.DiskFull as error:
+            if not attempts_left or not isinstance(error.__cause__, psycopg.errors.QueryCanceled):
+                raise
+        else:
+            return
 
 
 async def can_shrink(connection: Connection, oid: int) -> bool:
