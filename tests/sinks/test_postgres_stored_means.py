@@ -107,9 +107,9 @@ class Site:
         self.mappings = TopicMappings([TopicMapping.parse({"topic": "t", "fields": fields})])
         await self.write(Reading(self.any_time(), 3, "steady"))
 
-    async def deadband(self):
+    async def deadband(self, choices=(300_000, 9_000_000, -1)):
         self.started_s += self.chance.randint(1, 9) * HOUR_S
-        deadband_ms = self.chance.choice((300_000, 9_000_000, -1))
+        deadband_ms = self.chance.choice(choices)
         stream = StreamStatus(name="events", stored=1, freed=1, deadband_ms=deadband_ms)
         deadbands = Deadbands()
         deadbands.note(StatusReport(edge="plant-7", online=True, started_ms=1000 * self.started_s, streams=(stream,)))
@@ -185,6 +185,20 @@ async def test_only_the_last_hour_is_computed_and_hours_in_order_are_written_onc
         await site.upkeep()
     assert computed_hours(dsn) == [("freezer", 3)]
     assert_as_computed(dsn)
+
+
+async def test_a_deadband_that_changes_no_span_still_changes_the_stored_figures(dsn):
+    async with opened(dsn) as target:
+        site = Site(dsn, target, 0)
+        await site.write(*(Reading(START_S + 5 * HOUR_S * number + 1800, number) for number in range(4)))
+    await site.upkeep()
+    covered = "SELECT covered_s FROM readings_hourly ORDER BY hour LIMIT 3"
+    assert query(dsn, covered) == [(1800,), (1800,), (1800,)]
+    await site.deadband([-1])  # values now hold for a day
+    for _ in ("computed", "stored"):
+        assert query(dsn, covered) == [(1800,), (3600,), (3600,)]
+        await site.upkeep()
+    assert computed_hours(dsn) == [("freezer", 15)]
 
 
 async def test_a_long_history_from_earlier_tables_gets_its_figures_in_the_background(dsn):
