@@ -150,4 +150,4 @@ async def test_every_table_with_a_series_loses_its_rows_with_the_series(dsn):
     await write(dsn, [sent(0, 1)])
     tables = "SELECT substr(relname, 10) FROM pg_class JOIN pg_attribute ON attrelid = oid WHERE relkind = 'r'"
     found = query(dsn, f"{tables} AND attname = 'series'")
-    assert {name for (name,) in found} == {*OF_SERIES, "values", "marks"}  # a series stays while it has those two
+    assert {name for (name,) in found} == {*OF_SERIES, "packed", "marks", "unmerged"}  # it stays while it has values

@@ -36,7 +36,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres")]
 
 NOW_MS = round(time.time() * 1000)
 TEN_DAYS = {"events_retention_days": 10, "values_retention_days": 10}
-KINDS = "SELECT string_agg(relkind::text, '' ORDER BY relname) FROM pg_class WHERE relname ~ '^readings(_values)?$'"
+KINDS = "SELECT string_agg(relkind::text, '' ORDER BY relname) FROM pg_class WHERE relname ~ '^readings(_samples)?$'"
 CONVERT = "SELECT readings_convert('readings')"
 COUNTED = "SELECT sum(count) FROM readings_hourly"
 AUDIT = """
@@ -93,7 +93,7 @@ def long_query(dsn):
 
 
 async def assert_space_comes_back(dsn, *, was_plain=False, **settings):
-    events = history([age for age in range(100, -1, -1) if age not in (10, 11)], 100)
+    events = history([age for age in range(100, -1, -1) if age not in (10, 11)], 170)
     await store(dsn, events, partition_tables=not was_plain)
     query(dsn, AUDIT.format("INSERT"))
     before, kept = size_bytes(dsn), contents(dsn, 10)

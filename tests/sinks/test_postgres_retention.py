@@ -108,7 +108,7 @@ async def test_a_confirmation_does_not_cover_the_same_number_a_second_time(dsn):
     await store(dsn, history())
     await keep_up(dsn, values_retention_days=150)
     await run_sink(dsn)
-    query(dsn, "UPDATE readings_values SET event_time = 'epoch', receive_time = 'epoch' WHERE value < 6")
+    query(dsn, "UPDATE readings_samples SET event_time = 'epoch', receive_time = 'epoch' WHERE value < 6")
     assert (bool(await run_sink(dsn, values_retention_days=150)), counts(dsn)) == (True, [7, 4, 7])
 
 

@@ -252,6 +252,17 @@ async def transaction(
             raise
 
 
+@asynccontextmanager
+async def by_index(connection: Connection, settings: str = "SET LOCAL enable_seqscan = off") -> AsyncIterator[None]:
+    """Make the enclosed statements of a transaction use indexes, whatever the tables' statistics are.
+
+    If a table was small at the last ANALYZE, or one site had most rows, PostgreSQL would read it all for each lookup.
+    """
+    await connection.execute(settings)
+    yield
+    await connection.execute(settings.replace("off", "DEFAULT"))
+
+
 def can_continue(connection: Connection) -> bool:
     """Whether a transaction has survived an error inside a savepoint. It has not if SAVEPOINT or RELEASE failed."""
     return connection.info.transaction_status in (TransactionStatus.INTRANS, TransactionStatus.IDLE)

@@ -5,7 +5,7 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from tidegate_sinks.postgres.database import Connection, transaction
+from tidegate_sinks.postgres.database import Connection, by_index, transaction
 from tidegate_sinks.postgres.retention.expiry_plan import SummaryPlan
 from tidegate_sinks.postgres.room import ROW_BYTES, step_rows
 from tidegate_sinks.postgres.tables.locks import SERIES_LOCK
@@ -164,7 +164,7 @@ async def _delete(
         unfinished = deque(pages)
         while unfinished:
             page, rows = unfinished.popleft(), await step_rows(connection)
-            async with turn(connection, takes_bytes=None):
+            async with turn(connection, takes_bytes=None), by_index(connection):
                 if await is_held(connection, relation):
                     return
                 if await connection.run(text, cutoff_s, end_s, page, rows):

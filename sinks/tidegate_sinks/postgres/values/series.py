@@ -19,13 +19,12 @@ is compared with the rows in each transaction. So a rollback, a restore or anoth
 import re
 import time
 from collections import defaultdict
-from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from operator import attrgetter
 from typing import Any, Final
 
-from tidegate_sinks.postgres.database import Connection
+from tidegate_sinks.postgres.database import Connection, by_index
 from tidegate_sinks.postgres.rows import bigint_array, storable_text
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.series_indexes import HAS_ORIGIN
@@ -373,17 +372,6 @@ class SeriesCatalog:
                 row.is_unit_open = True
                 return row
         return None
-
-
-@asynccontextmanager
-async def by_index(connection: Connection) -> AsyncIterator[None]:
-    """Make the enclosed statements of a transaction use indexes, whatever the tables' statistics are.
-
-    If one site or topic had most rows at the last ANALYZE, PostgreSQL would read the whole table for each lookup.
-    """
-    await connection.execute("SET LOCAL enable_seqscan = off")
-    yield
-    await connection.execute("SET LOCAL enable_seqscan TO DEFAULT")
 
 
 def _topic_of(series: Series) -> tuple[str, str]:

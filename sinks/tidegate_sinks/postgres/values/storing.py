@@ -7,7 +7,7 @@ the same shape. The careful way looks for each value in all shapes of its series
 from collections.abc import Collection, Sequence
 from typing import Any, Final
 
-from tidegate_sinks.postgres.database import Connection
+from tidegate_sinks.postgres.database import Connection, by_index
 from tidegate_sinks.postgres.messages import SENT_COLUMNS, Form, Message, Part, field_arrays
 from tidegate_sinks.postgres.rows import Fields, bigint_array, unnest_of
 from tidegate_sinks.postgres.tables.holding import HOUR_MS
@@ -62,7 +62,7 @@ async def _forms_of(connection: Connection, messages: Collection[Message]) -> li
         forms.append(form)
     parts = [part for form in new for part in form.parts]
     if pairs := [(number, one.id) for number, part in enumerate(parts) for one in part.members]:
-        found = iter(await connection.fetch(_FIND_SHAPES, *map(bigint_array, zip(*pairs, strict=True))))
+        found = iter(await fetch_by_key(connection, _FIND_SHAPES, *map(bigint_array, zip(*pairs, strict=True))))
         for form in new:
             form.parts = [placed for part in form.parts for placed in _placed(part.members, *next(found))]
     return forms
@@ -78,14 +78,13 @@ async def insert_missing(
     """Store those of the messages' `values` that the table lacks. Return whether it had any."""
     hours = {(one.id, message.time_ms // HOUR_MS) for message in messages for one in message.numbers if one.id}
     await open_hours(connection, hours)
-    inserted = await connection.fetch(_INSERT_RETRIED if is_retry else _INSERT_NEW, *field_arrays(values))
+    async with by_index(connection):
+        inserted = await connection.fetch(_INSERT_RETRIED if is_retry else _INSERT_NEW, *field_arrays(values))
     await list_hours(connection, [row[:2] for row in inserted])
     return sum(row[2] for row in inserted) < len(values)
 
 
 async def fetch_by_key(connection: Connection, template: str, *parameters: object) -> list[tuple[Any, ...]]:
     """Run a statement that needs `BY_KEY`, and return its rows."""
-    await connection.run(BY_KEY)
-    rows = await connection.fetch(template, *parameters)
-    await connection.run(BY_KEY.replace("off", "DEFAULT"))
-    return rows
+    async with by_index(connection, BY_KEY):
+        return await connection.fetch(template, *parameters)
