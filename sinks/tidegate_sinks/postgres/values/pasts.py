@@ -46,7 +46,8 @@ _STORE: Final = """
         ON CONFLICT (series) DO UPDATE
         SET since_ms = least(excluded.since_ms, held.since_ms), switch_ms = least(excluded.switch_ms, held.switch_ms)
         WHERE excluded.since_ms < held.since_ms OR excluded.switch_ms < held.switch_ms
-    ) SELECT series, ARRAY[since_ms, switch_ms] FROM {numeric} WHERE series = ANY($1)
+    ) SELECT * FROM unnest($1) AS id,
+        LATERAL (SELECT ARRAY[since_ms, switch_ms] FROM {numeric} WHERE series = id OFFSET 0) AS before
 """
 
 

@@ -41,12 +41,13 @@ DESCRIBE_GAPS: Final = """
 """
 """A text that changes with nearly every change of the gaps."""
 
-IS_SUMMARIZED: Final = """(event_time > now() OR NOT EXISTS (
-        SELECT FROM {places} JOIN {changes} USING (series)
-        WHERE shape = {values}.shape AND due IN ('-infinity', date_trunc('hour', event_time, 'UTC'))
-    ) AND NOT EXISTS (
-        SELECT FROM {places} JOIN {uncounted} USING (series) WHERE shape = {values}.shape AND since <= event_time
-    ))"""
+IS_SUMMARIZED: Final = """(event_time > now() OR (
+        SELECT count(coalesce((
+            SELECT true FROM {changes} WHERE series = place.series
+            AND due IN ('-infinity', date_trunc('hour', event_time, 'UTC')) LIMIT 1
+        ), (SELECT true FROM {uncounted} WHERE series = place.series AND since <= event_time LIMIT 1)))
+        FROM {places} AS place WHERE shape = {values}.shape
+    ) = 0)"""
 """Whether retention may delete a row of the table of values."""
 
 
