@@ -63,7 +63,7 @@ class PostgresSettings(StoringSinkSettings):
         default=None,
         examples=[True],
         description="Pack the values of each past hour into one row for each series, also in an existing database. "
-        "The table of values becomes a view. false unpacks them again. Unset: the tables keep their layout.",
+        "false unpacks them again. Unset: the tables keep their layout.",
     )
     database_dir: Path | None = Field(
         default=None,

@@ -51,7 +51,11 @@ _LISTED_HOURS: Final = f"""(
             AND NOT EXISTS (SELECT FROM {{hours}} WHERE series = s.id AND hour = due)
         ) AS listed, LATERAL ({summary_of("s.id", "listed.hour")}) AS summary
     ) AS unstored"""
-_PACK_SIZE: Final = "SELECT coalesce(avg(cardinality(offsets)), 0)::float8 FROM (TABLE {packed} LIMIT 1000) AS sample"
+_SIZES: Final = """
+    SELECT coalesce(avg((SELECT count(*) FROM {places} WHERE shape = sample.shape)), 0)::float8,
+        (SELECT coalesce(avg(cardinality(offsets)), 0)::float8 FROM (TABLE {packed} LIMIT 1000) AS packs)
+    FROM (TABLE {values} LIMIT 1000) AS sample
+"""
 
 
 async def read_clock(connection: Connection) -> Clock:
@@ -85,11 +89,12 @@ async def count_expired(connection: Connection, kind: str, cutoff_s: float) -> s
             ((count,),) = await connection.fetch(f"SELECT ({past}) + ({future})", cutoff_s)
     except errors.QueryCanceled:
         table, column, _ = _TABLES[kind]
-        table += " JOIN {places} USING (shape)" if kind == "values" else ""
         count = await _estimate(connection, f"{table} WHERE {column} < {CUTOFF}", cutoff_s)
-        if kind == "values" and connection.schema.is_packed:
-            ((size,),) = await connection.fetch(_PACK_SIZE)
-            count += size * await _estimate(connection, f"{{packed}} WHERE hour < {CUTOFF}", cutoff_s)
+        if kind == "values":
+            ((row_size, pack_size),) = await connection.fetch(_SIZES)
+            count = row_size * count + pack_size * await _estimate(
+                connection, f"{{packed}} WHERE hour < {CUTOFF}", cutoff_s
+            )
         estimate = float(format(count, ".2g"))
         return f"about {estimate:,.0f}"
     return f"{count:,}"

@@ -4,8 +4,8 @@ The last tenth of a limit is a reserve for topics that have few series. So neith
 ids keep a new sensor out. Tables 2 had no reserve. If large topics got their series then, the reserve is added to the
 limit instead, so that the upgrade takes no room from a site.
 
-Counting reads all series of a site. So a count is used again until series are deleted, or until a hundredth as many
-new ones have asked for room. A new series therefore costs the same at any size. Meanwhile the count misses what other
+Counting reads all series of a site. So a count is used again until series are deleted, or until a hundredth of the
+limit has asked for room. A new series therefore costs the same at any size. Meanwhile the count misses what other
 sinks add and what is rolled back, so each sink applies a limit to within that hundredth.
 """
 
@@ -115,7 +115,8 @@ class SeriesLimits:
         due = [one for one in topics if one not in self._quotas or self._quotas[one].credit < len(topics[one])]
         for edge, device, used in await connection.send_rows(_COUNT, due):
             setting, names = "edge_series_max" if device is None else "device_series_max", topics[edge, device]
-            quota = _Quota(setting, getattr(self._settings, setting), used, credit=used // 100)
+            limit = getattr(self._settings, setting)
+            quota = _Quota(setting, limit, used, credit=max(used, limit) // 100)
             if used + max(len(names), quota.credit) > quota.limit - quota.reserve:
                 rows = await connection.fetch(_COUNT_BY_TOPIC, edge, device, list(set(names)))
                 quota.by_topic.update({topic: count for topic, count, _ in rows})

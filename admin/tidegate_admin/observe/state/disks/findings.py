@@ -24,7 +24,7 @@ _REPAIR_RETENTION: Final = "First repair the retention that fails in PostgreSQL;
 _URGENT_DAYS: Final = 2
 """If a disk is full sooner, the proposed command confirms its retention, so that it also works without a terminal."""
 _PACKS_SHARE: Final = 1 / 3
-"""What packs take of their rows' size, at one value in five minutes. The rows' file shrinks only after a conversion."""
+"""What packs take of their rows' size, at one message a minute. The rows' file shrinks only after a conversion."""
 _NAMED_SHARE: Final = 0.01
 _CLEARING_RATE_FACTOR: Final = 1.25
 
@@ -111,7 +111,7 @@ def _with_compact_history(steps: Sequence[str], stores: Sequence[Store], room_by
     """The other steps always stay, because the gain depends on how often each sensor sends, which no report has."""
     commands = " and ".join(f"`{one.command} --set compact_history=true`" for one in stores)
     offer = (
-        "deletes nothing, and values take about a sixth of the space if sensors send every minute or faster. "
+        "deletes nothing, and values take about a third of the space if sensors send every minute or faster. "
         f"Read what it changes in `tidegate manual data/compact-history`, and run {commands}."
     )
     if (needed_bytes := _PACKS_SHARE * sum(one.size_bytes for one in stores)) < room_bytes:
