@@ -11,6 +11,7 @@ import pytest
 from tests.sinks.postgres_rig import connected, expire, insert_raw, keep_up, message, opened, replay
 from tests.sinks.rig import batch_of
 from tests.support.postgres import PASSWORD, query, row_count
+from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.tables.shapes import SHAPES_MAX
 from tidegate_sinks.postgres.values import merging
 from tidegate_sinks.postgres.values.series import SeriesCatalog
@@ -236,3 +237,17 @@ async def test_whatever_would_miss_values_prevents_the_conversion_and_is_named(d
         async with opened(dsn):
             pass
     assert query(dsn, "SELECT relkind FROM pg_class WHERE relname = 'readings_values'") == [("r",)]
+
+
+async def test_a_view_of_another_role_is_named_and_a_superusers_script_leaves_all_tables_to_their_owner(dsn):
+    query(dsn, f"CREATE USER keeper PASSWORD '{PASSWORD}'; GRANT CREATE ON SCHEMA public TO keeper")
+    create_earlier_values(keeper := dsn.replace("tidegate:", "keeper:"), 3)
+    query(dsn, "CREATE VIEW mine AS SELECT count(value) FROM readings_values WHERE series < 30")
+    with pytest.raises(TargetUnavailableError, match=r"your view mine .* belongs to tidegate"):
+        async with opened(keeper):
+            pass
+    query(dsn, Schema("readings").script(writer="keeper", readers=(), deletes_events=False))
+    await keep_up(keeper)
+    owners = "SELECT DISTINCT relowner::regrole::text FROM pg_class WHERE relname ~ '^readings'"
+    assert (query(dsn, owners), query(dsn, "TABLE mine")) == ([("keeper",)], [(91,)])
+    assert row_count(dsn, "readings_unmerged") == 0

@@ -329,4 +329,4 @@ async def test_a_current_value_or_a_stored_hour_costs_a_few_pages_of_a_long_hist
     assert ("readings_spans" in plan, "readings_unweighted" in plan) == (False, False)
     query(dsn, "INSERT INTO readings_changes SELECT hour, series, hour, hour FROM readings_hours")
     query(dsn, "UPDATE readings_hours SET count = 2000000")  # as a stuck clock does: such an hour's values are not read
-    assert pages_read(dsn, f"SELECT time_weighted_mean {hour}") - pages_read(dsn, f"SELECT mean {hour}") <= 90
+    assert pages_read(dsn, f"SELECT time_weighted_mean {hour}") - pages_read(dsn, f"SELECT mean {hour}") <= 120

@@ -10,6 +10,7 @@ from tidegate_sinks.postgres.database import Connection, can_continue
 from tidegate_sinks.postgres.rows import COLUMNS
 from tidegate_sinks.postgres.tables.definitions import ADD_FUNCTIONS, ADDED_TABLES, PRIVILEGES, TRIGGER, VIEWS
 from tidegate_sinks.postgres.tables.layouts import reads
+from tidegate_sinks.postgres.tables.locks import LOCK_CREATION
 from tidegate_sinks.postgres.tables.migration import REFUSING_TRIGGER
 from tidegate_sinks.postgres.tables.schema import (
     MAKE_HYPERTABLE,
@@ -89,7 +90,7 @@ async def create_tables(connection: Connection, *, is_partitioned: bool) -> tupl
             f"the database has the encoding {encoding}, which can't hold every device name and payload",
             hint="create one with: createdb --encoding UTF8 --template template0 NAME",
         )
-    await connection.execute("SELECT pg_advisory_xact_lock(hashtext('tidegate sink: create tables'))")
+    await connection.execute(LOCK_CREATION)
     schema, state = connection.schema, await tables_state(connection)
     absent = await connection.fetch(_READ_ABSENT, list(map(schema.quoted, RELATIONS)))
     missing = [relation for relation in RELATIONS if (schema.quoted(relation),) in absent]

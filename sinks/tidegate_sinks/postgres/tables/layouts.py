@@ -13,7 +13,7 @@ if the tables already have the layout of the `Schema`.
 from typing import Final
 
 from tidegate_sinks.postgres.tables.conversion_functions import FENCE
-from tidegate_sinks.postgres.tables.locks import SERIES_LOCK
+from tidegate_sinks.postgres.tables.locks import LOCK_CREATION, SERIES_LOCK
 from tidegate_sinks.postgres.tables.packs import if_packed
 from tidegate_sinks.postgres.tables.partition_functions import is_replicated
 from tidegate_sinks.postgres.tables.shapes import ALL_COLUMNS, place_alone
@@ -37,7 +37,7 @@ def reads(view: str, table: str) -> str:
 
 
 IS_PACKED: Final = reads("all_values", "packed")
-BY_OWNER: Final = "SET LOCAL tidegate.by_owner = on"
+BY_OWNER: Final = f"SET LOCAL tidegate.by_owner = on; {LOCK_CREATION}"
 """Begins the script. Only a person can switch a publisher and its subscribers at the same time."""
 
 _OBSTACLE: Final = f"""CASE
@@ -92,13 +92,19 @@ BEGIN
     IF obstacle IS NOT NULL THEN
         RAISE object_in_use USING MESSAGE = format('%s keeps its layout, because %s', {{all_values_name}}, obstacle);
     ELSIF former IS NOT NULL THEN
-        FOR one IN SELECT oid::regclass AS name, reloptions, is_own FROM pg_class, LATERAL (
+        FOR one IN SELECT oid::regclass AS name, reloptions, relowner, is_own FROM pg_class, LATERAL (
                 SELECT EXISTS (SELECT FROM unnest({{relation_names}}) AS name WHERE to_regclass(name) = oid)
             ) AS sink (is_own) WHERE relkind = 'v' AND (is_own OR former = {{all_values_name}}::regclass AND oid IN (
                 SELECT ev_class FROM pg_depend JOIN pg_rewrite AS r ON r.oid = objid
                 WHERE classid = 'pg_rewrite'::regclass AND refobjid = former
             )) AND relnamespace::regnamespace::text !~ '^_timescaledb' ORDER BY is_own
         LOOP
+            IF NOT (one.is_own OR pg_has_role(one.relowner, 'USAGE')) THEN
+                RAISE object_in_use USING MESSAGE = format(
+                    'your view %s reads %s, and belongs to %s, so only a superuser can upgrade both',
+                    one.name, former, one.relowner::regrole
+                );
+            END IF;
             EXECUTE format('ALTER VIEW %s RESET (check_option)', one.name);
             CONTINUE WHEN one.is_own;
             views := views || format(
@@ -159,10 +165,6 @@ BEGIN
         );
     END IF;
     IF to_regclass(switch->>'name') IS NOT NULL THEN  -- the view is new
-        EXECUTE format(
-            'ALTER VIEW %s OWNER TO %s', {{all_values_name}},
-            (SELECT relowner::regrole FROM pg_class WHERE oid = former)
-        );
         PERFORM {{mirror}}(former, {{all_values_name}});
     END IF;
     IF NOT EXISTS (SELECT FROM pg_subscription_rel WHERE srrelid = former) THEN

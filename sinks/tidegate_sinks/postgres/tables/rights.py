@@ -6,6 +6,7 @@ A relation that did not exist before is granted to the roles that could read its
 inherited from a relation that shows each role only some rows, because the new views would show them all.
 
 A role that could read every table can also read each new table. Otherwise its `pg_dump` would fail after an upgrade.
+New relations belong to the owner of the events, even if a superuser has run the script.
 """
 
 from typing import Final, NamedTuple
@@ -72,6 +73,10 @@ BEGIN
             GROUP BY grantee HAVING count(DISTINCT oid) = cardinality(earlier_tables)
         ) AS readers_of_all
         WHERE relkind <> 'v' AND NOT existed ? name
+        UNION
+        SELECT format('ALTER TABLE %s OWNER TO %s', name, relowner::regrole)
+        FROM unnest({relation_names}) AS name, pg_class
+        WHERE oid = {events_name}::regclass AND NOT existed ? name AND to_regclass(name) IS NOT NULL
     LOOP
         EXECUTE command;
     END LOOP;

@@ -108,7 +108,8 @@ def refusal(schema: Schema, state: TablesState, *, outcome: str = "") -> TablesN
         problem, hint = f"the table {schema.table} does not exist", "check --table, and start the sink first"
     elif state.is_earlier:
         problem = f"{tables} are those of an earlier version"
-        hint = f"start the sink, which upgrades them; or, {_run_the_script(schema, state)}"
+        hint = "start the sink, which upgrades them or says in `tidegate status` why it can't; "
+        hint += f"or, {_run_the_script(schema, state)}"
     else:
         problem, hint = f"the role {state.role} lacks {state.missing_right}", _run_the_script(schema, state)
     return TablesNotReadyError(problem, hint=hint, outcome=outcome)
