@@ -46,7 +46,7 @@ def test_an_operator_who_sets_a_retention_at_once_gets_no_offer():
 def test_compact_history_is_recommended_while_it_is_unset(layout, name, choice):
     printed = in_process(*INSTALL, *name, "--set=table=plant").stderr
     (sink,) = map(layout.installation, layout.installed())
-    assert ("makes plant_values a view" in printed, dict(sink.settings())["compact_history"]) == (True, None)
+    assert ("a third of the space" in printed, dict(sink.settings())["compact_history"]) == (True, None)
     (command,) = re.findall(r"sudo tidegate (.*compact_history=)true", printed)
     printed = in_process(*f"{command}{choice}".split()).stderr
     assert ("compact history" in printed, "reports anything that prevents it" in printed) == (False, True)

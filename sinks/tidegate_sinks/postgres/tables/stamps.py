@@ -22,11 +22,11 @@ BEGIN
     END IF;
     RETURN NULL;
 END"""
-STAMP_FUNCTIONS: Final = {"stamping": (f"() RETURNS trigger {AS_OWNER}", _NOTE)}
+STAMP_FUNCTIONS: Final = {"changes": (f"() RETURNS trigger {AS_OWNER}", _NOTE)}
 STAMP_TRIGGERS: Final = [
-    replace_trigger("tidegate_stamp_rows", "AFTER UPDATE OR DELETE", "series", "FOR EACH ROW", "stamping"),
-    replace_trigger("tidegate_stamp", "AFTER TRUNCATE", "series", "", "stamping"),
-    replace_trigger("tidegate_stamp", "AFTER DELETE OR TRUNCATE", "changes", "", "stamping"),
+    replace_trigger("tidegate_stamp_rows", "AFTER UPDATE OR DELETE", "series", "FOR EACH ROW", "changes"),
+    replace_trigger("tidegate_stamp", "AFTER TRUNCATE", "series", "", "changes"),
+    replace_trigger("tidegate_stamp", "AFTER DELETE OR TRUNCATE", "changes", "", "changes"),
 ]
 
 
