@@ -23,11 +23,12 @@ _STEP_BYTES: Final = 24 * 1024
 class ParsedEvents:
     """The events of one transaction."""
 
-    def __init__(self, events: Sequence[Event] = ()) -> None:
+    def __init__(self, events: Sequence[Event] = (), encoder: RowEncoder | None = None) -> None:
+        """A fleet has each sensor once in a transaction, so an `encoder` is worth keeping for the next ones."""
         self.events = events
         """It keeps the events alive, so that the `id` of each stays unique."""
         self.all_taken = asyncio.Event()
-        self._encoder = RowEncoder()
+        self._encoder = encoder or RowEncoder()
         self._kept: dict[int, tuple[PayloadValues, Headers, Fields]] = {}
         self._count = self._size_bytes = 0
 

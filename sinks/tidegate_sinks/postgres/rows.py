@@ -33,6 +33,9 @@ COPY_TRAILER: Final = b"\xff\xff"
 NULL: Final = b"\xff\xff\xff\xff"
 POSTGRES_EPOCH_US: Final = 946_684_800_000_000
 
+_NAMES_MAX: Final = 100_000
+_NAMES_BYTES_MAX: Final = 500
+"""An encoder remembers the names of so many senders, unless they are longer than this."""
 _ROW_START: Final = struct.pack("!h", len(COLUMNS))
 _BACKSLASH: Final = ord("\\")
 _JSONB_VERSION: Final = 1
@@ -155,7 +158,11 @@ class RowEncoder:
         """Encode the first four columns, and the start of the ids."""
         edge, stream = text_field(event.edge), text_field(event.stream)
         id_start = b"%b/%b/" % (edge[4:], stream[4:]) if len(edge) > 4 else b""
-        names = self._names[origin] = edge, stream, text_field(event.device), text_field(event.topic), id_start
+        names = edge, stream, text_field(event.device), text_field(event.topic), id_start
+        if len(self._names) >= _NAMES_MAX:
+            self._names.clear()
+        if sum(map(len, (*names, event.client_id))) <= _NAMES_BYTES_MAX:
+            self._names[origin] = names
         return names
 
 

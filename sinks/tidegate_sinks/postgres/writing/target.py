@@ -125,6 +125,7 @@ class PostgresTarget:
         self._refusals = Refusals(self._writer.store_one)
         self._unwritten: tuple[Batch, Sequence[Event]] | None = None  # a batch that failed midway, and its rest
         self._parsed = self._parsed_next = ParsedEvents()
+        self._encoder = RowEncoder()
         self._checked_s = 0.0
         self._prepared: Connection | None = None
         self._offsets: dict[StreamPartition, int] = {}  # the stored next offsets, as last seen
@@ -305,7 +306,7 @@ class PostgresTarget:
                     await self._read_notices(connection)
 
     def _plan_next(self, events: Sequence[Event]) -> None:
-        self._parsed_next = ParsedEvents(events[: self._limit.fitting(events, time.monotonic())])
+        self._parsed_next = ParsedEvents(events[: self._limit.fitting(events, time.monotonic())], self._encoder)
 
     async def _parse_next(self, batch: Batch, later: Sequence[Event]) -> None:
         """The current values come first, so only one transaction's parsed values are in memory."""
