@@ -17,7 +17,7 @@ STARTS = [
     pytest.param(None, id="new"),
     *(pytest.param(one, id=one.name) for one in RELEASES if one >= V0_2_0),
 ]
-KINDS = "SELECT DISTINCT relkind::text FROM pg_class WHERE relname IN ('readings', 'readings_values')"
+KINDS = "SELECT DISTINCT relkind::text FROM pg_class WHERE relname IN ('readings', 'readings_samples')"
 
 
 @pytest.fixture(scope="module")

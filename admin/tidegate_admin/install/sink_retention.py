@@ -43,7 +43,7 @@ def offer_compact_history(sink: Installation, given: Collection[str]) -> list[No
         text = "the sink applies compact_history while it runs, and `tidegate status` reports anything that prevents it"
         return [Notice("note", text)] if "compact_history" in given else []
     text = (
-        "with compact history, values take about a third of the space if sensors send every minute or faster.\n"
+        "with compact history, values take about a third of the space if sensors send a few each minute.\n"
         "A query for a short period then needs a further condition; "
         "see `tidegate manual data/compact-history`. To hide this note, set it to false.\n"
         f"  {sink.name.install_command} --set compact_history=true"

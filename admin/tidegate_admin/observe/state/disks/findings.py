@@ -111,7 +111,7 @@ def _with_compact_history(steps: Sequence[str], stores: Sequence[Store], room_by
     """The other steps always stay, because the gain depends on how often each sensor sends, which no report has."""
     commands = " and ".join(f"`{one.command} --set compact_history=true`" for one in stores)
     offer = (
-        "deletes nothing, and values take about a third of the space if sensors send every minute or faster. "
+        "deletes nothing, and values take about a third of the space if sensors send a few each minute. "
         f"Read what it changes in `tidegate manual data/compact-history`, and run {commands}."
     )
     if (needed_bytes := _PACKS_SHARE * sum(one.size_bytes for one in stores)) < room_bytes:
