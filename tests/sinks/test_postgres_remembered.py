@@ -8,7 +8,7 @@ import pytest
 from tests.sinks.postgres_rig import message, opened, write_each
 from tests.sinks.rig import batch_of
 from tests.support.postgres import query
-from tidegate_sinks.postgres import parsed_events, value_rows
+from tidegate_sinks.postgres import parsed_events, senders, value_rows
 from tidegate_sinks.postgres.overlap import overlap
 from tidegate_sinks.postgres.values import series
 
@@ -36,7 +36,7 @@ async def test_full_caches_give_the_same_rows(dsn, postgres, monkeypatch):
             for start in (0, 16):
                 await target.write(batch_of(events[start : start + 16]))
         monkeypatch.setattr(parsed_events, "ROWS_BYTES_MAX", 200)
-        monkeypatch.setattr(value_rows, "_SENDERS_MAX", 2)
+        monkeypatch.setattr(senders, "_SENDERS_MAX", 2)
     for table in ("readings", "readings_last", "readings_values", "readings_series"):
         rows = f"SELECT t::text FROM {table} AS t ORDER BY 1"
         assert query(dsn, rows) == query(other, rows) != []

@@ -23,8 +23,8 @@ from tests.support.postgres import query, row_count
 from tidegate import StreamPartition
 from tidegate_sinks.postgres.database import transaction
 from tidegate_sinks.postgres.erasing.ledger import Ledger
+from tidegate_sinks.postgres.senders import digest
 from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_sinks.postgres.value_rows import digest
 from tidegate_sinks.postgres.values import problems
 from tidegate_sinks.postgres.values.value_writer import ValueWriter
 from tidegate_sinks.target import Batch

@@ -7,14 +7,12 @@ import struct
 from collections.abc import Collection, Iterable, Iterator
 from itertools import batched, groupby
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from tidegate import Event
 from tidegate_sinks.postgres.rows import NULL, POSTGRES_EPOCH_US, EncodedArray, Fields, array_of
+from tidegate_sinks.postgres.senders import Series
 from tidegate_sinks.postgres.tables.shapes import NUMBER_COLUMNS, ROW_COLUMNS, ROW_VALUES_MAX
-
-if TYPE_CHECKING:
-    from tidegate_sinks.postgres.value_rows import Sending, Series
 
 SENT_COLUMNS: Final = {
     "series": "bigint",
@@ -63,10 +61,14 @@ class Form:
 class Message:
     """The values that a sender has in one event for one time, as encoded fields. No name repeats in it."""
 
-    __slots__ = ("event", "id", "numbers", "receive_field", "receive_ms", "remarks", "sending", "time_ms")
+    __slots__ = ("event", "forms", "id", "numbers", "receive_field", "receive_ms", "remarks", "time_ms")
 
-    def __init__(self, sending: Sending, event: Event, time_ms: int, stamp: tuple[int, int, bytes]) -> None:
-        self.sending, self.event, self.time_ms = sending, event, time_ms
+    def __init__(
+        self, forms: dict[tuple[Series, ...], Form], event: Event, time_ms: int, stamp: tuple[int, int, bytes]
+    ) -> None:
+        self.forms = forms
+        """Those that the writer keeps for its sender."""
+        self.event, self.time_ms = event, time_ms
         self.id, self.receive_ms, self.receive_field = stamp
         self.numbers: dict[Series, bytes] = {}
         self.remarks: dict[Series, tuple[bytes, bytes]] = {}

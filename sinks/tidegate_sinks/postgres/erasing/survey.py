@@ -20,11 +20,11 @@ from tidegate_sinks.postgres.erasing.scope import (
     in_whole_hour,
 )
 from tidegate_sinks.postgres.retention.rows import referring_keys
+from tidegate_sinks.postgres.senders import GOLDEN_RATIO, REPEATS_END
 from tidegate_sinks.postgres.tables.creation import tables_state
 from tidegate_sinks.postgres.tables.marker import TableLostError, is_table_lost
 from tidegate_sinks.postgres.tables.packs import values_in_hour, values_of
 from tidegate_sinks.postgres.tables.upgrade import refusal
-from tidegate_sinks.postgres.value_rows import GOLDEN_RATIO, REPEATS_END
 
 _IN_HOURS: Final = f"{IN_SERIES} AND hour > {START} - interval '1 hour' AND hour < {END}"
 _CHANGED_ROWS: Final = {

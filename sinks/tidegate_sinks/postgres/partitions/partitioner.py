@@ -26,11 +26,11 @@ from tidegate_sinks.postgres.partitions.layout import (
 )
 from tidegate_sinks.postgres.partitions.lockers import outwait_lockers
 from tidegate_sinks.postgres.room import room_for
+from tidegate_sinks.postgres.senders import received_ms
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.conversion_functions import FENCE
 from tidegate_sinks.postgres.tables.partition_functions import MOVED_BYTES_MAX
 from tidegate_sinks.postgres.turns import turn
-from tidegate_sinks.postgres.value_rows import received_ms
 
 _DAY_MS: Final = 1000 * DAY_S
 _REMEMBERED_DAYS_MAX: Final = 10_000

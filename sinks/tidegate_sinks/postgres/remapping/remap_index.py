@@ -8,7 +8,7 @@ import sqlite3
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
-from tidegate_sinks.postgres.value_rows import REPEATS_END
+from tidegate_sinks.postgres.senders import REPEATS_END
 
 _ID_MAX: Final = 2**63 - 1
 _TABLES: Final = """

@@ -11,11 +11,11 @@ from tidegate.errors import ConfigError
 from tidegate_sinks.postgres.database import Connection, transaction
 from tidegate_sinks.postgres.remapping.remap_index import Content, EventEntry, RemapIndex, ValueKey
 from tidegate_sinks.postgres.rows import NULL, EncodedArray, Fields, as_arrays, text_field
+from tidegate_sinks.postgres.senders import digest, event_key
 from tidegate_sinks.postgres.stored_event import STORED_COLUMNS, StoredEvent, in_ms
 from tidegate_sinks.postgres.tables.hourly import summary_of
 from tidegate_sinks.postgres.tables.packs import if_packed, packs_of, unpacked, values_in_hour, values_of
 from tidegate_sinks.postgres.tables.shapes import samples_of
-from tidegate_sinks.postgres.value_rows import digest, event_key
 from tidegate_values.mappings import TopicMappings
 from tidegate_values.sensors.sender import device_of
 from tidegate_wire.mqtt.errors import MalformedPacketError

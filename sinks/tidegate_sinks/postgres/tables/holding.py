@@ -16,8 +16,8 @@ Each function takes SQL expressions or aliases, and returns a template for `Sche
 
 from typing import Final
 
+from tidegate_sinks.postgres.senders import GOLDEN_RATIO
 from tidegate_sinks.postgres.tables.packs import values_in_hour
-from tidegate_sinks.postgres.value_rows import GOLDEN_RATIO
 from tidegate_values.holding import MEASUREMENT_MS
 
 HOUR_MS: Final = 3_600_000

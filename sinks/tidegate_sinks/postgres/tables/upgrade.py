@@ -17,6 +17,7 @@ from psycopg import errors
 
 from tidegate.errors import RefusedError
 from tidegate_runtime.backoff import Backoff
+from tidegate_runtime.failures import detached
 from tidegate_sinks.postgres.database import Connection, reason_of
 from tidegate_sinks.postgres.partitions.lockers import is_in_long_use
 from tidegate_sinks.postgres.tables.creation import TablesState, create_tables, tables_state
@@ -63,7 +64,7 @@ class Upgrade:
                 self._retry_s = time.monotonic() + self._delay_s
             self.obstacle = None if state.is_current else self._failure(connection.schema, state)
         if self.obstacle and not state.takes_events:
-            raise self.obstacle
+            raise detached(self.obstacle)
         return created
 
     def _failure(self, schema: Schema, state: TablesState) -> TablesNotReadyError:

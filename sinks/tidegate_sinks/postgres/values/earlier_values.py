@@ -20,9 +20,9 @@ from tidegate.errors import ConfigError
 from tidegate_sinks.postgres.database import Connection, by_index
 from tidegate_sinks.postgres.messages import field_arrays
 from tidegate_sinks.postgres.rows import Fields, as_arrays, as_lists, storable_text, time_field
+from tidegate_sinks.postgres.senders import REPEATS_END, Origin, event_key
 from tidegate_sinks.postgres.tables.packs import values_of
 from tidegate_sinks.postgres.tables.series_indexes import HAS_ORIGIN
-from tidegate_sinks.postgres.value_rows import REPEATS_END, Origin, event_key
 from tidegate_sinks.postgres.values.problems import layers_json, mapping_key
 from tidegate_sinks.values import TIME_MS_MAX
 from tidegate_values.mappings import TopicMapping, TopicMappings, mapping_for

@@ -10,10 +10,10 @@ from typing import Final
 
 from tidegate_sinks.postgres.database import Connection
 from tidegate_sinks.postgres.rows import bigint_array
+from tidegate_sinks.postgres.senders import ANY_UNIT, Series
 from tidegate_sinks.postgres.tables.holding import HOUR_MS, LAST_POINT, ms
 from tidegate_sinks.postgres.tables.packs import values_of
 from tidegate_sinks.postgres.tables.weighted import queue
-from tidegate_sinks.postgres.value_rows import ANY_UNIT, Series
 from tidegate_sinks.postgres.values.spans import WHERE_WHOLE
 from tidegate_sinks.values import TIME_MS_MAX
 from tidegate_values.durations import INT64_MAX

@@ -17,9 +17,9 @@ from typing import Final, NamedTuple
 
 from tidegate_sinks.postgres.database import Connection
 from tidegate_sinks.postgres.rows import storable_text
+from tidegate_sinks.postgres.senders import Sent, Series, digest
 from tidegate_sinks.postgres.tables.packs import values_of
 from tidegate_sinks.postgres.tables.series_indexes import NODE_KEY, SOURCE_KEYS, node_key, source_keys
-from tidegate_sinks.postgres.value_rows import Sent, Series, digest
 from tidegate_values.sensors import Doubt, Sensor
 from tidegate_values.sensors.advisor import Advisor
 from tidegate_values.sensors.doubts import about_joined_ids, about_joined_words

@@ -9,11 +9,11 @@ from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 from tidegate_sinks.postgres.database import Connection
+from tidegate_sinks.postgres.senders import Series
 from tidegate_sinks.postgres.tables.counters import Extent
 from tidegate_sinks.postgres.tables.holding import HOUR_MS, sibling_ids
 from tidegate_sinks.postgres.tables.packs import values_of
 from tidegate_sinks.postgres.tables.phrases import columns_of
-from tidegate_sinks.postgres.value_rows import Series
 from tidegate_sinks.postgres.values.changes import QUEUE_UNCOUNTED
 from tidegate_sinks.postgres.values.spans import WHERE_WHOLE
 from tidegate_values.counters import counter_of

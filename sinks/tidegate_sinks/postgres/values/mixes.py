@@ -11,8 +11,8 @@ from typing import Final
 from tidegate import Event
 from tidegate_sinks.postgres.database import Connection
 from tidegate_sinks.postgres.rows import storable_text
+from tidegate_sinks.postgres.senders import Series, digest, received_ms
 from tidegate_sinks.postgres.tables.shapes import samples_of
-from tidegate_sinks.postgres.value_rows import Series, digest, received_ms
 from tidegate_values.mapping_fields import ALWAYS_MS
 from tidegate_values.mappings import LATEST_MS, TopicMappings, mapping_for
 from tidegate_values.sensors.advisor import Advisor, Report

@@ -11,11 +11,12 @@ from collections.abc import Sequence
 from typing import Final
 
 from tidegate_sinks.postgres.database import Connection
+from tidegate_sinks.postgres.senders import NEVER_MS, Series, field_key
 from tidegate_sinks.postgres.stored_event import in_ms
 from tidegate_sinks.postgres.tables.holding import rank_of, sibling_ids
 from tidegate_sinks.postgres.tables.packs import values_of
 from tidegate_sinks.postgres.tables.summary_definitions import HAS_SAME_NAME
-from tidegate_sinks.postgres.value_rows import NEVER_MS, Question, Series, field_key
+from tidegate_sinks.postgres.value_rows import Question
 from tidegate_sinks.postgres.values.problems import Findings
 from tidegate_sinks.postgres.values.series import SeriesCatalog
 from tidegate_values.quality import AT_FULL_SCALE, ENDED, LINK, SWITCH, Past

@@ -20,9 +20,9 @@ from tidegate_sinks.postgres.database import Connection
 from tidegate_sinks.postgres.lease import READ_UNFINISHED
 from tidegate_sinks.postgres.partitions.catalog import advice_on_publications
 from tidegate_sinks.postgres.rows import storable_text
+from tidegate_sinks.postgres.senders import digest, received_ms
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.definitions import NEEDS_ATTENTION, PROBLEMS
-from tidegate_sinks.postgres.value_rows import digest, received_ms
 from tidegate_sinks.postgres.values.rateless import rateless_counters
 from tidegate_values.mappings import TopicMapping
 from tidegate_values.payloads import Problem

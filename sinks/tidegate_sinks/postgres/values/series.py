@@ -26,9 +26,9 @@ from typing import Any, Final
 
 from tidegate_sinks.postgres.database import Connection, by_index
 from tidegate_sinks.postgres.rows import bigint_array, storable_text
+from tidegate_sinks.postgres.senders import ANY_UNIT, Known, Origin, Series, field_key, received_ms
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.series_indexes import HAS_ORIGIN
-from tidegate_sinks.postgres.value_rows import ANY_UNIT, Known, Origin, Series, field_key, received_ms
 from tidegate_sinks.postgres.values.hosts import Host, find_hosts
 from tidegate_sinks.postgres.values.problems import MIXED, SHARED, Findings, quoted
 from tidegate_sinks.postgres.values.series_limits import SeriesLimits

@@ -18,9 +18,9 @@ import structlog
 
 from tidegate_sinks.postgres.database import Connection
 from tidegate_sinks.postgres.rows import encoded
+from tidegate_sinks.postgres.senders import Origin, Series, received_ms
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.stamps import stamp_of
-from tidegate_sinks.postgres.value_rows import Origin, Series, received_ms
 from tidegate_sinks.postgres.values.problems import SERIES, Findings, quoted
 
 NAMES_BYTES_MAX: Final = 2_600

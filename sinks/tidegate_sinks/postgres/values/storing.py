@@ -54,7 +54,7 @@ async def copy_messages(connection: Connection, messages: Collection[Message]) -
 async def _forms_of(connection: Connection, messages: Collection[Message]) -> list[Form]:
     forms, new = [], []
     for message in messages:
-        known, members = message.sending.forms, tuple(message.numbers)
+        known, members = message.forms, tuple(message.numbers)
         if (form := known.get(members)) is None:
             if len(known) >= _FORMS_MAX:
                 known.clear()

@@ -6,12 +6,12 @@ from itertools import pairwise
 from typing import Final
 
 from tidegate_sinks.postgres.database import Connection
+from tidegate_sinks.postgres.senders import REPEATS_END, Series
 from tidegate_sinks.postgres.tables.counters import Extent, is_counter
 from tidegate_sinks.postgres.tables.holding import sibling_ids
 from tidegate_sinks.postgres.tables.hourly import store_summaries
 from tidegate_sinks.postgres.tables.packs import has_no_values
 from tidegate_sinks.postgres.tables.weighted import queue
-from tidegate_sinks.postgres.value_rows import REPEATS_END, Series
 from tidegate_sinks.postgres.values.changes import GIVEN_HOURS, Hours, hour_arrays, open_hours
 
 OF_SERIES: Final = (

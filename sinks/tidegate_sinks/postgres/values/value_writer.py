@@ -16,16 +16,10 @@ from tidegate_sinks.postgres.erasing.ledger import Ledger
 from tidegate_sinks.postgres.overlap import overlap
 from tidegate_sinks.postgres.parsed_events import ParsedEvents
 from tidegate_sinks.postgres.rows import Fields, as_arrays, unnest_of
+from tidegate_sinks.postgres.senders import Senders, Series, received_ms
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.stamps import stamp_of
-from tidegate_sinks.postgres.value_rows import (
-    Kept,
-    Memory,
-    Senders,
-    Series,
-    ValueEncoder,
-    received_ms,
-)
+from tidegate_sinks.postgres.value_rows import Kept, Memory, ValueEncoder
 from tidegate_sinks.postgres.values.earlier_values import read_otherwise, remember_mappings
 from tidegate_sinks.postgres.values.holds import store_holds
 from tidegate_sinks.postgres.values.kinds import queue_counters, store_kinds
