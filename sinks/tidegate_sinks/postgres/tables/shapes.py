@@ -39,10 +39,12 @@ CREATE TABLE IF NOT EXISTS {values} (
     value double precision, bad_quality text, text text,
     PRIMARY KEY (shape, event_time, id)
 )""",
+    # Autovacuum never analyses a few rows. The planner would assume ten pages, and then compile small queries.
     "places": """
 CREATE TABLE IF NOT EXISTS {places} (
     series bigint, shape bigint, position integer NOT NULL, PRIMARY KEY (series, shape), UNIQUE (shape, position)
-)""",
+);
+ANALYZE {places}""",
 }
 ADD_ROW_COLUMNS: Final = """
 ALTER TABLE {values} ADD IF NOT EXISTS sent_by text, ADD IF NOT EXISTS sent_as text,
