@@ -53,7 +53,8 @@ ALL_VALUES = "SELECT t::text FROM readings_values AS t ORDER BY 1"
 
 
 def contents(dsn):
-    with psycopg.connect(dsn) as connection:
+    """Without statistics, PostgreSQL would take most of the test's time to compile these queries."""
+    with psycopg.connect(dsn, options="-c jit=off") as connection:
         return Counter(
             (name, *row) for name in RELATIONS for row in connection.execute(f"SELECT t::text FROM {name} t")
         )

@@ -39,11 +39,11 @@ CREATE TABLE IF NOT EXISTS {values} (
     value double precision, bad_quality text, text text,
     PRIMARY KEY (shape, event_time, id)
 )""",
-    # Autovacuum never analyses a few rows. The planner would assume ten pages, and then compile small queries.
+    # By default, a few rows are never analysed. The planner would assume ten pages, and then compile small queries.
     "places": """
 CREATE TABLE IF NOT EXISTS {places} (
     series bigint, shape bigint, position integer NOT NULL, PRIMARY KEY (series, shape), UNIQUE (shape, position)
-);
+) WITH (autovacuum_analyze_threshold = 0);
 ANALYZE {places}""",
 }
 ADD_ROW_COLUMNS: Final = """
