@@ -43,8 +43,7 @@ CREATE TABLE IF NOT EXISTS {values} (
     "places": """
 CREATE TABLE IF NOT EXISTS {places} (
     series bigint, shape bigint, position integer NOT NULL, PRIMARY KEY (series, shape), UNIQUE (shape, position)
-) WITH (autovacuum_analyze_threshold = 0);
-ANALYZE {places}""",
+) WITH (autovacuum_analyze_threshold = 0)""",
 }
 ADD_ROW_COLUMNS: Final = """
 ALTER TABLE {values} ADD IF NOT EXISTS sent_by text, ADD IF NOT EXISTS sent_as text,
