@@ -4,10 +4,10 @@ import time
 
 import pytest
 
-from tests.sinks.postgres_rig import HOUR_MS, connected, keep_up, opened, reading, write_each
+from tests.sinks.postgres_rig import HOUR_MS, keep_up, opened, reading, write_each
 from tests.sinks.rig import batch_of
 from tests.support.postgres import query, row_count
-from tidegate_sinks.postgres.database import transaction
+from tidegate.errors import TidegateError
 from tidegate_sinks.postgres.remapping.remap import replace_values
 from tidegate_sinks.postgres.remapping.remap_scans import Selection
 from tidegate_sinks.postgres.settings import PostgresSettings
@@ -110,8 +110,10 @@ async def test_the_last_will_topic_of_an_earlier_sink_keeps_its_numbers(dsn):
 async def test_a_transaction_that_is_rolled_back_hides_no_number(dsn):
     async with opened(dsn) as target:
         await write_each(target, readings(True))
-        async with connected(dsn) as connection, transaction(connection, rolls_back=True):
-            await target._writer._values.write(connection, readings(0, first=1), expects_duplicates=False)
+        query(dsn, "ALTER TABLE readings_offsets ADD CONSTRAINT mine CHECK (next_offset < 2)")  # it is written last
+        with pytest.raises(TidegateError, match="mine"):
+            await write_each(target, readings(0, first=1))
+        query(dsn, "ALTER TABLE readings_offsets DROP CONSTRAINT mine")
         await write_each(target, readings(0, False, first=1))
     assert numbers(dsn) == [1, 0, None]
 
